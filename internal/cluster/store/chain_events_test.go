@@ -43,8 +43,8 @@ func (c *chained) order(k command.Kind, body any) {
 	}
 }
 
-// The head goes on handing out while another replica leaves the chain and comes back. No session
-// ends, and no event comes again. Another head begins anew.
+// The head keeps delivering events while another replica leaves and rejoins the chain. No session
+// ends, and no event is redelivered. A new head starts its deliveries over.
 func TestAMemberThatRestartsCostsNoRedelivery(t *testing.T) {
 	const serving, joining, syncing, out = base.RoleServing, base.RoleJoining, base.RoleSyncing, base.RoleOut
 	part := base.PartitionID{Topic: 3}

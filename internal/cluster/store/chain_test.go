@@ -113,8 +113,8 @@ func (c *chained) wantEverywhere(k, value string) {
 	}
 }
 
-// Every member of a chain answers reads of the newest versions: with a lease from its own store,
-// else after a question to the tail. The chain goes on without its tail, and takes it back.
+// Every replica of a chain serves reads of the newest versions: from its own store under a lease,
+// and otherwise after querying the tail. The chain continues without its tail, and lets it rejoin.
 func TestAChainServesReadsAtEachMember(t *testing.T) {
 	const serving, joining, syncing, out = base.RoleServing, base.RoleJoining, base.RoleSyncing, base.RoleOut
 	c := newChain(t)
@@ -160,9 +160,9 @@ func TestReadsAreCounted(t *testing.T) {
 	}
 }
 
-// A node that stops is needed until it knows the record without its replica. An answer to a fence
-// is not enough: another placement may not have heard it, and would wait for the end of the node's
-// lease.
+// A stopping node is needed until it has seen the record that excludes its replica. Responding to a
+// fence is not enough: a new placement leader may not know about that response, and would wait for
+// the node's lease to expire.
 func TestHandOverWaitsForRecordWithoutReplica(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -188,8 +188,8 @@ func TestHandOverWaitsForRecordWithoutReplica(t *testing.T) {
 	poll.True(t, "the last one to end without a successor", func() bool { return alone.store.HandOver(0) == 0 })
 }
 
-// Placement stays on a node that stops until the node's replicas have left their chains, or a while
-// has passed: the next placement would first have to hear all nodes.
+// Placement stays on a stopping node until the node's replicas have left their chains or a timeout
+// passes, because a new placement leader would first need heartbeats from all nodes.
 func TestPlacementStaysUntilChainsAreLeft(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -209,7 +209,7 @@ func TestPlacementStaysUntilChainsAreLeft(t *testing.T) {
 	})
 }
 
-// A node that stops while its replica takes up a new record must still leave the chain.
+// A node that stops while its replica is installing a new record must still leave the chain.
 func TestANodeIsNeededWhileItsReplicaSavesAnEpoch(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -224,7 +224,7 @@ func TestANodeIsNeededWhileItsReplicaSavesAnEpoch(t *testing.T) {
 	}
 }
 
-// A replica that is made later than its chain would lack what was written before.
+// A replica that was created empty after its chain had started would lack the earlier writes.
 func TestOnlyTheFirstRecordMakesReplicas(t *testing.T) {
 	c := newChain(t)
 	d := c.record
@@ -236,8 +236,8 @@ func TestOnlyTheFirstRecordMakesReplicas(t *testing.T) {
 	}
 }
 
-// A chain that lost its power everywhere goes on with all that was acknowledged, once a record says
-// so.
+// After a power cut on all nodes, a chain resumes with every acknowledged write once it gets a new
+// record.
 func TestAChainSurvivesAPowerCut(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -253,8 +253,8 @@ func TestAChainSurvivesAPowerCut(t *testing.T) {
 	c.wantEverywhere("a", "2")
 }
 
-// A split makes another chain of the same replicas. A replica that took part in it does so again
-// only with a new record.
+// A split creates a second chain on the same nodes. A replica that has participated in it needs a
+// new record to participate again.
 func TestAChainSplits(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")

@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// ChangeSet is what has changed among a node's replicas since somebody last took it. So a report to
-// placement costs nothing for ranges that rest.
+// ChangeSet collects the ranges whose local replicas have changed since the last call of Take. It
+// lets heartbeats to placement skip idle ranges.
 type ChangeSet struct {
-	Urgent chan struct{} // has a token if placement should know at once
+	Urgent chan struct{} // signalled when a change should be reported to placement immediately
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]bool
@@ -34,7 +34,7 @@ func (n *ChangeSet) add(r base.RangeID, urgent bool) {
 	}
 }
 
-// Take returns the ranges whose replicas came, went or changed since the last call.
+// Take returns the ranges whose replicas were added, removed or changed since the last call.
 func (n *ChangeSet) Take() []base.RangeID {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -43,5 +43,5 @@ func (n *ChangeSet) Take() []base.RangeID {
 	return list
 }
 
-// Changes returns what has changed among the node's replicas.
+// Changes returns the set of ranges whose local replicas have changed.
 func (s *Store) Changes() *ChangeSet { return &s.spans.changes }

@@ -9,41 +9,44 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// Disk knows how much space the node's disk has left. While that is less than the reserve, the
-// ranges that this node orders take no new data; deletes, acks and other commands that free space
-// go on, and so do reads. With half the reserve gone, the node's followers stand still too, because
-// a write-ahead log that finds no room ends the node. Both end by themselves when there is space
-// again. Safe for concurrent use.
+// Disk applies backpressure when the node runs low on disk space. It is safe for concurrent use.
 //
-// The system range is left out: without it nothing could be read, and it hardly grows.
+// While free space is below the reserve, the ranges that this node leads reject new data. Reads
+// continue, as do deletes, acks and other commands that free space. Below half of the reserve, the
+// node's followers also stop accepting entries, because a failed log write would stop the node.
+// Both restrictions are lifted automatically when space is available again.
+//
+// The system range is exempt: all reads depend on it, and it barely grows.
 type Disk struct {
 	node        base.NodeID
 	observe     *observe.Listener
-	dropBackups func()                      // gives up space that is only kept for backups
-	scarce      atomic.Pointer[fault.Error] // nil while there is space to spare
-	full        atomic.Bool                 // followers stand still
+	dropBackups func()                      // releases the engine snapshots that are kept for backups
+	scarce      atomic.Pointer[fault.Error] // the error for rejected writes; nil while there is enough space
+	full        atomic.Bool                 // followers have stopped accepting entries
 }
 
-// Set takes the space that the disk has left now.
+// Set updates the restrictions from the disk's current free space.
 func (d *Disk) Set(c allocator.Capacity) {
 	var f *fault.Error
 	if c.Scarce() {
 		f = fault.New(fault.DiskFull,
-			"the disk of node %d has %d MiB left and keeps %d MiB in reserve; it takes no new data",
+			"the disk of node %d has %d MiB left and must keep %d MiB in reserve, so it accepts no new data",
 			d.node, c.DiskFree>>20, c.Reserve()>>20).
-			WithRemedy("free space on that disk, or delete what is not needed; writes go on by themselves after that")
+			WithRemedy("free up space on that disk or delete unneeded data; writes then resume automatically")
 	}
 	full := c.Scarce() && c.DiskFree < c.Reserve()/2
 	old, wasFull := d.scarce.Swap(f), d.full.Swap(full)
 	if (old == nil) != (f == nil) {
 		d.observe.DiskScarce(observe.Space{Scarce: f != nil, Free: c.DiskFree, Reserve: c.Reserve()})
 	}
-	if old == nil && f != nil || full && !wasFull { // only then, so that a node without space can still be saved
+	// Drop backup snapshots only when a threshold is crossed, so that a node that stays low on
+	// space can still be backed up.
+	if old == nil && f != nil || full && !wasFull {
 		d.dropBackups()
 	}
 }
 
-// Scarce returns an error while new data of a range finds no space.
+// Scarce returns an error if there is too little disk space to accept new data for range r.
 func (d *Disk) Scarce(r base.RangeID) error {
 	if f := d.scarce.Load(); f != nil && r != base.SystemRange {
 		return f
@@ -51,6 +54,6 @@ func (d *Disk) Scarce(r base.RangeID) error {
 	return nil
 }
 
-// Full returns true while this node's followers of a range stand still. Reads are better asked
-// of the orderer then.
+// Full reports whether a local follower of range r has stopped accepting entries for lack of disk
+// space. Reads should then go to the leader.
 func (d *Disk) Full(r base.RangeID) bool { return d.full.Load() && r != base.SystemRange }

@@ -47,7 +47,7 @@ func TestLeaderWithoutSpaceTakesNoNewData(t *testing.T) {
 	leader.wants("b", "2")
 }
 
-// A follower whose disk is all but full stands still, and catches up when it has space.
+// A follower whose disk is almost full stops accepting entries, and catches up when it has space.
 func TestFollowerWithoutSpaceStopsReplicating(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()

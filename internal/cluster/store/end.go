@@ -11,9 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// endRanges ends the logs of the ranges in a span that this node orders, and says which have ended
-// already. Or it closes them, and says which are closed and needed by no transaction. The replicas
-// here tell which ranges there are: placement may not have heard of the last split.
+// endRanges prepares the ranges in a span for deletion. It acts on those that this node leads,
+// without waiting, and the caller polls for progress. If Close is set, it closes the ranges to new
+// writes, and returns those that are closed and that no transaction needs. Otherwise it seals their
+// logs, and returns those that are already sealed. It finds the ranges among the local replicas,
+// because placement may not know about the latest split.
 func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.EndRanges
 	if err := m.Decode(c.Body); err != nil {
@@ -34,14 +36,15 @@ func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		case v.Serving:
 			h.store.Submit(d.Range, &replica.Seal{
 				Seal:  replication.Seal{To: base.NoProtocol, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch},
-				Until: h.peers.Deadline(c), Done: func(error) {}, // the next question shows it
+				Until: h.peers.Deadline(c), Done: func(error) {}, // the caller's next poll shows the result
 			})
 		}
 	}
 	done(ended.Append(nil), nil)
 }
 
-// close has a range take no new writes any more. The next question shows whether it does.
+// close proposes that a range stop accepting new writes. It ignores the result, which the next
+// endRanges call reveals.
 func (h handlers) close(d *base.RangeDescriptor, until clock.Mono) {
 	env, err := command.Encode(command.Header{Kind: command.KindClose, SpanEpoch: d.SpanEpoch}, &twophase.Close{})
 	if err == nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// env is the node as its replicas see it. It implements replica.Env.
+// env implements replica.Env, the node services that replicas use.
 type env struct{ store *Store }
 
 func (e env) Timestamps(r base.RangeID, n int, token uint64) {
@@ -36,7 +36,9 @@ func (e env) Samples(r base.RangeID, nodes []base.NodeID) {
 
 func (e env) SendSession(r base.RangeID, out dispatch.Batch) {
 	if back := e.store.sessions.Send(r, out); back != nil {
-		_ = e.store.Post(r, back) // if the mailbox is full, the gateway misses the numbers and asks again
+		// If the mailbox is full, the gateway notices the gap in delivery numbers and requests the
+		// missing deliveries.
+		_ = e.store.Post(r, back)
 	}
 }
 
@@ -60,7 +62,7 @@ func (e env) Changed(r base.RangeID, serving bool) { e.store.spans.changes.add(r
 
 func (e env) Fatal(err error) { e.store.opts.Fatal(err) }
 
-// snapshotStore is the set of replicas as snapshots see it. It implements snapshots.Store.
+// snapshotStore adapts Store to the snapshots.Store interface.
 type snapshotStore struct{ *Store }
 
 func (h snapshotStore) DiskScarce(r base.RangeID) error { return h.disk.Scarce(r) }

@@ -15,20 +15,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// ReadEvents answers a question about events from one snapshot of a local replica, which has
-// applied as far as a barrier said.
+// ReadEvents evaluates an event query on one engine snapshot of the local replica. The caller must
+// first wait for the replica to apply up to a read index; see Allow.
 func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventReadReply, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
 	reply, err := readEvents(snapshot, s.opts.Engine.DiskUsage, r, req)
 	if fault.KindOf(err) == fault.Corrupt {
-		s.opts.Fatal(err) // nothing that this node stores is to be trusted (S6)
+		s.opts.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
 	}
 	return reply, s.redirect(err, r, req.Span())
 }
 
-// Survey says how many events of a topic's range are pending, and how far its groups are behind, as
-// its replica on this node knows.
+// Survey returns the number of pending events in a topic's range and the lag of its consumer
+// groups, according to the local replica.
 func (s *Store) Survey(r base.RangeID) (timeline.Survey, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
@@ -62,9 +62,9 @@ func readEvents(
 		return nil, err
 	}
 	if req.From >= req.To || !st.Descriptor.Span.Contains(req.Span()) {
-		return nil, fault.New(fault.WrongRange, "range %d does not own all the partitions asked for", r).OnRange(r)
+		return nil, fault.New(fault.WrongRange, "range %d does not own all of the requested partitions", r).OnRange(r)
 	}
-	if st.Locks > 0 { // a transaction may be committed whose effects are not here yet
+	if st.Locks > 0 { // a committed transaction may not have been resolved here yet
 		if err := timeline.Intended(snapshot, []base.Span{req.Span()}, cmp.Or(req.At, base.MaxTimestamp)); err != nil {
 			return nil, err
 		}
@@ -115,11 +115,11 @@ func readEvents(
 		}
 		return reply, nil
 	}
-	return nil, fault.New(fault.Unimplemented, "this version does not know the question about events").
+	return nil, fault.New(fault.Unimplemented, "this version does not support the requested kind of event query").
 		WithRemedy("run the same version on every node")
 }
 
-// readEvents answers a node without a replica.
+// readEvents serves an event query for a node that has no replica of the range.
 func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	req := new(wire.EventRead)
 	if err := req.Decode(c.Body); err != nil {
@@ -134,7 +134,7 @@ func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			return
 		}
 		h.serveRead(c, req.Scans(), done, func(reserve func(int) error) ([]byte, error) {
-			if err := reserve(2 * timeline.MaxPageBytes); err != nil { // as it is read, and encoded
+			if err := reserve(2 * timeline.MaxPageBytes); err != nil { // one page as read, and one encoded
 				return nil, err
 			}
 			reply, err := h.store.ReadEvents(c.Range, req)

@@ -16,16 +16,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Collect says when and how old versions of keys are collected. The zero value works; a simulator
-// collects more often.
+// Collect configures MVCC garbage collection. The zero value selects the defaults; the simulator
+// uses shorter intervals.
 type Collect struct {
-	Every time.Duration // between the starts of two rounds over all ranges; default 10 s
-	Least int64         // bytes of old versions that are worth a pass; default 1 MiB
-	Looks int           // versions that a step looks at; default 1024
-	// bytes of versions after which a pass frees the disk space of what it has deleted; default 64
-	// MiB
+	Every time.Duration // interval between the starts of rounds over all ranges; default 10 s
+	Least int64         // minimum bytes of old versions that justify a pass; default 1 MiB
+	Looks int           // number of versions that one step examines; default 1024
+	// Piece is how many bytes of versions a pass scans before it compacts that part of the range to
+	// reclaim disk space. The default is 64 MiB.
 	Piece int64
-	Pause time.Duration // between two steps of a pass, for the worker and the disk to serve clients; default 5 ms
+	Pause time.Duration // delay between steps, which leaves capacity for clients; default 5 ms
 }
 
 func (c *Collect) setDefaults() {
@@ -36,9 +36,9 @@ func (c *Collect) setDefaults() {
 	c.Pause = cmp.Or(c.Pause, 5*time.Millisecond)
 }
 
-// collector deletes the versions of keys that nobody can read any more (K8), in one range at a
-// time, in the background. A pass over a range goes in steps. Each reads some versions and mails
-// what is to be deleted to the replica.
+// collector runs MVCC garbage collection (K8) in the background, one range at a time. A pass over a
+// range consists of steps. Each step scans a limited number of versions and sends those that can no
+// longer be read to the replica for deletion.
 type collector struct {
 	s *Store
 
@@ -50,28 +50,29 @@ type collector struct {
 	last        map[base.RangeID]passRecord
 }
 
-// passRecord is what the last pass over a range has left: versions between its limit and the range's
-// clock.
+// passRecord describes the last completed pass over a range. That pass left the versions between
+// limit and clock (the range clock when it began) in place.
 type passRecord struct {
 	limit, clock base.Timestamp
 	at           clock.Mono
 }
 
-// pass is a walk through the versions of a range, in pieces. Each piece sees the store at one
-// moment.
+// pass is one garbage collection scan of a range. It is divided into pieces, each of which reads
+// one consistent view of the store.
 type pass struct {
-	initial   *replica.Visible // when the pass began
+	initial   *replica.Visible // the replica's state when the pass began
 	limit     base.Timestamp
-	remaining base.Span // what is left of the range, the present piece included
-	finished  bool      // nothing is
+	remaining base.Span // the part of the range still to scan, including the current piece
+	finished  bool      // the scan has reached the end of the range
 	walk      *mvcc.Collection
-	freed     int64      // bytes deleted in the present piece
-	toCompact *base.Span // an earlier piece whose disk space is yet to be freed
-	old       int64      // bytes of the old versions in earlier pieces
+	freed     int64      // bytes deleted in the current piece
+	toCompact *base.Span // a finished piece that still has to be compacted
+	old       int64      // bytes of old versions found in finished pieces
 }
 
-// beginRound begins a round over all ranges, unless one is in progress or the last one began recently.
-// Each range gets at most one pass per round, so ranges with many writes cannot starve the others.
+// beginRound starts a round over all ranges, unless one is in progress or the last one began
+// recently. Each range gets at most one pass per round, so ranges with many writes cannot starve
+// the others.
 func (c *collector) beginRound() {
 	if !c.mu.TryLock() {
 		return
@@ -91,7 +92,8 @@ func (c *collector) beginRound() {
 	c.beginNextPass()
 }
 
-// beginNextPass begins a pass over the next range of the round that is worth one, if there is any.
+// beginNextPass starts a pass over the next range in the round that has enough garbage, if there is
+// one.
 func (c *collector) beginNextPass() {
 	now := c.s.opts.Clock.Coarse()
 	for len(c.queue) > 0 {
@@ -112,13 +114,13 @@ func (c *collector) limit(now clock.Mono, v *replica.Visible) base.Timestamp {
 		return command.Collectable(v.GCThreshold, base.TimestampAt(c.oracleMS(now)))
 	}
 	limit := command.Collectable(v.GCThreshold, v.Clock)
-	if v.Locks > 0 { // what is locked since an earlier time may yet be written then
+	if v.Locks > 0 { // a transaction that holds locks may still commit below the limit
 		limit = min(limit, v.Settled)
 	}
 	return limit
 }
 
-// oracleMS returns about the time of the oracle; 0 if it is unknown.
+// oracleMS returns an estimate of the oracle's time in ms since 1970, or 0 if it is unknown.
 func (c *collector) oracleMS(now clock.Mono) int64 {
 	ms, at, ok := c.s.oracle.OracleAnchor()
 	if !ok {
@@ -127,8 +129,9 @@ func (c *collector) oracleMS(now clock.Mono) int64 {
 	return ms + now.Sub(at).Milliseconds()
 }
 
-// worthwhile says whether a range has many old versions, and enough of them can go. If it is unknown
-// how many it has, a pass counts them.
+// worthwhile reports whether a range needs a pass: it has many old versions, and enough of them
+// have become collectable since the last pass. A large enough range whose old versions have not
+// been counted also needs a pass, to count them.
 func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
 	least := c.s.opts.Collect.Least
 	if !v.OldCounted {
@@ -141,13 +144,15 @@ func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.
 	if limit < v.GCThreshold && v.Serving {
 		c.raiseClock(now, v)
 	}
-	// What is left below the horizon may be too little to be a quarter, and goes all the same.
+	// A pass normally requires a quarter of the history left by the last pass to be collectable.
+	// After a while, also collect a smaller remainder below the GC threshold.
 	remainder := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
 	return limit > last.limit && (remainder || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
-// raiseClock raises the clock of a range without writes once all that is below its horizon is old
-// enough to go. Else the youngest part of that would stay for ever.
+// raiseClock advances the clock of an idle range once all versions below its GC threshold are old
+// enough to collect. The range clock stops when there are no writes, so the most recent of those
+// versions would otherwise never be collected.
 func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
 	enough := v.GCThreshold.Millis() + command.HistoryKept.Milliseconds()
 	if v.Clock.Millis() > enough || c.oracleMS(now) <= enough {
@@ -161,7 +166,8 @@ func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
 	c.s.Propose(0, v.Descriptor.Range, env, now.Add(countTimeout), func(command.Result, error) {})
 }
 
-// step takes the pass further, unless the last step failed.
+// step runs the next step of the current pass. err is the result of the previous step. If the pass
+// has failed or finished, step starts the next one.
 func (c *collector) step(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -178,7 +184,8 @@ func (c *collector) step(err error) {
 	}
 	p := c.pass
 	if err != nil {
-		c.s.opts.Logger.Debug("cannot collect the old versions of a range", "range", p.initial.Descriptor.Range, "err", err)
+		c.s.opts.Logger.Debug("cannot collect the old versions of a range", "range", p.initial.Descriptor.Range,
+			"err", err)
 	} else {
 		c.last[p.initial.Descriptor.Range] = passRecord{p.limit, p.initial.Clock, c.s.opts.Clock.Coarse()}
 	}
@@ -186,8 +193,8 @@ func (c *collector) step(err error) {
 	c.beginNextPass()
 }
 
-// walk looks at some versions and mails the garbage among them to the replica. The next step
-// follows.
+// walk scans the next versions and sends the garbage among them to the replica. It schedules the
+// next step for after the replica has deleted them.
 func (c *collector) walk() (err error) {
 	p, o := c.pass, &c.s.opts
 	if p.walk == nil {
@@ -197,7 +204,7 @@ func (c *collector) walk() (err error) {
 	}
 	garbage, more, err := p.walk.Next(o.Collect.Looks)
 	if fault.KindOf(err) == fault.Corrupt {
-		o.Fatal(err) // nothing that this node stores is to be trusted (S6)
+		o.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
 	}
 	if err != nil {
 		return err
@@ -211,7 +218,8 @@ func (c *collector) walk() (err error) {
 	}}
 	p.finished = !more
 	if p.finished && !p.initial.OldCounted {
-		item.Counted, item.Missing = true, p.old-p.initial.Old // or a little more, because of writes during the pass
+		// Writes during the pass can make this correction slightly inaccurate.
+		item.Counted, item.Missing = true, p.old-p.initial.Old
 	}
 	if len(garbage.Keys) == 0 && !item.Counted {
 		item.Done(nil)
@@ -221,7 +229,8 @@ func (c *collector) walk() (err error) {
 	return nil
 }
 
-// endPiece ends the present piece. The next one begins at a key.
+// endPiece finishes the current piece, and marks it for compaction if at least an eighth of it was
+// deleted. The next piece starts at the key next.
 func (p *pass) endPiece(next []byte) {
 	if p.freed >= p.walk.Bytes/8 && p.freed > 0 {
 		p.toCompact = &base.Span{Start: p.remaining.Start, End: next}
@@ -234,8 +243,8 @@ func (p *pass) endPiece(next []byte) {
 	p.walk, p.freed, p.remaining.Start = nil, 0, next
 }
 
-// compactPiece returns the disk space of the last piece. That may take a minute, so close does not wait for
-// it.
+// compactPiece compacts the last finished piece to reclaim its disk space. That can take a minute,
+// so it releases c.mu meanwhile and close does not wait for it.
 func (c *collector) compactPiece() error {
 	span := c.pass.toCompact
 	if span == nil {
@@ -254,7 +263,7 @@ func (c *collector) end() {
 	c.pass = nil
 }
 
-// close ends the pass under way and allows no more.
+// close aborts the current pass and prevents further ones.
 func (c *collector) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -49,8 +49,8 @@ func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
 	}
 }
 
-// K8: once the horizon has passed old versions, every replica deletes them, also if nobody writes
-// any more.
+// K8: once the GC threshold has passed old versions, every replica deletes them, even if the range
+// gets no more writes.
 func TestGCDeletesOldVersionsOnEveryReplica(t *testing.T) {
 	keepHistory(t, 300*time.Millisecond)
 	c := newCluster(t, 3, func(o *Options) {
@@ -88,8 +88,8 @@ func TestGCDeletesOldVersionsOnEveryReplica(t *testing.T) {
 	}
 }
 
-// Nobody knows how many old versions a range has after a split, or if an earlier release wrote it.
-// A pass counts them, also if none of them can go.
+// The amount of old versions is unknown after a split, and in data written by an earlier release. A
+// pass counts them, even if none can be collected.
 func TestOldVersionsAreCounted(t *testing.T) {
 	c := newCluster(t, 1, func(o *Options) {
 		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 20}
@@ -133,8 +133,8 @@ func TestOldVersionsAreCounted(t *testing.T) {
 	counted(10)
 }
 
-// Whenever the power is cut, the keys are as they were written, deleted ones stay deleted, and the
-// state record knows what is left.
+// After a power cut at any point, keys have their written values, deleted keys stay deleted, and
+// the state record counts the remaining old versions correctly.
 func TestGCSurvivesPowerCuts(t *testing.T) {
 	keepHistory(t, time.Millisecond)
 	c := newCluster(t, 1, func(o *Options) {
@@ -190,8 +190,8 @@ func (c *cluster) remove(k string) base.Timestamp {
 	return res.Timestamp
 }
 
-// One key that is overwritten again and again takes little disk space, as long as the horizon
-// follows.
+// A key that is constantly overwritten uses little disk space, as long as the GC threshold keeps
+// advancing.
 func TestGCBoundsSizeOfOverwrittenKey(t *testing.T) {
 	keepHistory(t, time.Millisecond)
 	disk, err := engine.OpenPebble("db", engine.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
@@ -228,7 +228,8 @@ func TestGCBoundsSizeOfOverwrittenKey(t *testing.T) {
 	}
 }
 
-// K8: the newest versions of when a read began may be gone once the horizon has passed them.
+// K8: the versions that were newest when a read began may be collected once the GC threshold passes
+// them.
 func TestNewestReadRestartsWhenGCThresholdPassesIt(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -247,8 +248,8 @@ func TestNewestReadRestartsWhenGCThresholdPassesIt(t *testing.T) {
 	}
 }
 
-// K8: a replica that lags keeps the versions by which the commands that it has yet to apply may
-// find an earlier try of theirs. So it goes by the clock of its own state, whatever the time is.
+// K8: a lagging replica must keep the versions that its unapplied commands need for request
+// deduplication. It therefore collects by its own range clock, not by the current time.
 func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -264,7 +265,7 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 	}
 }
 
-// A transaction that has locks may yet write below the horizon.
+// A transaction that holds locks may still commit below the GC threshold.
 func TestVersionsStayAboveTheOldestLock(t *testing.T) {
 	v := &replica.Visible{
 		GCThreshold: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900),

@@ -6,17 +6,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// OpenEvent is an event that is due and waits for the decision about its guard.
+// OpenEvent is a due event whose guard has not been evaluated yet.
 type OpenEvent struct {
 	Partition base.PartitionID
 	Position  base.Position
-	OnlyIf    []byte // see mvcc.Guard
+	OnlyIf    []byte // the encoded guard; see mvcc.Guard
 }
 
-// OpenEvents calls fn with the events of a range that wait for such a decision, until fn returns
-// false. It finds none if another node orders the range. The range's clock may be ahead of the
-// oracle, and then events wait for that: so all timestamps below their due time are taken, and
-// whatever was written before they were due counts.
+// OpenEvents calls fn for each due event of a range whose guard is undecided, until fn returns
+// false. It finds none unless this node leads the range.
+//
+// The range clock may run ahead of the oracle, so an event is included only once the oracle has
+// also reached its due time. No timestamp below the due time can be issued after that, so the guard
+// sees everything that was written before the event fell due.
 func (s *Store) OpenEvents(r base.RangeID, fn func(OpenEvent) bool) error {
 	if v := s.Replica(r); v == nil || !v.Serving {
 		return nil

@@ -16,13 +16,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// handlers answer calls about this node's replicas.
+// handlers serves the RPCs that concern this node's replicas.
 type handlers struct {
 	store *Store
 	peers *rpc.Peers
 }
 
-// register makes the handlers answer their methods from now on.
+// register installs the RPC handlers.
 func (h handlers) register() {
 	p := h.peers
 	p.HandleReplication(h.replicated)
@@ -48,8 +48,8 @@ func (h handlers) register() {
 	p.Handle(wire.MethodSessionClose, h.closeSession)
 }
 
-// replicated takes a message of another replica to one of this node. Lost messages are sent
-// again.
+// replicated routes a replication message to the local replica. It may drop the message, because
+// the replication protocol resends lost messages.
 func (h handlers) replicated(m *replication.Message) {
 	if m.Snapshot != nil {
 		h.store.snapshots.Arrived(m)
@@ -71,7 +71,7 @@ func (h handlers) replicated(m *replication.Message) {
 }
 
 func (h handlers) propose(from base.NodeID, c *wire.Call, done rpc.Done) {
-	// A command that does not parse would stop every replica when applied.
+	// Validate the command first: a malformed one would stop every replica that applies it.
 	if _, err := command.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
@@ -91,7 +91,8 @@ func (h handlers) readIndex(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		Done: func(reply wire.ReadIndexReply, err error) { done(reply.Append(nil), h.store.redirect(err, c.Range)) }})
 }
 
-// read serves a whole read for a node without a replica.
+// read serves a complete read, including the read index step, for a node that has no replica of the
+// range.
 func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.ReadRequest
 	if err := m.Decode(c.Body); err != nil {
@@ -168,8 +169,8 @@ func (h handlers) remove(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// fence has a replica take no part in its chain any more, and answers once that is durable. The
-// chain's writes wait for the answer.
+// fence makes a replica stop participating in its chain, and responds once that is durable. Writes
+// to the chain are stalled until then.
 func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Fence
 	err := m.Decode(c.Body)
@@ -183,7 +184,7 @@ func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.awaitFence(c.Range, m.Epoch, h.peers.Deadline(c), done)
 }
 
-// fencePollInterval is the time between two looks whether a fence is durable.
+// fencePollInterval is how often awaitFence checks whether a fence is durable.
 const fencePollInterval = 2 * time.Millisecond
 
 func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, done rpc.Done) {
@@ -193,8 +194,8 @@ func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, do
 	case !v.Place.Active && v.Place.Epoch >= epoch:
 		done(nil, nil)
 	case h.store.Clock().Mono() >= until:
-		done(nil, fault.New(fault.Busy, "the replica of range %d still takes part in epoch %d",
-			id, epoch).OnRange(id).WithRemedy("ask again"))
+		done(nil, fault.New(fault.Busy, "the replica of range %d has not yet stopped participating in chain epoch %d",
+			id, epoch).OnRange(id).WithRemedy("retry the request"))
 	default:
 		h.store.opts.After(fencePollInterval, func() { h.awaitFence(id, epoch, until, done) })
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// A command that this version does not know would stop every replica that applies it, so
-// an orderer never appends it.
+// A command that this version does not know would stop every replica that applies it, so the leader
+// never appends it.
 func TestUnknownCommandsAreNotAppended(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -36,8 +36,8 @@ func TestUnknownCommandsAreNotAppended(t *testing.T) {
 	}
 }
 
-// A node that cannot serve a request says which ranges it knows: the asked one, and those that hold
-// the asked keys here (R5).
+// A node that cannot serve a request returns routing hints: the target range, and the local ranges
+// that contain the requested keys (R5).
 func TestErrorsNameTheRanges(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node that stops hands its ranges over at once, keeps none that is given to it later, and
-// is needed until it has answered what it appended. What it did not append surely was not
-// done.
+// A stopping node transfers its leaderships immediately and keeps none that it receives later. It
+// is needed until the writes that it appended have completed. Writes that it did not append fail
+// definitely.
 func TestHandOver(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -66,8 +66,8 @@ func TestHandOver(t *testing.T) {
 	}
 }
 
-// Writes go on while a replica that has just restarted is asked to take over: it would
-// ignore that for as long as it may have promised.
+// Writes continue when the transfer target has just restarted. Such a replica would ignore the
+// transfer for as long as a vote lease from before its restart may be valid.
 func TestARestartedReplicaIsNotAskedToTakeOver(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()

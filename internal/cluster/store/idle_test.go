@@ -142,8 +142,8 @@ func (n *stillNode) run() (busy bool) {
 	return busy || len(in) > 0
 }
 
-// BenchmarkIdleRanges measures the work of one node for idle ranges, a third of which it leads,
-// in a second of their time.
+// BenchmarkIdleRanges measures the work that one node does per simulated second for idle ranges, a
+// third of which it leads.
 func BenchmarkIdleRanges(b *testing.B) {
 	const ranges = 1500
 	c := newStill(b, ranges, nil)
@@ -174,8 +174,8 @@ func TestMemoryOfIdleRanges(t *testing.T) {
 	}
 }
 
-// TestLogsOfManyRangesShareMemory writes to a thousand ranges while the disk of a node stands
-// still. Its memory stays within the shares, and it catches up afterwards.
+// TestLogsOfManyRangesShareMemory writes to a thousand ranges while one node's disk is stalled. The
+// node stays within its memory pools, and catches up afterwards.
 func TestLogsOfManyRangesShareMemory(t *testing.T) {
 	const ranges, size = 1000, 4 << 10
 	unsaved, recent := admission.NewPool(1<<20), admission.NewPool(1<<20)
@@ -246,8 +246,8 @@ func publishEnvelope(t *testing.T, d *base.RangeDescriptor, size int) []byte {
 	return env
 }
 
-// Entries that wait for a worker count as unsaved, so a node whose workers are stuck does not pile
-// up what the leaders of its ranges send.
+// Entries that wait for a worker count as unsaved, so a node with stuck workers does not accumulate
+// unlimited entries from leaders.
 func TestEntriesDoNotPileUpBeforeAWorker(t *testing.T) {
 	const ranges, size = 60, 1 << 20
 	unsaved := admission.NewPool(4 << 20)

@@ -21,9 +21,9 @@ func (m *member) loseDisks() {
 	m.instance++
 }
 
-// A node that lost its disks holds none of its replicas again, whoever asks for that: it would vote
-// and acknowledge anew what it has forgotten. Its ranges take the lost replica out and make a new
-// one there.
+// A node that has lost its disks never recreates its former replicas, because they would have
+// forgotten their votes and acknowledgements. Each range removes the lost replica and creates a new
+// one on the node.
 func TestALostReplicaIsReplaced(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -79,7 +79,7 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 	lost.wants("a", "4")
 }
 
-// One store without the other is damage.
+// The loss of only one of the two stores is reported as corruption.
 func TestLostStoreIsDetected(t *testing.T) {
 	for _, store := range []string{"log", "state"} {
 		t.Run(store, func(t *testing.T) {
@@ -103,8 +103,9 @@ func TestLostStoreIsDetected(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if err := m.open(); fault.KindOf(err) != fault.Corrupt ||
-				!strings.Contains(err.Error(), "the "+store+" store holds nothing of range 1") {
+			other := map[string]string{"log": "state", "state": "log"}[store]
+			want := "range 1 is in the " + other + " store but missing from the " + store + " store"
+			if err := m.open(); fault.KindOf(err) != fault.Corrupt || !strings.Contains(err.Error(), want) {
 				t.Errorf("opened: %v", err)
 			}
 		})

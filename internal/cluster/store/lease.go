@@ -8,22 +8,24 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Lease lets the replicas of chains on a node serve reads without asking others. Placement grants
-// it in its answer to a report of the node, and puts nobody out of a chain while it lasts.
+// Lease allows a node's chain replicas to serve reads without contacting other nodes (C4).
+// Placement grants it in the response to a heartbeat, and does not remove a replica from its chain
+// while that replica could still serve reads under the lease.
 type Lease struct {
-	Sent   clock.Mono // when the node sent the report
+	Sent   clock.Mono // when the node sent the heartbeat
 	Until  clock.Mono
-	Except []base.RangeID // which it does not cover
+	Except []base.RangeID // ranges that the lease does not cover
 }
 
-// lease is the last one that the node got.
+// lease holds the node's most recent Lease.
 type lease struct {
 	last   atomic.Pointer[Lease]
 	steady clock.Steady
 }
 
-// current returns the lease; nil if there is none, or if the clock did not go on since it began.
-// Read the clock before.
+// current returns the most recent lease, which may have expired. It returns nil if there is none,
+// or if the node has been paused since the lease began. The caller must read the clock first,
+// because that is what detects a pause.
 func (l *lease) current() *Lease {
 	if last := l.last.Load(); last != nil && l.steady.Since(last.Sent) {
 		return last
@@ -31,7 +33,8 @@ func (l *lease) current() *Lease {
 	return nil
 }
 
-// of returns the lease as far as it covers a range, for effect.Start.
+// of returns a function that reports the node's lease if it covers range r, and zeros otherwise.
+// See replication.Start.
 func (l *lease) of(r base.RangeID) func() (sent, until clock.Mono) {
 	return func() (sent, until clock.Mono) {
 		if last := l.current(); last != nil && !slices.Contains(last.Except, r) {

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// C4: a node that was paused does not know whether its lease is over, and its clock may say that it
-// lasts.
+// C4: a node that was paused cannot know whether its lease has expired, because its clock may have
+// stopped too.
 func TestAPausedNodeHoldsNoLease(t *testing.T) {
 	var leaps clock.Leaps
 	l := lease{steady: leaps.Steady}

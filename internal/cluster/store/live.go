@@ -9,18 +9,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// countTimeout bounds the command that ends a count of live bytes.
+// countTimeout is the deadline for proposing the result of a count of live bytes.
 const countTimeout = 5 * time.Second
 
-// liveCounter counts the live bytes of ranges that this node orders, one range at a time, in the
-// background. They are unknown in a new range and after a split.
+// liveCounter counts the live bytes (keys and their newest values) of the ranges that this node
+// leads, one range at a time, in the background. The number is unknown for a new range and after a
+// split.
 type liveCounter struct {
 	busy   sync.Mutex // held during a count
 	closed atomic.Bool
 }
 
-// begin counts the live bytes of a range, unless another count is under way. If it fails, the next
-// call begins anew.
+// begin starts counting the live bytes of a range, unless another count is in progress. If the
+// count fails, the next call starts over.
 func (c *liveCounter) begin(s *Store, r base.RangeID) {
 	if !c.busy.TryLock() {
 		return
@@ -40,7 +41,7 @@ func (c *liveCounter) begin(s *Store, r base.RangeID) {
 	})
 }
 
-// close ends the count under way and allows no more.
+// close aborts the count in progress and prevents further ones.
 func (c *liveCounter) close() {
 	c.closed.Store(true)
 	c.busy.Lock()

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A range that is being restored refuses to hear how many live bytes it has. So nobody counts them
-// before it opens.
+// A range that is being restored rejects a count of its live bytes, so counting starts only after
+// the restore.
 func TestLiveBytesAreCountedAfterARestore(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()

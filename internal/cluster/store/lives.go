@@ -11,14 +11,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// protocolSwitcher lets replicas pass from one protocol to the next. It implements replica.Lives.
+// protocolSwitcher implements replica.ProtocolSwitcher, which replicas use to change their
+// replication protocol.
 type protocolSwitcher struct {
 	*Store
 	flushing sync.Mutex // held during a flush
 	closed   bool
 }
 
-// Flush implements replica.Lives. A full disk only delays it.
+// Flush implements replica.ProtocolSwitcher. If the disk is full, it retries every second.
 func (l *protocolSwitcher) Flush(r base.RangeID) {
 	l.opts.After(0, func() {
 		l.flushing.Lock()
@@ -41,8 +42,10 @@ func (l *protocolSwitcher) Machine(st *command.State, hs replication.HardState) 
 	return l.machine(st, hs, false)
 }
 
-// machine returns the machine of a replica, by the protocol of its range.
-func (l *protocolSwitcher) machine(st *command.State, hs replication.HardState, restarted bool) (replica.Machine, error) {
+// machine creates a replica's replication protocol instance, as specified by its range descriptor.
+func (l *protocolSwitcher) machine(
+	st *command.State, hs replication.HardState, restarted bool,
+) (replica.Machine, error) {
 	d, o := &st.Descriptor, &l.opts
 	newMachine, err := o.Machines.of(d)
 	if err != nil {
@@ -64,7 +67,7 @@ func (l *protocolSwitcher) machine(st *command.State, hs replication.HardState, 
 	})
 }
 
-// close waits for the flush under way and allows no more.
+// close waits for any flush in progress and prevents further ones.
 func (l *protocolSwitcher) close() {
 	l.flushing.Lock()
 	defer l.flushing.Unlock()

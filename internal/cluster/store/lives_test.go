@@ -71,7 +71,7 @@ func (c *chained) tell(m *member) {
 	}
 }
 
-// A range goes from one protocol to the other and back, and keeps what was written.
+// A range switches to the other protocol and back without losing data.
 func TestARangeChangesItsProtocol(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "0")
@@ -86,8 +86,8 @@ func TestARangeChangesItsProtocol(t *testing.T) {
 	c.wantEverywhere("a", "4")
 }
 
-// A node may lose its power at every step of a change. It knows afterwards what it had promised,
-// and goes on.
+// A node may lose power at any step of a protocol switch. After the restart it remembers what it
+// had reported, and completes the switch.
 func TestAChangeOfProtocolSurvivesPowerCuts(t *testing.T) {
 	for _, to := range []base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
 		t.Run(to.String(), func(t *testing.T) {
@@ -143,7 +143,7 @@ func (d *fullDisk) Flush() error {
 	return d.Engine.Flush()
 }
 
-// A change of protocol waits for space on the disk, and the node goes on.
+// A protocol switch waits for disk space, and the node keeps running.
 func TestAChangeOfProtocolWaitsForSpace(t *testing.T) {
 	c, disk := newChain(t), &fullDisk{}
 	m, opts := c.members[2], c.opts

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// locks answers which locks transactions have in the ranges that this node orders.
+// locks returns the oldest transaction locks in the ranges that this node leads.
 func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	req := new(wire.LocksRequest)
 	if err := req.Decode(c.Body); err != nil {
@@ -35,7 +35,7 @@ func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// oldestLocks collects locks, and keeps only the oldest ones.
+// oldestLocks accumulates locks, and keeps only the oldest ones, up to limit.
 type oldestLocks struct {
 	wire.Locks
 	limit int
@@ -64,7 +64,8 @@ func (o *oldestLocks) visit(s *Store, d *base.RangeDescriptor, req *wire.LocksRe
 
 func (o *oldestLocks) trim() { o.List = wire.Oldest(o.List, o.limit) }
 
-// parts answers what the ranges that this node orders know of parts of transactions.
+// parts returns the state of the requested transaction parts, as recorded in the ranges that this
+// node leads. A part is a two-phase transaction's share of one range.
 func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	req := new(wire.PartsRequest)
 	if err := req.Decode(c.Body); err != nil {

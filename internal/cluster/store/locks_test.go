@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// A node tells the oldest locks in its ranges and what they know of transactions, and that question
-// changes nothing.
+// A node reports the oldest locks in its ranges and the recorded state of transactions. These
+// queries have no side effects.
 func TestLocksHandlerReportsOldestLocks(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()

@@ -45,9 +45,9 @@ func (b *stepsBatch) Commit(sync bool) error {
 	return b.Batch.Commit(sync)
 }
 
-// A follower gets a snapshot that holds a split, and loses its power at any step. What it had
-// behind the range's new end may then still be on its disk. The new range, which owns those keys,
-// never shows it.
+// A follower installs a snapshot that includes a split, and loses power at any step. Its old data
+// beyond the range's new end may remain on disk, but the new range that owns those keys never
+// exposes it.
 func TestACrashWhileASnapshotShrinksARange(t *testing.T) {
 	for step := int64(1); step <= 6; step++ {
 		t.Run(fmt.Sprintf("before write %d", step), func(t *testing.T) {

@@ -27,8 +27,8 @@ func (c *cluster) changeMembers(r base.RangeID, to func([]base.ReplicaDescriptor
 	})
 }
 
-// A node that has nothing gets a replica and takes the place of another one. Then the range needs
-// only the nodes that it is on.
+// An empty node gets a replica that replaces another one. Afterwards the range depends only on its
+// current nodes.
 func TestAReplicaMoves(t *testing.T) {
 	c := newCluster(t, 4, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1, 2, 3, 4))

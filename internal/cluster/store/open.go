@@ -17,7 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// add makes a replica whose state is saved, and gives it to its worker.
+// add creates a replica from a state that is already durable, and assigns it to its worker.
 func (s *Store) add(st *command.State, hs replication.HardState, restarted bool) error {
 	rep, err := s.newReplica(st, hs, restarted)
 	if err != nil {
@@ -59,7 +59,8 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 	return replica.New(o), nil
 }
 
-// unsaved returns the share in which the entries of a range take room until they are saved.
+// unsaved returns the memory pool for a range's entries that are not yet in the log store. It
+// returns nil (no limit) for the system range.
 func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 	if r == base.SystemRange {
 		return nil
@@ -67,13 +68,14 @@ func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 	return s.opts.Unsaved
 }
 
-// keepEntries returns how many applied entries the next log keeps for slow followers. The log store
-// holds the place of each in memory, so nodes with many replicas keep fewer: about a million in
-// all.
+// keepEntries returns how many applied entries a newly opened replica keeps in its log for slow
+// followers. The log store keeps the position of every entry in memory, so nodes with many replicas
+// keep fewer per log: about a million in total.
 func keepEntries(replicas int) uint64 { return uint64(min(max((1<<20)/(replicas+1), 128), 4096)) }
 
-// own returns the replica of a range that belongs here. A replica of an earlier instance of this
-// node does not: it may have voted and acknowledged entries, and nobody here remembers.
+// own returns this node's replica in a range descriptor. It fails if the replica belonged to an
+// earlier instance of this node, because that replica may have cast votes and acknowledged entries
+// that this instance does not remember.
 func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	r, ok := d.ReplicaOn(s.opts.Node)
 	if !ok {
@@ -86,9 +88,10 @@ func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	return r, nil
 }
 
-// CreateReplica makes this node's replica of a new range, which stood in the catalogue as
-// of then, if it does not exist yet and was never removed. It is durable on return (S3). The
-// replica that the descriptor names first campaigns at once.
+// CreateReplica creates this node's replica of a new range, unless the replica already exists or
+// has been removed. asOf is the timestamp at which d was read from the catalogue. The replica is
+// durable when CreateReplica returns (S3). The first replica in the descriptor campaigns
+// immediately.
 func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error {
 	own, err := s.own(&d)
 	if err != nil {
@@ -99,10 +102,12 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 		return snapshotStore{s}.follow(&d, own)
 	}
 	if !command.First(&d) {
-		return fault.New(fault.Invalid, "range %d has changed since it was made: a new replica of it needs a snapshot",
+		return fault.New(fault.Invalid,
+			"range %d has changed since it was created, so a new replica must start from a snapshot",
 			d.Range).OnRange(d.Range)
 	}
-	// Before anything is on disk, from where every start would bring it back.
+	// Check that the protocol is supported before writing anything. Otherwise every restart would
+	// try to reopen the replica.
 	if _, err := s.opts.Machines.of(&d); err != nil {
 		return err
 	}
@@ -122,7 +127,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	}
 	if asOf < forgotten && !plant.On(plant.OrderOutdated) {
 		return fault.New(fault.Invalid,
-			"the order to create a replica of range %d is older than what this node knows of removed replicas",
+			"the request to create a replica of range %d is stale: it predates this node's record of removed replicas",
 			d.Range).OnRange(d.Range)
 	}
 	st := &command.State{Descriptor: d, Replica: own.Replica, Applied: command.FirstMark, OldEpoch: d.SpanEpoch}
@@ -152,15 +157,16 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	return nil
 }
 
-// follow has this node's replica of a chain install a record. If the replica is new, it begins with
-// a snapshot of the tail, and installs the next record that comes.
+// follow passes placement's latest record of a chain to this node's replica. If the replica does
+// not exist yet, follow requests a snapshot from the tail instead. The replica starts from that
+// snapshot and installs the next record that it receives.
 func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
 	if v := s.Replica(d.Range); v != nil && v.Replica == own.Replica {
 		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(d)})
 	}
 	if own.Role != base.RoleSyncing {
 		return fault.New(fault.Invalid,
-			"the chain of range %d has gone on since it was made: a new replica of it needs a snapshot",
+			"the chain of range %d has changed since it was created, so a new replica must start from a snapshot",
 			d.Range).OnRange(d.Range)
 	}
 	if err := s.mayBegin(d.Range, own.Replica); err != nil {

@@ -14,30 +14,32 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// pendingMessages keeps what other replicas say to those that are not here yet. Mostly a split makes such a
-// replica a moment later. It then answers the request for its vote at once, so that the new range
-// has a leader within round trips.
+// pendingMessages buffers replication messages for replicas that do not exist on this node yet.
+// Usually a split is about to create the replica. It can then respond to a buffered vote request
+// immediately, so the new range elects a leader within a few round trips.
 type pendingMessages struct {
 	mu     sync.Mutex
 	ranges map[base.RangeID]pendingMessage
 }
 
-// pendingMessage is the last message for a range.
+// pendingMessage is the most recent message for one range.
 type pendingMessage struct {
-	message *replication.Message // nil if it had entries, which take memory and come again
+	message *replication.Message // nil if it carried entries, which are large and will be resent
 	at      clock.Mono
-	since   clock.Mono // when the first one came, or when the node last asked for a snapshot
+	since   clock.Mono // when the first message arrived, or a snapshot was last requested
 }
 
 const (
-	// maxPendingRanges bounds the ranges in early.
+	// maxPendingRanges limits the number of ranges in pendingMessages.
 	maxPendingRanges = 1024
-	// maxGapFactor is how many times as long as a message counts the next one may take. Those who stand
-	// for election in vain ask again after up to two election timeouts.
+	// maxGapFactor is the longest gap between two messages, as a multiple of their TTL, for which
+	// they still count as one series. A candidate that loses an election retries after up to two
+	// election timeouts.
 	maxGapFactor = 4
 )
 
-// keep keeps a message for so long. It returns true if messages have come for longer than that.
+// keep buffers a message for ttl. It returns true, at most once per ttl, if messages for the range
+// have been arriving for longer than ttl.
 func (e *pendingMessages) keep(now clock.Mono, m *replication.Message, ttl time.Duration) (overdue bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -66,7 +68,8 @@ func (e *pendingMessages) keep(now clock.Mono, m *replication.Message, ttl time.
 	return overdue
 }
 
-// take returns the message for a range that came within the time long; nil if there is none.
+// take removes and returns the buffered message for a range. It returns nil if there is none, or if
+// it is older than ttl.
 func (e *pendingMessages) take(now clock.Mono, r base.RangeID, ttl time.Duration) *replication.Message {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -78,9 +81,10 @@ func (e *pendingMessages) take(now clock.Mono, r base.RangeID, ttl time.Duration
 	return last.message
 }
 
-// missingReplica takes a message for a replica that is not here. If no split makes it soon, the range
-// lacks a replica: the split was part of a snapshot, or the order to create the range came too
-// late. Then the node asks the sender for a snapshot, from which the replica begins.
+// missingReplica handles a message for a replica that does not exist on this node. If no split
+// creates the replica within an election timeout, none is coming: either the split reached this
+// node inside a snapshot, or the request to create the range arrived too late. The node then asks
+// the sender for a snapshot, from which it creates the replica.
 func (h handlers) missingReplica(m *replication.Message) {
 	s := h.store
 	if !s.pending.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
@@ -91,11 +95,12 @@ func (h handlers) missingReplica(m *replication.Message) {
 		func([]byte, error) {})
 }
 
-// mayBegin returns why a replica that is not here may not begin here; nil if it may.
+// mayBegin returns an error if a replica must not be created on this node because it has a
+// tombstone.
 func (s *Store) mayBegin(r base.RangeID, id base.ReplicaID) error {
 	gone, err := s.opts.Log.HasTombstone(logstore.Tombstone{Range: r, Replica: id})
 	if err == nil && gone {
-		err = fault.New(fault.Invalid, "replica %d of range %d was removed for good", id, r).OnRange(r)
+		err = fault.New(fault.Invalid, "replica %d of range %d was permanently removed", id, r).OnRange(r)
 	}
 	return err
 }
@@ -123,7 +128,7 @@ func (h snapshotStore) claimFor(st *command.State, id base.ReplicaID) error {
 	if err := h.spans.claim(d.Range, d.Span); err != nil {
 		return err
 	}
-	if err := h.mayBegin(d.Range, id); err != nil { // asked once no removal is under way
+	if err := h.mayBegin(d.Range, id); err != nil { // check after claiming, so no removal is in progress
 		h.spans.release(d.Range)
 		return err
 	}
@@ -143,14 +148,14 @@ func (h snapshotStore) Begin(st *command.State, id base.ReplicaID, files replica
 		err = files.Install(command.EncodeState(nil, &first))
 	}
 	if err != nil {
-		h.opts.Fatal(err) // the disk failed (S6)
+		h.opts.Fatal(err) // the disk has failed (S6)
 		return
 	}
 	h.begin(&first, false)
 }
 
-// prepareLog makes the log of a claimed range exist before its state does. A state without a log
-// would mean after a crash that the log store was lost.
+// prepareLog creates the log of a claimed range before its state is installed. After a crash,
+// recovery would interpret a state without a log as a lost log store.
 func (h snapshotStore) prepareLog(r base.RangeID) error {
 	log := h.opts.Log.Log(r)
 	if log.Exists() {

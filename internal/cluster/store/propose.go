@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Propose asks the local replica of a range to order a command; see replica.Proposal. from is the
-// node through which a client sent it; 0 if no client did. It holds a part of the share for
-// proposals until it is answered.
+// Propose submits a command to the local replica of a range; see replica.Proposal. from is the node
+// that received the command from a client, or 0 for an internal command. The command holds memory
+// from Options.Proposals until done is called.
 func (s *Store) Propose(
 	from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error),
 ) {
@@ -21,20 +21,20 @@ func (s *Store) Propose(
 		return
 	}
 	if err := s.disk.Scarce(r); err != nil && command.Grows(env) {
-		if v := s.Replica(r); v != nil && v.IsLeader { // at a follower another node's disk counts
+		if v := s.Replica(r); v != nil && v.IsLeader { // a follower redirects instead: the leader's disk decides
 			done(command.Result{}, err)
 			return
 		}
 	}
 	held := s.opts.Proposals
-	if r == base.SystemRange { // of the cluster itself, and few
+	if r == base.SystemRange { // the cluster's own writes are few, and exempt from the limit
 		held = nil
 	}
 	size := proposalCopies*len(env) + proposalOverheadBytes
 	if !held.Take(size) {
-		done(command.Result{}, fault.New(fault.Busy, "the memory of node %d that is for proposals is used up",
+		done(command.Result{}, fault.New(fault.Busy, "node %d has reached its memory limit for in-flight writes",
 			s.opts.Node).OnRange(r).
-			WithRemedy("back off and try again, or give the node more memory with --memory"))
+			WithRemedy("back off and retry, or give the node more memory with --memory"))
 		return
 	}
 	onResult := func(res command.Result, err error) {
@@ -52,13 +52,13 @@ func (s *Store) Propose(
 	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, Done: onResult})
 }
 
-// maxCommand is the greatest length of a command. It leaves room for the rest of the message that
-// takes the command to a follower.
+// maxCommand is the maximum size of a command in bytes. It leaves space for the rest of the message
+// that carries the command to a follower.
 const maxCommand = transport.MaxMessage - 64<<10
 
-// proposalCopies is how many times a command is in memory until it is applied: as it came,
-// in the batch for the log, and in the frames to two followers.
+// proposalCopies is the number of copies of a command in memory until it is applied: the original,
+// one in the log batch, and one in the frame for each of two followers.
 const proposalCopies = 4
 
-// proposalOverheadBytes is about the memory that a proposal takes besides its command.
+// proposalOverheadBytes estimates the memory that a proposal uses in addition to its command.
 const proposalOverheadBytes = 1 << 10

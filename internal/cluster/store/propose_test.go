@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Followers could never get a command that no message carries.
+// A command that does not fit into a message could never reach the followers.
 func TestOversizedCommandIsRejectedImmediately(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	_, err := await(t, func(done func(command.Result, error)) {
@@ -25,7 +25,7 @@ func TestOversizedCommandIsRejectedImmediately(t *testing.T) {
 	}
 }
 
-// Answers above what one message may carry reach the caller, of writes and of reads.
+// Responses to reads and writes reach the caller even if they exceed the maximum message size.
 func TestLargeResponsesReachCaller(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()

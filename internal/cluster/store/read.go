@@ -17,15 +17,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// maxLagWait is how long a read waits for a replica that lags, at most. A healthy one hears within
-// a few milliseconds what is committed, and with the next heartbeat of the leader if that message
-// got lost.
+// maxLagWait is the longest time that a read waits for a lagging replica to catch up. A healthy
+// follower learns the commit index within a few milliseconds or, if that message is lost, from the
+// leader's next heartbeat.
 const maxLagWait = 300 * time.Millisecond
 
-// Allow gets a barrier from the node that knows it, which is the range's orderer or, for the newest
-// versions, whoever learns first what is committed. It calls done once the local replica has
-// applied up to there. If that takes too long, the replica counts as behind, and the next try
-// should go to another one.
+// Allow obtains a read index, and calls done once the local replica has applied up to it. The read
+// index comes from the range's leader or, for a read of the newest versions in a chain, from the
+// tail. If the local replica takes too long to catch up, it is marked as behind, and the caller
+// should retry on another replica.
 func (s *Store) Allow(
 	r base.RangeID, leader base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
 ) {
@@ -43,7 +43,7 @@ func (s *Store) Allow(
 		return
 	}
 	if s.Level() < command.TwophaseLevel {
-		b.Spans = nil // the orderer may not know them
+		b.Spans = nil // the leader may run a version that does not support spans
 	}
 	body := (&wire.ReadIndex{At: b.At, Newest: b.Newest, Spans: b.Spans}).Append(nil)
 	s.opts.Peers.Call(leader, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()),
@@ -57,13 +57,14 @@ func (s *Store) Allow(
 				return
 			}
 			now := s.opts.Clock.Mono()
-			until := now.Add(min(maxLagWait, b.Until.Sub(now)/3)) // so there is time for another replica
+			until := now.Add(min(maxLagWait, b.Until.Sub(now)/3)) // leave time to retry on another replica
 			s.Submit(r, &replica.Wait{Mark: m.Mark, Until: until, Done: func(err error) {
 				if v != nil && fault.KindOf(err) == fault.Deadline {
 					v.Clean.Missed(m.Mark)
-					err = fault.New(fault.Deadline, "the replica of range %d on node %d lacks the latest writes",
+					err = fault.New(fault.Deadline,
+						"the replica of range %d on node %d is lagging and has not applied the latest writes",
 						r, s.opts.Node).OnRange(r).
-						WithRemedy("read through another node, or try again")
+						WithRemedy("read through another node, or retry")
 				}
 				noteFresh(v, sent, err)
 				done(m.At, err)
@@ -71,16 +72,17 @@ func (s *Store) Allow(
 		})
 }
 
-// noteFresh notes that a replica has applied up to where a barrier of this time said, unless that
-// failed.
+// noteFresh records, if err is nil, that a replica has applied everything that was committed when
+// its read index request was sent. Bounded-staleness reads rely on this.
 func noteFresh(v *replica.Visible, sent clock.Mono, err error) {
 	if err == nil && v != nil {
 		v.Clean.NewestAt(sent)
 	}
 }
 
-// Serve evaluates a read on the local replica, as ReadLocal does, and says how if it is asked to.
-// The path is that of replica.Visible.AtOnce.
+// Serve evaluates a read on the local replica like ReadLocal, and counts it by read path. If
+// m.Explain is set, the reply also describes how the read was served. path is the result of
+// replica.Visible.AtOnce.
 func (s *Store) Serve(
 	reserve func(bytes int) error, r base.RangeID, m *wire.ReadRequest, at base.Timestamp, path wire.ReadPath,
 ) (wire.ReadReply, error) {
@@ -88,7 +90,7 @@ func (s *Store) Serve(
 	if v := s.Replica(r); v != nil {
 		path = cmp.Or(path, v.Asked(m))
 		if m.Explain {
-			info = v.Explain(s.opts.Clock.Mono, m, path) // first, because the state only gets newer
+			info = v.Explain(s.opts.Clock.Mono, m, path) // before the read, so staleness is never understated
 			info.Node = s.opts.Node
 		}
 	}
@@ -100,18 +102,20 @@ func (s *Store) Serve(
 	return reply, err
 }
 
-// ReadLocal evaluates reads on the local replica, at a timestamp that a barrier allowed and up to
-// which the replica has applied; at 0 it reads the newest versions. It runs on the caller's
-// goroutine, because versions at or below at do not change any more. ReadLocal calls room, unless
-// that is nil, before the answer grows by so many bytes, and ends with its error.
+// ReadLocal evaluates reads on the local replica at timestamp at, for which the caller must have
+// waited with Allow. If at is 0, it reads the newest versions. It runs on the caller's goroutine,
+// which is safe because versions at or below at no longer change.
+//
+// If reserve is not nil, ReadLocal calls it with a number of bytes before growing the reply by that
+// much, and fails if it returns an error.
 func (s *Store) ReadLocal(
 	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp,
 ) (wire.ReadReply, error) {
 	return s.readLocal(reserve, r, reads, at, false)
 }
 
-// readLocal is ReadLocal, and says whether the read takes what is final here (K9) instead of the
-// newest versions.
+// readLocal implements ReadLocal. If local is set, the read uses the latest timestamp whose data is
+// final on this replica (K9), instead of the newest versions, which may be locked.
 func (s *Store) readLocal(
 	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
 ) (wire.ReadReply, error) {
@@ -134,7 +138,7 @@ func (s *Store) evaluate(
 	}
 	reply := wire.ReadReply{At: at, GCThreshold: v.GCThreshold, Results: make([]mvcc.RangeResult, len(reads))}
 	if at == 0 {
-		reply.At = v.LastTimestamp // later writes have higher stamps and stay out
+		reply.At = v.LastTimestamp // excludes later writes, which have higher timestamps
 	}
 	from := storage.Reader(s.opts.Engine)
 	if v.Locks != 0 {
@@ -146,7 +150,7 @@ func (s *Store) evaluate(
 	}
 	for i := range reads {
 		if !v.Descriptor.Span.Contains(reads[i].Span) {
-			return reply, fault.New(fault.WrongRange, "range %d does not own all the keys asked for", r).OnRange(r)
+			return reply, fault.New(fault.WrongRange, "range %d does not own all of the requested keys", r).OnRange(r)
 		}
 		o := reads[i].Options
 		if readAt := cmp.Or(o.At, at); readAt != 0 && readAt < v.GCThreshold {
@@ -154,22 +158,22 @@ func (s *Store) evaluate(
 		}
 		if gap, ok := v.Gaps.Around(cmp.Or(o.At, at)); ok {
 			return reply, fault.New(fault.Compacted,
-				"revision %d is between the backup from which the keys were restored and their return",
+				"revision %d cannot be read: it lies between the backup and the restore of these keys",
 				cmp.Or(o.At, at)).
 				WithRemedy("read at revision %d or earlier, or at %d or later", gap.After, gap.Before)
 		}
 		o.At = cmp.Or(o.At, reply.At)
 		res, err := mvcc.Range(from, reads[i].Span, o, reserve)
 		if fault.KindOf(err) == fault.Corrupt {
-			s.opts.Fatal(err) // nothing that this node stores is to be trusted (S6)
+			s.opts.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
 		}
 		if err != nil {
 			return reply, err
 		}
 		reply.Results[i] = res
 	}
-	// The results may be wrong if the range lost the keys meanwhile or was destroyed, or if the
-	// horizon passed the read (K8).
+	// Validate the results. They may be wrong if, during the read, the range was split, the replica
+	// was destroyed, or the GC threshold passed the read timestamp (K8).
 	before := v
 	if v = s.Replica(r); v == nil {
 		return wire.ReadReply{}, scheduler.NotHosted(r)
@@ -185,25 +189,27 @@ func (s *Store) evaluate(
 		}
 	}
 	if before.GCThreshold < v.GCThreshold && reply.At < v.GCThreshold {
-		return s.evaluate(reserve, r, reads, at, local) // the newest versions of then may be gone
+		return s.evaluate(reserve, r, reads, at, local) // the versions just read may have been collected
 	}
 	return reply, nil
 }
 
-// checkLocks looks whether transactions that are being committed have locked what is read. One whose
-// lock is above the timestamp of the read commits above it too. checkLocks may change where and at
-// which timestamp the versions are to be read.
+// checkLocks returns an error if a two-phase transaction has locked a key in reads at or below the
+// read timestamp. Locks above that timestamp are ignored, because their transactions also commit
+// above it. checkLocks may replace the reader (*from) and the read timestamp (reply.At). If it
+// succeeds, the caller must call end after reading.
 func (s *Store) checkLocks(
 	v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool, from *storage.Reader, reply *wire.ReadReply,
 ) (end func(), err error) {
 	end = func() {}
 	switch {
-	case at != 0: // what is committed up to there no longer changes once its locks are gone
+	case at != 0: // data at or below a fixed timestamp is final once its locks are gone
 	case local && v.Settled >= v.GCThreshold:
 		reply.At = v.Settled
 		return end, nil
-		// last stamp, locks and versions must be of one moment, because a transaction commits above
-		// the stamps of its locks
+		// A read of the newest versions must take the last timestamp, the locks and the versions
+		// from one engine snapshot, because a transaction commits above the timestamps of its
+		// locks.
 	default:
 		snapshot := s.opts.Engine.NewSnapshot()
 		end = func() { _ = snapshot.Close() }
@@ -229,8 +235,9 @@ func (s *Store) checkLocks(
 	return end, err
 }
 
-// Compacted is the error of a read below the history horizon.
+// Compacted returns the error for a read below the GC threshold.
 func Compacted(at, threshold base.Timestamp) *fault.Error {
-	return fault.New(fault.Compacted, "revision %d is below the history horizon %d", at, threshold).
+	return fault.New(fault.Compacted, "revision %d has been compacted; the oldest readable revision is %d",
+		at, threshold).
 		WithRemedy("read at a later revision")
 }

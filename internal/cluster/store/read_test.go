@@ -28,8 +28,8 @@ func (e interrupted) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return e.Engine.NewIter(lower, upper)
 }
 
-// K8, R2: what a read found is not answered if the horizon passed it, or the range was split or
-// destroyed, while it read.
+// K8, R2: a read fails if, while it runs, the GC threshold passes its timestamp or the range is
+// split or destroyed.
 func TestReadFailsAfterConcurrentGCSplitOrRemoval(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -75,7 +75,7 @@ func TestReadFailsAfterConcurrentGCSplitOrRemoval(t *testing.T) {
 	}
 }
 
-// A follower serves reads that may be old by itself, if its state was the newest not too long ago.
+// A follower serves bounded-staleness reads locally if it was up to date recently enough.
 func TestBoundedReadIsServedLocallyWhileFresh(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()

@@ -7,20 +7,21 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Reads says how the replicas of a node serve reads.
+// Reads holds statistics about the reads that a node's replicas have served.
 type Reads struct {
-	Served [wire.ReadPaths]uint64 // how many, by path
-	Asked  uint64                 // how often they asked the tail of their chain; several reads share a question
-	Lease  time.Duration          // for how long chains' replicas may serve reads without asking; 0: they may not
+	Served [wire.ReadPaths]uint64 // number of reads by read path
+	Asked  uint64                 // read index requests sent to chain tails; several reads can share one
+	Lease  time.Duration          // time left on the node's lease for chain reads; 0 if it has none
 }
 
-// reads counts them. Clean reads are the reason to have chains, so counting takes no lock.
+// reads holds the counters behind Reads. They are atomic so that counting adds no lock to clean
+// reads, whose speed is the purpose of chain replication.
 type reads struct {
 	served      [wire.ReadPaths]atomic.Uint64
 	tailQueries atomic.Uint64
 }
 
-// Reads returns how the replicas have served reads since the node began.
+// Reads returns the read statistics since the node started.
 func (s *Store) Reads() Reads {
 	r := Reads{Asked: s.reads.tailQueries.Load()}
 	for p := range r.Served {

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// recover brings back the replicas found in the two stores, and deletes what is left of those that
-// were removed.
+// recover reopens the replicas found in the log store and the state store, and finishes any
+// removals that a crash interrupted.
 func (s *Store) recover() error {
 	states, err := readStates(s.state)
 	if err != nil {
@@ -34,7 +34,7 @@ func (s *Store) recover() error {
 	if err := found.checkBothStores(); err != nil {
 		return err
 	}
-	// Reopen in the order of range ids, so that a simulator can repeat the start.
+	// Reopen in range ID order, so that startup is deterministic in the simulator.
 	for _, id := range slices.Sorted(maps.Keys(states)) {
 		rep, err := s.reopen(states[id])
 		if err != nil {
@@ -46,7 +46,7 @@ func (s *Store) recover() error {
 	return nil
 }
 
-// readStates returns the states in the state store.
+// readStates returns the state records of all ranges in the state store.
 func readStates(store *statestore.Store) (map[base.RangeID]*command.State, error) {
 	records, err := store.Records()
 	if err != nil {
@@ -61,8 +61,7 @@ func readStates(store *statestore.Store) (map[base.RangeID]*command.State, error
 	return states, nil
 }
 
-// firstState returns the state with which the replica began that a log belongs to; nil if the log
-// has none.
+// firstState returns the initial replica state that is stored with a log, or nil if there is none.
 func firstState(log *logstore.Log) (*command.State, error) {
 	record, ok, err := log.Initial()
 	if err != nil || !ok {
@@ -75,16 +74,16 @@ func firstState(log *logstore.Log) (*command.State, error) {
 	return st, nil
 }
 
-// leftovers are what a start finds in the two stores, until only replicas that go on are left of
-// it.
+// leftovers holds the contents of both stores during recovery. Its methods reduce states to the
+// replicas that must be reopened.
 type leftovers struct {
 	log    *logstore.Store
 	engine engine.Engine
 	states map[base.RangeID]*command.State
 }
 
-// finishRemovals deletes the states of removed replicas. A range may have begun another replica
-// here since, with a log that has its first state.
+// finishRemovals deletes the state of every replica that has a tombstone. It keeps the range's log
+// if that belongs to a newer replica on this node, as shown by the log's initial state.
 func (l *leftovers) finishRemovals() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
@@ -112,9 +111,9 @@ func (l *leftovers) finishRemovals() error {
 	return nil
 }
 
-// addFirstStates adds the replicas that were created and never flushed: only their logs have a
-// state. The log of a removed replica says nothing: its state is deleted already, and others may
-// own what it began with.
+// addFirstStates adds the replicas that were created but never flushed, whose only state record is
+// the initial one in their log. If such a replica has a tombstone, only its log is deleted: its
+// state is already gone, and other ranges may now own parts of its initial span.
 func (l *leftovers) addFirstStates() error {
 	for _, id := range l.log.Ranges() {
 		if l.states[id] != nil {
@@ -125,7 +124,7 @@ func (l *leftovers) addFirstStates() error {
 			return err
 		}
 		if first == nil {
-			continue // never became a replica
+			continue // the replica's creation never completed
 		}
 		removed, err := l.log.HasTombstone(logstore.Tombstone{Range: id, Replica: first.Replica})
 		if err != nil {
@@ -145,15 +144,16 @@ func (l *leftovers) addFirstStates() error {
 	return nil
 }
 
-// deleteLog deletes the log of a removed replica. Only a build that deleted states first can have
-// left one, when it crashed during a removal.
+// deleteLog deletes the log of a removed replica. Such a log exists only if an earlier release,
+// which deleted the state first, crashed during a removal.
 func (l *leftovers) deleteLog(r base.RangeID) error {
 	b := l.log.NewBatch()
 	b.DeleteRange(r)
 	return b.Commit(true)
 }
 
-// reopen makes a replica from its saved state, by rule S4.
+// reopen creates a replica from its saved state, after reconciling its log with the applied index
+// (S4).
 func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	log := s.opts.Log.Log(st.Descriptor.Range)
 	replica.Begin(st, log.ProtocolEpoch())
@@ -168,16 +168,16 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	if rec.HardState != log.HardState() {
 		b.SetHardState(log, rec.HardState)
 	}
-	// The next start would come to the same, so this needs no sync of its own.
+	// No fsync is needed: after a crash, recovery would compute the same changes again.
 	if err := b.Commit(false); err != nil {
 		return nil, err
 	}
 	return s.newReplica(st, rec.HardState, !plant.On(plant.SplitForgetsPromise) || st.Applied != command.FirstMark)
 }
 
-// checkBothStores refuses a start without a part of a store. One half of a replica alone is no damage if
-// it is new (S3): a crash may take the log of a range that was just split off, or its state, which
-// the replay of the split makes anew.
+// checkBothStores returns a Corrupt error if a replica is in only one of the two stores. New
+// replicas are exempt (S3): a crash may lose either the log or the state of a range that was just
+// split off, and replaying the split recreates it.
 func (l *leftovers) checkBothStores() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
@@ -186,13 +186,13 @@ func (l *leftovers) checkBothStores() error {
 	for _, r := range l.log.Ranges() {
 		removed := slices.ContainsFunc(tombstones, func(t logstore.Tombstone) bool { return t.Range == r })
 		if l.states[r] == nil && !removed && l.log.Log(r).Truncated().Index > command.FirstMark.Index {
-			return fault.New(fault.Corrupt, "the state store holds nothing of range %d, which the log store holds",
+			return fault.New(fault.Corrupt, "range %d is in the log store but missing from the state store",
 				r).OnRange(r)
 		}
 	}
 	for _, r := range slices.Sorted(maps.Keys(l.states)) {
 		if !l.log.Log(r).Exists() && l.states[r].Applied != command.FirstMark {
-			return fault.New(fault.Corrupt, "the log store holds nothing of range %d, which the state store holds",
+			return fault.New(fault.Corrupt, "range %d is in the state store but missing from the log store",
 				r).OnRange(r)
 		}
 	}

@@ -134,8 +134,8 @@ func (m *member) leavesNothing() {
 	}
 }
 
-// A node loses its power at any step of a removal. Its next start finds the whole replica or
-// finishes the removal, and the range that was split off has all its keys.
+// A node loses power at any step of a removal. Recovery either finds the replica intact or finishes
+// the removal, and the range that was split off keeps all its keys.
 func TestAPowerCutAtAnyStepOfARemoval(t *testing.T) {
 	none, all := func(int) int { return 0 }, func(n int) int { return n }
 	for _, x := range []struct {
@@ -218,8 +218,8 @@ func chainRemoval(t *testing.T, step int, survive func(int) int) (cut bool) {
 	return cut
 }
 
-// A build that deleted the state of a replica first could leave its log, with the span from before
-// a split.
+// An earlier release deleted a replica's state first, and could leave behind its log, which has the
+// span from before a split.
 func TestRecoveryIgnoresLogOfRemovedReplica(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -242,8 +242,8 @@ func TestRecoveryIgnoresLogOfRemovedReplica(t *testing.T) {
 	m.wants("z", "2")
 }
 
-// A crash may take what a node applied last. A replica that has yet to apply a split again may not
-// be removed: it owns the keys of the new range until then.
+// A crash may lose the most recently applied entries. A replica that still has to replay a split
+// must not be removed, because its span includes the new range's keys until then.
 func TestARemovalWaitsForTheReplayOfASplit(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()

@@ -17,14 +17,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A removal (S3) has one moment from which it is final: one synced batch of the log store deletes
-// the replica's log and writes its tombstone. Before, a crash leaves the whole replica. After, it
-// leaves a tombstone and perhaps the replica's state, which the next start deletes. The span to
-// delete is that of the state record, which goes with the data in one batch. No other record
-// describes what a removed replica owned.
+// Removing a replica (S3) has a single commit point: one fsynced batch in the log store deletes the
+// replica's log and writes its tombstone. A crash before that leaves the replica intact. A crash
+// after it leaves the tombstone and possibly the replica's state, which recovery deletes. The span
+// to delete always comes from the state record, which is deleted in the same batch as the data. No
+// other record reliably describes which keys the replica owned.
 
-// RemoveReplica destroys this node's replica of a range for good. Under a simulator, whose workers
-// run on this very goroutine, it returns before the workers have done their part.
+// RemoveReplica permanently destroys this node's replica of a range. In the simulator, where the
+// workers run on the calling goroutine, it returns before the removal is complete.
 func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 	if err := s.spans.claim(r); err != nil {
 		return err
@@ -34,15 +34,15 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		defer s.spans.release(r)
 		return s.tombstoneAbsent(r, id)
 	}
-	// What is deleted must not be the span from before the last split: another range owns a part of
-	// it now. So the replica first applies all splits that it had applied before a crash, and the
-	// claim keeps it from applying another one. The next start may have to delete what the durable
-	// state owns.
+	// The removal must not delete the span from before the latest split, because another range now
+	// owns part of it. So the replica must first replay every split that it had applied before a
+	// crash, and the claim prevents it from applying a new one. The flush makes the current span
+	// durable, because recovery may have to finish the deletion from the durable state record.
 	if s.spans.replaying(rep) {
 		s.spans.release(r)
 		return fault.New(fault.Busy,
-			"the replica of range %d still applies what it had applied before this node restarted", r).
-			OnRange(r).WithRemedy("ask again in a moment")
+			"the replica of range %d is still replaying its log after a restart of this node", r).
+			OnRange(r).WithRemedy("retry shortly")
 	}
 	if !plant.On(plant.TombstoneEarly) {
 		if err := s.opts.Engine.Flush(); err != nil {
@@ -56,8 +56,8 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		s.spans.release(r)
 		ended <- err
 	}
-	// A save after the removal would bring entries back, and the log's handle belongs to the worker
-	// until then.
+	// Wait for the worker's in-flight log writes before deleting the log. They would otherwise
+	// recreate entries, and the worker owns the log's handle until they complete.
 	if !s.worker(r).Do(func(w *scheduler.Worker) {
 		w.Remove(r)
 		w.AfterSaves(func(err error) {
@@ -76,8 +76,8 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 	return <-ended
 }
 
-// tombstoneAbsent writes the tombstone of a replica that is not here, so that a late order does not
-// make it.
+// tombstoneAbsent writes a tombstone for a replica that does not exist on this node, so that a
+// delayed request cannot create it.
 func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	t := logstore.Tombstone{Range: r, Replica: id}
 	if gone, err := s.opts.Log.HasTombstone(t); gone || err != nil {
@@ -85,13 +85,13 @@ func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	}
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(t)
-	if s.spans.get(r) == nil && s.opts.Log.Has(r) { // that of a split whose state a crash took
+	if s.spans.get(r) == nil && s.opts.Log.Has(r) { // the log of a split-off range whose state a crash lost
 		b.DeleteRange(r)
 	}
 	return b.Commit(true)
 }
 
-// destroy deletes what a stopped replica has. If that fails, the node cannot go on (S6).
+// destroy deletes the log and the state of a stopped replica. A failure stops the node (S6).
 func (s *Store) destroy(v *replica.Visible) error {
 	d := *v.Descriptor
 	b := s.opts.Log.NewBatch()
@@ -125,8 +125,8 @@ func (s *Store) destroy(v *replica.Visible) error {
 	return err
 }
 
-// erase deletes the state of a removed replica. Until a flush covers that, a crash brings the state
-// back, and the tombstone has the next start delete it.
+// erase deletes the state of a removed replica. The deletion is durable only after the next flush.
+// If a crash undoes it, recovery finds the tombstone and repeats it.
 func erase(e engine.Engine, d *base.RangeDescriptor) error {
 	b := e.NewBatch(true)
 	defer b.Close()
@@ -136,9 +136,9 @@ func erase(e engine.Engine, d *base.RangeDescriptor) error {
 	return b.Commit(false)
 }
 
-// Removed returns some of the replicas whose removal this node remembers, n at most. Each call goes
-// on after the last one: a removal is remembered for as long as its range lives, and must not keep
-// others from being named.
+// Removed returns up to n of the replicas for which this node has tombstones. Successive calls go
+// through the tombstones round-robin. A tombstone is kept for as long as its range exists, so
+// long-lived ones must not prevent the others from being reported.
 func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 	list, err := s.opts.Log.Tombstones()
 	if err != nil || len(list) == 0 {
@@ -157,14 +157,15 @@ func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 	return removed, nil
 }
 
-// Forget forgets that replicas were removed, whose ranges the catalogue as of then held no
-// more. A tombstone keeps a late order from making its replica again; from now on every
-// order of an earlier catalogue is refused instead, and later ones do not name these ranges.
+// Forget deletes the tombstones of replicas whose ranges were no longer in the catalogue at
+// timestamp asOf. A tombstone prevents a delayed request from recreating its replica. To keep that
+// protection, the store from then on rejects all create requests based on a catalogue older than
+// asOf. Newer catalogues do not contain these ranges.
 func (s *Store) Forget(list []wire.ReplicaRemove, asOf base.Timestamp) error {
 	var forget []logstore.Tombstone
 	for _, r := range list {
 		if s.spans.claim(r.Range) != nil {
-			continue // perhaps it is just being destroyed: later
+			continue // it may be in the middle of a removal; leave it for a later call
 		}
 		defer s.spans.release(r.Range)
 		if s.Replica(r.Range) == nil && !s.opts.Log.Has(r.Range) {
@@ -175,7 +176,8 @@ func (s *Store) Forget(list []wire.ReplicaRemove, asOf base.Timestamp) error {
 	if err != nil || len(forget) == 0 {
 		return err
 	}
-	// Without its tombstone, nobody would delete a state that a crash brings back.
+	// Flush first. If a crash restored a replica's state after its tombstone was gone, nothing
+	// would delete that state.
 	if err := s.opts.Engine.Flush(); err != nil {
 		return err
 	}

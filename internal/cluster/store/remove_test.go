@@ -38,9 +38,9 @@ func (b *gatedBatch) Commit(sync bool) error {
 	return b.Batch.Commit(sync)
 }
 
-// The committer still has a save of a replica that is being destroyed: written after the
-// erasure, it would bring entries back that nothing removes. Run with -race, too: the worker
-// publishes that save into the log's handle.
+// The committer still has a log write of a replica that is being destroyed. If it ran after the
+// erasure, it would recreate entries that nothing removes. Also run this with -race, because the
+// worker publishes that write to the log's handle.
 func TestAReplicaIsErasedAfterItsLastSave(t *testing.T) {
 	g := &gate{
 		Engine: memengine.New(memengine.Options{WAL: true}), reached: make(chan struct{}), open: make(chan struct{}),

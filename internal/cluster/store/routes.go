@@ -8,12 +8,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// maxRoutes is how many ranges an error names at most. A caller that asked for keys of more ranges
-// learns the others from later errors or from the catalogue.
+// maxRoutes is the maximum number of range descriptors attached to an error. A caller whose keys
+// span more ranges learns the others from later errors or from the catalogue.
 const maxRoutes = 16
 
-// redirect completes an error that sends its caller elsewhere with the ranges that this node knows:
-// the asked one, and those here that hold any of the asked keys (R5).
+// redirect attaches routing hints to a routing error (R5): the descriptors of the target range and
+// of the local ranges that overlap spans. It returns other errors unchanged.
 func (s *Store) redirect(err error, target base.RangeID, spans ...base.Span) error {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange:
@@ -24,7 +24,7 @@ func (s *Store) redirect(err error, target base.RangeID, spans ...base.Span) err
 	if len(known) == 0 {
 		return err
 	}
-	f := *fault.As(err) // others may hold the same error
+	f := *fault.As(err) // copy, because the error may be shared
 	f.Routes = make([]base.RangeDescriptor, len(known))
 	for i, k := range known {
 		f.Routes[i] = *k.RangeDescriptor
@@ -36,14 +36,15 @@ func (s *Store) redirect(err error, target base.RangeID, spans ...base.Span) err
 	return &f
 }
 
-// route is a range that this node knows.
+// route is the descriptor and leader of a range, as known to this node.
 type route struct {
 	*base.RangeDescriptor
-	leader base.NodeID // 0: unknown
+	leader base.NodeID // 0 if unknown
 }
 
-// known returns a range, and then others that own a key in the spans, up to maxRoutes. Each has a
-// replica here, or gets one in a moment.
+// known returns the route of range r, followed by those of other ranges that overlap spans, up to
+// maxRoutes in total. It considers only ranges that have a replica on this node, or are about to
+// get one from a split.
 func (t *spanTable) known(r base.RangeID, spans []base.Span) []route {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

@@ -10,13 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// BeginScan waits until fewer than Limits.Scans reads of many keys or events run. The caller calls
-// end when it has read. The error is Busy if ctx or patience ends first. The system range does not
-// wait: a cluster must find its ranges whatever clients read.
+// BeginScan limits the number of concurrent scans of keys or events to Limits.Scans. It waits for a
+// free slot, and the caller must call end after the scan. It returns a Busy error if ctx ends or
+// maxWait elapses first. The system range is exempt, so that client scans cannot block range
+// lookups.
 //
-// While a scan runs, the engine holds a block of each of its levels for it, and the memtables that
-// are flushed meanwhile. A block is at least as large as a value. No share counts that memory, so
-// the number of scans bounds it.
+// A running scan pins one block per engine level, and any memtables that are flushed meanwhile. A
+// block is at least as large as a value. No memory pool accounts for this, so the number of scans
+// has to bound it.
 func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Duration) (end func(), err error) {
 	if r == base.SystemRange {
 		return func() {}, nil
@@ -26,17 +27,17 @@ func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Dura
 		defer cancel()
 		if s.scans.Acquire(ctx, 1) != nil {
 			return nil, fault.New(fault.Busy,
-				"node %d gets more scans than it can answer: its memory allows %d at a time",
+				"node %d has too many concurrent scans: its memory allows %d at a time",
 				s.opts.Node, s.opts.Limits.Scans).
-				OnRange(r).WithRemedy("back off and try again, or give the node more memory with --memory")
+				OnRange(r).WithRemedy("back off and retry, or give the node more memory with --memory")
 		}
 	}
 	return func() { s.scans.Release(1) }, nil
 }
 
-// serveRead answers another node's call with what read returns. It leaves the caller's goroutine.
-// A read that scans waits for at most half of the call's time, so that the other node hears why it
-// failed.
+// serveRead runs read on another goroutine and responds to the call with its result. A scan waits
+// for a slot for at most half of the call's timeout, so that the caller receives the Busy error
+// instead of timing out.
 func (h handlers) serveRead(
 	c *wire.Call, scans bool, done rpc.Done, read func(reserve func(bytes int) error) ([]byte, error),
 ) {

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A scan for another node waits like one for a client here, and that node hears in time why it did
-// not run.
+// A scan for another node waits for a slot like a local one, and that node receives the error
+// before its call times out.
 func TestScansOfOtherNodesWait(t *testing.T) {
 	c := newCluster(t, 1, func(o *Options) { o.Limits.Scans = 1 })
 	c.found()

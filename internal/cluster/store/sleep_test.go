@@ -19,8 +19,8 @@ func (m *member) newest(within time.Duration) error {
 	return err
 }
 
-// A machine sleeps, and the others go on without it. Its monotonic clock stood still
-// meanwhile on many systems; the lease did not.
+// A machine is suspended, and the cluster continues without it. On many systems the monotonic clock
+// stops during suspension, but the lease must expire regardless.
 func TestALeaderThatWakesServesNothingUnderItsOldLease(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()

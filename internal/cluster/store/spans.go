@@ -11,31 +11,32 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// spanTable finds the replicas of a node by range and by span. It also holds the claims of those
-// who are changing them: whoever creates or destroys a replica on this node claims its range and
-// span first. So no two replicas here own the same key.
+// spanTable indexes a node's replicas by range ID and by key span. It also holds claims: any
+// operation that creates or destroys a replica on this node must first claim its range and span.
+// This guarantees that no two local replicas own the same key (R4).
 type spanTable struct {
 	mu     sync.RWMutex
 	ranges map[base.RangeID]*replica.Replica
-	// ordered has the same replicas in the order of their spans. A range may lose and win keys at
-	// the end of its span, but the start never changes.
+	// ordered holds the same replicas, sorted by start key. The order is stable, because only the
+	// end of a range's span can change.
 	ordered []*replica.Replica
 	claims  map[base.RangeID]claim
-	// replays says up to where replicas apply entries again that they had applied before a crash.
+	// replays holds, for each replica that is replaying its log after a restart, the index at which
+	// the replay ends.
 	replays map[base.RangeID]uint64
-	closed  bool // it takes no more claims
+	closed  bool // no further claims are accepted
 	changes ChangeSet
 }
 
 // claim reserves a range on this node.
 type claim struct {
 	spans []base.Span
-	// begins describes a range that was split off and whose replica begins in a moment: its worker
-	// already takes mail for it. Nil for other claims.
+	// begins is the descriptor of a split-off range whose replica is about to start. Its worker
+	// already accepts items for it. It is nil for other claims.
 	begins *base.RangeDescriptor
 }
 
-// get returns the replica of a range; nil if there is none.
+// get returns the replica of a range, or nil if there is none.
 func (t *spanTable) get(r base.RangeID) *replica.Replica {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -62,7 +63,7 @@ func (t *spanTable) in(s base.Span) []*replica.Replica {
 	return slices.Clone(t.over(s))
 }
 
-// over returns the replicas that own a key in s. mu is held.
+// over returns the replicas that own a key in s. The caller must hold mu.
 func (t *spanTable) over(s base.Span) []*replica.Replica {
 	from, _ := t.search(s.Start)
 	if from > 0 && spanOf(t.ordered[from-1]).Overlaps(s) {
@@ -75,7 +76,8 @@ func (t *spanTable) over(s base.Span) []*replica.Replica {
 	return t.ordered[from:to]
 }
 
-// search returns where a replica whose span starts at a key stands in ordered, or would stand.
+// search returns the index in ordered of the replica whose span begins at start, or the index at
+// which to insert one, and whether it exists.
 func (t *spanTable) search(start []byte) (int, bool) {
 	return slices.BinarySearchFunc(t.ordered, start, func(rep *replica.Replica, start []byte) int {
 		return bytes.Compare(spanOf(rep).Start, start)
@@ -84,19 +86,21 @@ func (t *spanTable) search(start []byte) (int, bool) {
 
 func spanOf(rep *replica.Replica) base.Span { return rep.Visible().Descriptor.Span }
 
-// claim reserves a range until release, with the spans and with what its replica here owns. It
-// fails if someone else has claimed the range or a key of all that, or if the replica of another
-// range owns such a key.
+// claim reserves a range until release is called. The claim covers the given spans and the span of
+// the range's local replica, if any. It fails if the range is already claimed, or if any of those
+// keys is claimed or owned by another local range.
 func (t *spanTable) claim(r base.RangeID, spans ...base.Span) error {
 	return t.claimFrom(r, r, spans...)
 }
 
-// claimFrom is claim for a range that takes the spans from another one here.
+// claimFrom is like claim, but allows the spans to overlap the local range owner, from which r is
+// being split off.
 func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, taken := t.claims[r]; taken || t.closed {
-		return fault.New(fault.Busy, "range %d is being changed on this node", r).OnRange(r)
+		return fault.New(fault.Busy,
+			"another operation is creating, splitting or removing the replica of range %d on this node", r).OnRange(r)
 	}
 	if rep := t.ranges[r]; rep != nil {
 		spans = append(spans, spanOf(rep))
@@ -117,14 +121,15 @@ func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 	return nil
 }
 
-// begins says that the replica of a claimed range begins in a moment.
+// begins records that the replica of a claimed range is about to start.
 func (t *spanTable) begins(d *base.RangeDescriptor) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.claims[d.Range] = claim{t.claims[d.Range].spans, d}
 }
 
-// acceptsItems says whether a range has a replica here, or gets one in a moment.
+// acceptsItems reports whether a range has a replica on this node, or is about to get one from a
+// split.
 func (t *spanTable) acceptsItems(r base.RangeID) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -153,7 +158,8 @@ func (t *spanTable) add(rep *replica.Replica) {
 	t.changes.add(rep.Range(), false)
 }
 
-// replaying says whether a replica may yet learn that it was split before a crash.
+// replaying reports whether a replica is still replaying its log after a restart. If so, its span
+// may not yet reflect a split that it had applied before.
 func (t *spanTable) replaying(rep *replica.Replica) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -171,7 +177,7 @@ func (t *spanTable) remove(r base.RangeID) {
 	t.changes.add(r, false)
 }
 
-// close refuses all claims from now on. It returns false if it was called before.
+// close rejects all further claims. It returns false if the table was already closed.
 func (t *spanTable) close() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Nobody gets a claim on keys that another range owns on this node, or is about to.
+// A claim fails for keys that another range on this node owns or has claimed.
 func TestClaimRejectsOverlappingSpans(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	span := func(from, to string) base.Span {

@@ -15,7 +15,7 @@ import (
 func (e env) ClaimSplit(r base.RangeID, split *command.Split) (removed, ok bool) {
 	s := e.store
 	v := s.Replica(r)
-	if v == nil { // it is being removed
+	if v == nil { // the replica is being removed
 		return false, false
 	}
 	taken := base.Span{Start: split.Key, End: v.Descriptor.Span.End}
@@ -39,9 +39,10 @@ func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
 	e.store.begin(first, lead)
 }
 
-// begin makes the replica of a claimed range from a state that is in the engine, and ends the
-// claim. The worker that will own the replica does so, because it alone uses the range's log. What
-// the log holds from an earlier life stays: entries and a vote that others rely on.
+// begin starts the replica of a claimed range from a state that is already in the engine, and
+// releases the claim. It runs on the worker that will own the replica, because only that worker may
+// use the range's log. If the log exists from before a crash, it is kept: other replicas rely on
+// its entries and its vote.
 func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {
@@ -61,7 +62,9 @@ func (s *Store) begin(st *command.State, lead bool) {
 		rep.Deliver(now, replica.Configure{
 			Protocol: st.Descriptor.Protocol, Configuration: replication.ConfigurationOf(&st.Descriptor),
 		})
-		if lead { // before requests that are in the mailbox already, so that they wait for the election
+		// Campaign before the requests in the mailbox are delivered, so that they wait for the
+		// election instead of being rejected.
+		if lead {
 			rep.Deliver(now, replica.Campaign{})
 		}
 		w.Add(rep)

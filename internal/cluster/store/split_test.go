@@ -79,8 +79,8 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// A follower whose snapshot holds a split never applies the split itself. The replica of the new
-// range begins with a snapshot of its own.
+// A follower whose snapshot includes a split never applies the split itself. Its replica of the new
+// range starts from a separate snapshot.
 func TestASplitWithinASnapshot(t *testing.T) {
 	c := newCluster(t, 3, func(o *Options) { o.KeepEntries = 8 })
 	c.found()
@@ -103,8 +103,8 @@ func TestASplitWithinASnapshot(t *testing.T) {
 	late.wants("b", "1")
 }
 
-// The replay of a split may make a replica that has promised something before the node restarted.
-// So it counts as restarted when the process started, and not as new.
+// Replaying a split may recreate a replica that granted a vote lease before the node restarted. The
+// replica therefore counts as restarted at process start, not as new.
 func TestAReplicaFromASplitCountsAsRestarted(t *testing.T) {
 	starts := make(chan replication.Start, 10)
 	c := newCluster(t, 1, func(o *Options) {
@@ -124,8 +124,8 @@ func TestAReplicaFromASplitCountsAsRestarted(t *testing.T) {
 	}
 }
 
-// A node dies while it removes a range that was just split. The next start erases what the range
-// owned last, and not the new range.
+// A node crashes while removing a range that was just split. Recovery erases the range's span from
+// after the split, and leaves the new range intact.
 func TestARemovalAfterASplitSparesTheNewRange(t *testing.T) {
 	var g *gate
 	c := newCluster(t, 1, func(o *Options) {
@@ -159,8 +159,8 @@ func TestARemovalAfterASplitSparesTheNewRange(t *testing.T) {
 	m.wants("z", "2")
 }
 
-// Nobody can lead the new range without the vote of the replica that lacks a state. So any other
-// one gives it the state.
+// The new range cannot elect a leader without the vote of the replica that has no state, so any
+// other replica sends it a snapshot.
 func TestASplitWithinASnapshotAndNoLeader(t *testing.T) {
 	c := newCluster(t, 3, func(o *Options) { o.KeepEntries = 8 })
 	c.found()
@@ -184,8 +184,8 @@ func TestASplitWithinASnapshotAndNoLeader(t *testing.T) {
 	late.wants("z", "2")
 }
 
-// A write that a split overtakes learns where its key is now. The new range takes it there at once,
-// although its leader is not elected yet.
+// A write that loses a race with a split is redirected to the new range. That range accepts it
+// immediately, although its leader has not been elected yet.
 func TestAWriteFollowsASplit(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()

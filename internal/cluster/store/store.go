@@ -1,7 +1,7 @@
-// Package store is a node's set of replicas. It opens them after a start, creates and removes
-// them, hands them requests and reads their state. It connects them with the other parts of the
-// node that they need: timestamps, calls to other nodes, snapshots, hand-out sessions. It refuses
-// to know how requests find their range and which protocols clients speak.
+// Package store manages the replicas on one node. It reopens them at startup, creates and removes
+// them, submits requests to them and reads their state. It also connects them to the node services
+// that they need: timestamps, RPC, snapshots and delivery sessions. Request routing and client
+// protocols belong to higher layers.
 package store
 
 import (
@@ -41,77 +41,80 @@ import (
 // cluster.
 type Options struct {
 	Node          base.NodeID
-	Instance      base.InstanceID // of the node; the store takes no replica of another one
+	Instance      base.InstanceID // the node's instance ID; replicas of other instances are rejected
 	Clock         clock.Clock
-	Steady        clock.Steady  // judges Clock at each use of a lease
+	Steady        clock.Steady  // detects pauses of Clock, which invalidate leases
 	Tick          time.Duration // default 100 ms
 	ElectionTicks int           // default 10
-	Workers       int           // besides the system range's own; default 2
+	Workers       int           // not counting the system range's dedicated worker; default 2
 	Log           *logstore.Store
-	Engine        engine.Engine // of the state store
+	Engine        engine.Engine // the state store's engine
 	Transport     transport.Transport
 	Peers         *rpc.Peers
 	Oracle        oracle.Options
 	Dispatch      dispatch.Options
 	Machines      Machines
-	KeepEntries   uint64 // see replica.Options; 0 means 4096, and less with over 256 replicas
-	// Proposals is the share of memory that commands hold from their arrival until their
-	// answer; Reads bounds the memory of reads for other nodes. Nil: unbounded.
+	KeepEntries   uint64 // see replica.Options; 0 means 4096, or fewer with over 256 replicas
+	// Proposals is the memory pool for commands, from their arrival until their response. Reads
+	// limits the memory of reads served for other nodes. Nil means no limit.
 	Proposals *admission.Pool
-	// Unsaved is the share of memory for log entries that are not saved yet, see replica.Options.
-	// The system range needs no room in it.
+	// Unsaved is the memory pool for entries that have not been written to the log store yet; see
+	// replica.Options. The system range is exempt.
 	Unsaved *admission.Pool
 	Reads   *admission.MemoryLimiter
-	// Snapshots is the share that snapshots on their way to other nodes take from.
+	// Snapshots is the memory pool for outgoing snapshots.
 	Snapshots *admission.Pool
 	Limits    Limits
 	Collect   Collect
 	Logger    *slog.Logger
-	Observe   *observe.Listener // from observe.Join; nil: nobody listens
-	// Recover ends a transaction whose coordinator is silent. It must not block. Nil: nobody does.
+	Observe   *observe.Listener // must come from observe.Join; nil means no listener
+	// Recover finishes a transaction whose coordinator is unresponsive. It must not block. Nil
+	// disables recovery.
 	Recover func(*base.Holder)
-	// Decide evaluates the guards of a range's events that are due. It must not block. Nil: nobody
-	// does.
+	// Decide evaluates the guards of a range's due events. It must not block. Nil disables the
+	// evaluation.
 	Decide func(base.RangeID)
-	// SystemNodes returns where the system range's replicas were last known to be.
+	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
-	// After runs work that may block, after a time and off the caller's goroutine. The default
-	// starts a goroutine. A simulator runs what has no time to wait in place.
+	// After runs a function that may block, after a delay and on another goroutine. The default
+	// starts a goroutine. The simulator runs functions with no delay inline.
 	After func(time.Duration, func())
-	// Spare returns how many processors were idle lately. Backups slow down if there is less than
-	// one. Nil: there always is one.
+	// Spare returns the number of recently idle CPU cores. Backups are throttled harder when it is
+	// below one. Nil means always one.
 	Spare func() float64
-	// Fatal is called when the node can't go on: it must stop (S6).
+	// Fatal is called on an unrecoverable error. The node must then stop (S6).
 	Fatal func(error)
-	// LogDamaged is called instead when a replica found its log damaged or its end lost,
-	// which other replicas can make good. Nil means Fatal.
+	// LogDamaged is called instead of Fatal when a replica finds that its log is corrupt or has
+	// lost its last entries, which other replicas can repair. If it is nil, Fatal is called.
 	LogDamaged func(error)
 }
 
-// Machines makes the machine of a replica, by the protocol of its range.
+// Machines maps each supported replication protocol to its constructor.
 type Machines map[base.Protocol]func(replication.Start) (replica.Machine, error)
 
-// of returns the function that makes machines for a range, or an error if this version does not
-// know the range's protocol.
+// of returns the constructor for a range's replication protocol, or an error if this version does
+// not support that protocol.
 func (m Machines) of(d *base.RangeDescriptor) (func(replication.Start) (replica.Machine, error), error) {
 	if newMachine := m[d.Protocol]; newMachine != nil {
 		return newMachine, nil
 	}
-	return nil, fault.New(fault.Unimplemented, "range %d replicates by %s, which this version does not know",
+	return nil, fault.New(fault.Unimplemented,
+		"range %d uses the replication protocol %s, which this version does not support",
 		d.Range, d.Protocol).
-		OnRange(d.Range).WithRemedy("run a version that does")
+		OnRange(d.Range).WithRemedy("upgrade this node to a version that supports the protocol")
 }
 
-// Limits bound the memory that a node uses, independent of its data and its load. A field that is 0
-// means the default of the package that it belongs to.
+// Limits bound the memory that a node uses, regardless of its data and load. A zero field selects
+// the default of the package that it configures.
 type Limits struct {
-	Mailbox           int // items that wait for a worker; see scheduler.Options
-	MaxQueued         int // requests that wait in a range; see replica.Options
-	VersionCacheBytes int // newest versions of keys kept in memory; see engine.WithHeads
-	Scans             int // reads of many keys or events that run at a time; 0: any number. See BeginScan
+	Mailbox           int // items queued per worker; see scheduler.Options
+	MaxQueued         int // requests queued per range; see replica.Options
+	VersionCacheBytes int // cache of the newest versions of keys; see engine.WithVersionCache
+	Scans             int // concurrent scans of keys or events; 0 means no limit; see BeginScan
 }
 
-// ElectionTimeout is the least time without a leader's word before an election.
+// ElectionTimeout returns the minimum time without contact from the leader before a follower starts
+// an election.
 func (o *Options) ElectionTimeout() time.Duration {
 	return time.Duration(o.ElectionTicks) * o.Tick
 }
@@ -158,7 +161,7 @@ type Store struct {
 	opts        Options
 	state       *statestore.Store
 	workers     []*scheduler.Worker
-	requestLogs []mvcc.RequestLog // of the workers' ranges
+	requestLogs []mvcc.RequestLog // one per worker, shared by its replicas
 	commits     *scheduler.Committer
 	oracle      *oracleclient.Fetcher
 	sessions    *sessions.Sessions
@@ -166,7 +169,7 @@ type Store struct {
 	backups     *backups.Backups
 	disk        *Disk
 
-	begun    clock.Mono // about when the process started
+	begun    clock.Mono // approximately when the process started
 	started  atomic.Bool
 	features replica.Features
 	lease    lease
@@ -175,13 +178,13 @@ type Store struct {
 
 	spans        spanTable
 	pending      pendingMessages
-	lastReported atomic.Pointer[logstore.Tombstone] // the last one that Removed returned
+	lastReported atomic.Pointer[logstore.Tombstone] // the last tombstone that Removed returned
 	liveCounter  liveCounter
 	gc           collector
 	switcher     protocolSwitcher
 }
 
-// Open brings back every replica that the node holds. Nothing runs before Start.
+// Open recovers every replica that the node holds. The replicas do not run until Start is called.
 func Open(o Options) (*Store, error) {
 	o.setDefaults()
 	if err := o.Oracle.Validate(); err != nil {
@@ -235,8 +238,8 @@ func Open(o Options) (*Store, error) {
 	return s, s.recover()
 }
 
-// Start runs the workers and the committer on goroutines of their own. A simulator calls Workers
-// and Committer instead.
+// Start runs the workers and the committer on their own goroutines. The simulator drives them
+// through Workers and Committer instead.
 func (s *Store) Start() {
 	s.started.Store(true)
 	go s.commits.Run()
@@ -245,24 +248,25 @@ func (s *Store) Start() {
 	}
 }
 
-// Workers returns the workers, for a simulator that runs their turns.
+// Workers returns the workers, so that the simulator can run their iterations.
 func (s *Store) Workers() []*scheduler.Worker { return s.workers }
 
-// Committer returns the committer, for a simulator that runs its commits.
+// Committer returns the committer, so that the simulator can run its commits.
 func (s *Store) Committer() *scheduler.Committer { return s.commits }
 
-// Cluster is what every node must know of its cluster as a whole.
+// Cluster holds the cluster-wide settings that a node learns from placement.
 type Cluster struct {
-	Level        uint32 // the feature level that all nodes support (K10)
-	SnapshotRate uint64 // bytes of snapshots that a node may send, and receive, in a second; 0: no limit
-	Lease        *Lease // granted to this node; nil: no new one
+	Level        uint32 // the feature level that all nodes support (K12)
+	SnapshotRate uint64 // per-node limit in each direction, in bytes per second; 0 means none
+	Lease        *Lease // a new lease for this node; nil if none was granted
 }
 
-// Learn takes what placement tells of the cluster.
+// Learn applies the settings from a heartbeat response. Responses arrive every second, so Learn
+// also triggers periodic cleanup and garbage collection.
 func (s *Store) Learn(c Cluster) {
 	s.features.Raise(c.Level)
 	s.snapshots.Limit(c.SnapshotRate)
-	s.snapshots.Tidy() // placement's answers come every second
+	s.snapshots.Tidy()
 	s.backups.Tidy()
 	s.gc.beginRound()
 	if c.Lease != nil {
@@ -273,13 +277,13 @@ func (s *Store) Learn(c Cluster) {
 // Level returns the feature level that all nodes of the cluster support, as far as this node knows.
 func (s *Store) Level() uint32 { return s.features.Level() }
 
-// Disk returns the watch over the space on the node's disk.
+// Disk returns the monitor of the node's free disk space.
 func (s *Store) Disk() *Disk { return s.disk }
 
-// Sessions returns the hand-out sessions of this node's gateways.
+// Sessions returns the delivery sessions of this node's gateways.
 func (s *Store) Sessions() *sessions.Sessions { return s.sessions }
 
-// Close stops the workers after the turns under way, and makes their applied entries durable.
+// Close stops the workers after their current iterations, and flushes the applied state to disk.
 func (s *Store) Close() error {
 	if !s.spans.close() {
 		return nil
@@ -297,18 +301,18 @@ func (s *Store) Close() error {
 	return s.opts.Engine.Flush()
 }
 
-// Node returns the node's id.
+// Node returns the node's ID.
 func (s *Store) Node() base.NodeID { return s.opts.Node }
 
 // Clock returns the node's clock.
 func (s *Store) Clock() clock.Clock { return s.opts.Clock }
 
-// Timestamps returns the fetcher of timestamps that all parts of the node share.
+// Timestamps returns the timestamp fetcher that all components of the node share.
 func (s *Store) Timestamps() *oracleclient.Fetcher { return s.oracle }
 
-// workerIndex returns the number of the worker that owns a range, of so many. The system range has the
-// first to itself: the oracle answers every write and read of the cluster, and must not wait for
-// another range's sync.
+// workerIndex returns the index of the worker that owns a range, given the total number of workers.
+// The system range has worker 0 to itself, because reads and writes throughout the cluster depend
+// on its oracle, which must not be delayed by other ranges' disk writes.
 func workerIndex(r base.RangeID, workers int) int {
 	if r == base.SystemRange {
 		return 0
@@ -320,31 +324,31 @@ func (s *Store) worker(r base.RangeID) *scheduler.Worker {
 	return s.workers[workerIndex(r, len(s.workers))]
 }
 
-// Post hands an item to a range's replica.
+// Post queues an item for a range's replica. It returns an error, without calling item.Reject, if
+// the replica is not on this node or the mailbox is full.
 func (s *Store) Post(r base.RangeID, item replica.Item) error {
 	if !s.spans.acceptsItems(r) {
 		return scheduler.NotHosted(r)
 	}
 	if !s.worker(r).Post(r, item) {
 		return fault.New(fault.Busy, "range %d has too many messages waiting", r).OnRange(r).
-			WithRemedy("slow down and try again")
+			WithRemedy("back off and retry")
 	}
 	return nil
 }
 
-// Submit hands an item to a range's replica, which answers it. If the replica cannot take it, the
-// item is refused at once.
+// Submit queues an item for a range's replica. If that fails, it rejects the item immediately.
 func (s *Store) Submit(r base.RangeID, item replica.Item) {
 	if err := s.Post(r, item); err != nil {
 		item.Reject(err)
 	}
 }
 
-// Respond hands a range's replica the answer that it waits for, even if its worker's mailbox is
-// full. If the replica is not here any more, the item is dropped.
+// Respond queues the response to one of a replica's own requests, even if the worker's mailbox is
+// full. If the replica no longer exists, the item is dropped.
 func (s *Store) Respond(r base.RangeID, item replica.Item) { s.worker(r).Respond(r, item) }
 
-// Replica describes a range's replica on this node; nil if there is none.
+// Replica returns the published state of a range's local replica, or nil if there is none.
 func (s *Store) Replica(r base.RangeID) *replica.Visible {
 	if rep := s.spans.get(r); rep != nil {
 		return rep.Visible()
@@ -352,7 +356,7 @@ func (s *Store) Replica(r base.RangeID) *replica.Visible {
 	return nil
 }
 
-// Replicas describes all replicas on this node, in the order of range ids.
+// Replicas returns the published state of all replicas on this node, sorted by range ID.
 func (s *Store) Replicas() []*replica.Visible {
 	var list []*replica.Visible
 	for _, rep := range s.spans.all() {
@@ -364,24 +368,24 @@ func (s *Store) Replicas() []*replica.Visible {
 	return list
 }
 
-// Size returns how much data a range has on this node. It may be a little old. If the live bytes
-// are unknown and the range is ordered here, Size has them counted in the background.
+// Size returns the size of a range on this node, possibly from a cached estimate. If the live bytes
+// are unknown and this node leads the range, Size starts counting them in the background.
 func (s *Store) Size(r base.RangeID) replica.Size {
 	rep := s.spans.get(r)
 	if rep == nil {
 		return replica.Size{}
 	}
 	size := rep.Size(s.opts.Clock.Coarse())
-	// one that is being restored would refuse the count
+	// A range that is being restored would reject the result of the count.
 	if v := rep.Visible(); v.Serving && !v.Counted && !v.Loading && v.Descriptor.Topic == 0 {
 		s.liveCounter.begin(s, r)
-		size.Until = 0 // another count may be under way
+		size.Until = 0 // check again soon: begin does nothing while another count runs
 	}
 	return size
 }
 
-// panicked ends the node because a replica can't go on. If the error's kind is Corrupt, the
-// replica's log is damaged.
+// panicked stops the node after an unrecoverable error in a replica. An error of kind Corrupt means
+// that the replica's log is corrupt.
 func (s *Store) panicked(err error) {
 	if s.opts.LogDamaged != nil && fault.KindOf(err) == fault.Corrupt {
 		s.opts.LogDamaged(err)
@@ -390,15 +394,19 @@ func (s *Store) panicked(err error) {
 	s.opts.Fatal(err)
 }
 
-// oraclePrepareAttempts is the number of attempts, 50 ms apart, that let the oracle prepare its
-// move: a little more than an election timeout.
+// oraclePrepareAttempts is the number of HandOver attempts during which the oracle may prepare its
+// transfer. Attempts are 50 ms apart, so this is slightly more than an election timeout.
 const oraclePrepareAttempts = 25
 
-// HandOver has every range that this node orders taken over by another replica, and none given to
-// it any more. It returns how many ranges still need this node, which could do without: those that
-// it orders, or that nobody orders as far as it knows, those with a write that it has yet to
-// answer, and chains whose writes pass through it. Call it again until there are none. Placement
-// takes replicas out of their chains, once it knows that the node stops.
+// HandOver prepares the node for a graceful shutdown. It transfers the leadership of its ranges to
+// other replicas and declines new leadership. Call it repeatedly, counting attempts, until it
+// returns 0.
+//
+// It returns the number of ranges that could run without this node but still depend on it:
+//   - ranges that it leads, or that have no known leader;
+//   - ranges in which it has appended a write whose outcome is still pending;
+//   - chains whose writes pass through it. Placement removes the node from those once it learns
+//     that the node is stopping.
 func (s *Store) HandOver(attempt int) int {
 	n, replicas := 0, s.Replicas()
 	for _, v := range replicas {
@@ -406,7 +414,9 @@ func (s *Store) HandOver(attempt int) int {
 			n++
 		}
 	}
-	keepPlacement := n > 0 && attempt < oraclePrepareAttempts // another placement would first wait for the reports of all nodes
+	// Keep the system range here while this node is still in a chain. Placement on a new leader
+	// would first wait for heartbeats from all nodes, which would delay the removal.
+	keepPlacement := n > 0 && attempt < oraclePrepareAttempts
 	for _, v := range replicas {
 		if !elsewhere(v, s.opts.Node, base.RoleVoter) {
 			continue
@@ -423,29 +433,30 @@ func (s *Store) HandOver(attempt int) int {
 	return n
 }
 
-// inChain says whether the writes of a chain pass through a node's replica, and others could serve
-// without it. That is also so while the replica saves a new epoch, and is not active yet. One that
-// was fenced waits for the record without it: if placement moves before it writes that, the next
-// one needs the node's report.
+// inChain reports whether a chain's writes pass through the node's replica, and another replica
+// could serve without it. This includes a replica that is still saving a new epoch and is not
+// active yet. It also includes a fenced replica until it sees the record that excludes it: if
+// placement moves before writing that record, the new placement leader needs this node's heartbeat.
 func inChain(v *replica.Visible, node base.NodeID) bool {
 	own, _ := v.Descriptor.ReplicaOn(node)
 	return own.Role.Writes() && (!v.Fenced || v.Place.Role.Writes()) && elsewhere(v, node, base.RoleServing)
 }
 
-// elsewhere says whether another node has a replica with a role.
+// elsewhere reports whether any other node has a replica of the range with the given role.
 func elsewhere(v *replica.Visible, node base.NodeID, role base.Role) bool {
 	return slices.ContainsFunc(v.Descriptor.Replicas, func(r base.ReplicaDescriptor) bool {
 		return r.Node != node && r.Role == role
 	})
 }
 
-// TransferLeadership asks a range's orderer, if it is here, to hand over to a replica.
+// TransferLeadership asks the local replica of a range, if it is the leader, to transfer leadership
+// to another replica.
 func (s *Store) TransferLeadership(r base.RangeID, to base.ReplicaID) {
 	_ = s.Post(r, replica.Transfer{To: to, Prepared: true})
 }
 
-// PeerGone tells that the process of a node no longer runs, as far as this node can see:
-// replicas that follow one there need not wait for its silence.
+// PeerGone reports that the process of node n appears to have exited. Local replicas whose leader
+// is on n then need not wait for the election timeout.
 func (s *Store) PeerGone(n base.NodeID) {
 	for _, v := range s.Replicas() {
 		if v.Leader == n {

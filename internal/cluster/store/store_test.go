@@ -91,8 +91,7 @@ func TestThreeNodes(t *testing.T) {
 	}
 }
 
-// A command that does not parse must not reach the log, where it would stop every
-// replica.
+// A malformed command must not reach the log, where it would stop every replica.
 func TestCorruptCommandIsRejected(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -107,7 +106,7 @@ func TestCorruptCommandIsRejected(t *testing.T) {
 	}
 }
 
-// All nodes draw from one source, and each fetch begins after it was asked for.
+// All nodes get timestamps from one oracle, and each fetch begins after it was requested.
 func TestTimestampsRiseAndAreNeverGivenTwice(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -188,7 +187,7 @@ func TestRestartRecovers(t *testing.T) {
 	}
 }
 
-// One node at a time loses its power while writes go on; nothing acknowledged is lost.
+// One node at a time loses power while writes continue. No acknowledged write is lost.
 func TestRollingCrashesLoseNoAcknowledgedWrite(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -250,8 +249,8 @@ func TestRemoveReplica(t *testing.T) {
 	c.put("a", "3")
 }
 
-// A tombstone may go once the catalogue names its range no more: orders that were made
-// before are refused from then on.
+// A tombstone may be deleted once its range has left the catalogue. Older create requests are
+// rejected from then on.
 func TestForgetRejectsOlderCreateRequests(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -289,8 +288,8 @@ func TestForgetRejectsOlderCreateRequests(t *testing.T) {
 	}
 }
 
-// Removals from ranges that live on stay on record. They must not keep those of dropped ranges from
-// being named.
+// Tombstones of ranges that still exist are kept. They must not prevent those of dropped ranges
+// from being reported.
 func TestRemovedListsTombstonesRoundRobin(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	s, named := c.members[0].store, make(map[base.RangeID]int)
@@ -315,7 +314,7 @@ func TestRemovedListsTombstonesRoundRobin(t *testing.T) {
 	}
 }
 
-// What a crash left half destroyed is destroyed at the next start (S3).
+// Recovery finishes a removal that a crash interrupted (S3).
 func TestRecoveryFinishesInterruptedRemoval(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -429,8 +428,7 @@ func TestSnapshotToALaggingFollower(t *testing.T) {
 	late.wants("after", "2")
 }
 
-// An error says whether the write may have been done: unknown outcome only once it may
-// stand in a log.
+// An error reports an unknown outcome only if the write may have been appended to a log.
 func TestDefiniteAndUnknownOutcomes(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -462,7 +460,7 @@ func TestDefiniteAndUnknownOutcomes(t *testing.T) {
 	}
 }
 
-// A leader that is cut off after it appended can't know.
+// A leader that is partitioned after appending a write cannot know its outcome.
 func TestAppendedAndNotCommittedIsUnknown(t *testing.T) {
 	c := newCluster(t, 2, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1))
@@ -491,7 +489,8 @@ func TestAppendedAndNotCommittedIsUnknown(t *testing.T) {
 	c.put("b", "1")
 }
 
-// Closing answers who waits: what was appended is unknown, what was not is not done.
+// Close fails pending writes: appended ones with an unknown outcome, and the others with a definite
+// error.
 func TestCloseFailsPendingWrites(t *testing.T) {
 	c := newCluster(t, 2, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1))
@@ -518,8 +517,8 @@ func TestCloseFailsPendingWrites(t *testing.T) {
 	}
 }
 
-// A voter that cannot be reached is not waited for: the oracle begins without it, however
-// long one that is silent would be waited for.
+// The oracle starts without waiting for a voter that cannot be reached, however long it would wait
+// for one that is merely unresponsive.
 func TestT2TheOracleDoesNotWaitForTheDead(t *testing.T) {
 	c := newCluster(t, 3, func(o *Options) { o.Oracle.Election = 4 * patience })
 	c.members[2].stop()
