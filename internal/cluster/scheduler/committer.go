@@ -8,49 +8,51 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// save is the data that a turn wants to make durable, and everything that waits for it.
+// save is the log store write of one worker iteration, together with the messages and replicas that
+// wait for it.
 type save struct {
 	worker *Worker
 	batch  *logstore.Batch
 	sync   bool
 	late   outbox
 	notify []Replica
-	err    error // why the write failed
+	err    error // set if the write failed
 }
 
-// Committer writes the batches of all workers of a node to the log store, in the order in which
-// it gets them, with one sync for all that wait. Workers continue meanwhile, so a sync delays
-// only the messages that depend on it. Replicas limit the data that waits here: see their
-// type unsaved.
+// Committer implements group commit for a node's log store. It writes the batches of all workers in
+// submission order, with one fsync for all that are queued. Workers keep running meanwhile, so an
+// fsync delays only the messages that depend on it. The queue has no size limit of its own;
+// replicas bound it through replica.Options.Unsaved.
 type Committer struct {
 	transport transport.Transport
 	fatal     func(error)
 
 	mu     sync.Mutex
 	queue  []*save
-	taken  []*save // saves of the commit that is running
+	taken  []*save // the saves of the commit in progress
 	spare  []*save
-	late   int  // number of messages that wait in queue and taken
-	busy   bool // a commit is running; stays true after a failure
+	late   int  // number of messages waiting for the saves in queue and taken
+	busy   bool // a commit is in progress; stays true after a failure
 	closed bool
 	signal chan struct{} // capacity 1
 	done   chan struct{}
-	failed error // first error of the log store; after it, nothing is written or sent any more (S6)
+	failed error // first log store error; nothing is written or sent after it (S6)
 }
 
-// maxLateMessages is how many messages may wait for saves before those of further turns are dropped. While
-// a sync hangs, other nodes go on asking, and each question leaves an answer here. They ask again,
-// as if it had been lost on the way.
+// maxLateMessages limits the messages that wait for saves. Above it, the messages of further
+// iterations are dropped. While an fsync hangs, other nodes keep sending requests, and each one
+// queues a response here. Dropping a response is safe: its recipient retries as if the network had
+// lost it.
 const maxLateMessages = 1 << 16
 
-// NewCommitter returns a committer. It uses t to send the messages that waited for a save. It
-// calls fatal once if the log store fails, and then the node must stop. Call Run or Commit.
+// NewCommitter returns a committer that uses t to send the messages that waited for a save. If the
+// log store fails, it calls fatal once, and the node must then stop. Drive it with Run or Commit.
 func NewCommitter(t transport.Transport, fatal func(error)) *Committer {
 	return &Committer{transport: t, fatal: fatal, signal: make(chan struct{}, 1), done: make(chan struct{})}
 }
 
-// submit accepts the save of a turn. Its batch is sealed. If the save writes nothing and
-// nothing waits for it, submit completes it at once.
+// submit queues a save, whose batch must be finalized. If the batch is empty and no earlier save is
+// pending, submit completes the save immediately.
 func (c *Committer) submit(s *save) {
 	c.mu.Lock()
 	idle := len(c.queue) == 0 && !c.busy
@@ -71,16 +73,16 @@ func (c *Committer) submit(s *save) {
 	}
 }
 
-// Pending says whether something waits to be written. Simulators use it.
+// Pending reports whether any save is queued or in progress. The simulator uses it.
 func (c *Committer) Pending() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.queue)+len(c.taken) > 0
 }
 
-// Take begins a commit of all waiting saves, unless one is running. Commit calls it. A
-// simulator calls it earlier, because saves that arrive during a sync must wait for the next
-// one.
+// Take moves all queued saves into a new commit, unless one is in progress. Commit calls it. The
+// simulator calls it earlier, to model that saves that arrive during an fsync must wait for the
+// next one.
 func (c *Committer) Take() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -90,8 +92,8 @@ func (c *Committer) Take() {
 	}
 }
 
-// Commit writes the saves that Take has chosen, with one sync if any needs one. Then it sends
-// the messages that had to wait, and tells the workers.
+// Commit writes the saves that Take selected, with one fsync if any of them requires it. It then
+// sends the messages that waited for them and notifies the workers.
 func (c *Committer) Commit() {
 	c.Take()
 	saves := c.taken
@@ -111,7 +113,7 @@ func (c *Committer) Commit() {
 	c.mu.Unlock()
 }
 
-// release sends the messages of a save and tells its worker.
+// release sends the messages that waited for a save, and notifies the save's worker.
 func (c *Committer) release(s *save) {
 	if s.err == nil {
 		s.late.flush(c.transport)
@@ -119,8 +121,8 @@ func (c *Committer) release(s *save) {
 	s.worker.box.post(mail{saved: s})
 }
 
-// write writes the batches in order. A sync covers all earlier writes, so only the last write
-// asks for one.
+// write writes the batches in order. An fsync covers all earlier writes, so only the last write
+// requests one.
 func (c *Committer) write(saves []*save) {
 	last, sync := -1, false
 	for i, s := range saves {
@@ -153,18 +155,18 @@ func (c *Committer) Run() {
 	}
 }
 
-// commitRecovering calls Commit and treats a panic of the log store as an error.
+// commitRecovering calls Commit, and treats a panic in the log store as a fatal error.
 func (c *Committer) commitRecovering() {
 	defer func() {
 		if cause := recover(); cause != nil && c.failed == nil {
-			c.failed = fault.New(fault.Internal, "the log store can't go on: %v", cause)
+			c.failed = fault.New(fault.Internal, "the log store panicked: %v", cause)
 			c.fatal(c.failed)
 		}
 	}()
 	c.Commit()
 }
 
-// Close ends Run when everything is written. Close the workers first.
+// Close waits until all queued saves are written and Run has returned. Close the workers first.
 func (c *Committer) Close() {
 	c.mu.Lock()
 	c.closed = true

@@ -12,7 +12,7 @@ type mail struct {
 	item  Item
 	run   func(*Worker) // set if the mail is for the worker
 	saved *save         // set if the mail is from the committer
-	// isResponse says that the replica has asked for this item.
+	// isResponse is set if the item is the response to one of the replica's own requests.
 	isResponse bool
 }
 
@@ -30,9 +30,8 @@ func newMailbox(limit int) *mailbox {
 	return &mailbox{limit: limit, signal: make(chan struct{}, 1)}
 }
 
-// post adds an item. It returns false if the mailbox is full or closed. It always accepts
-// answers, mail from the committer and mail for the worker itself, because there are few of
-// them.
+// post adds an item, and returns false if the mailbox is full or closed. The limit does not apply
+// to responses, to mail from the committer or to mail for the worker itself, because those are few.
 func (b *mailbox) post(m mail) bool {
 	b.mu.Lock()
 	if b.closed || (m.run == nil && m.saved == nil && !m.isResponse && len(b.items) >= b.limit) {
@@ -48,7 +47,7 @@ func (b *mailbox) post(m mail) bool {
 	return true
 }
 
-// wake sends a signal, unless one waits already.
+// wake sends a signal, unless one is already pending.
 func wake(signal chan struct{}) {
 	select {
 	case signal <- struct{}{}:

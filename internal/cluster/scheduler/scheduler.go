@@ -1,10 +1,15 @@
-// Package scheduler runs replicas. It has a fixed number of workers, and each owns replicas by
-// range id. In a turn, a worker empties its mailbox, runs the state machines, sends messages that
-// need not wait for a save, gives the data to save to the node's committer, and lets replicas apply
-// committed entries. The committer writes the batches of all workers in order, with one sync for
-// all that wait. Then it sends the messages that had to wait, and tells the workers. Turns and
-// commits are plain functions of their inputs, so a simulator can call the same code. The package
-// does not know what a replica does in its turn.
+// Package scheduler runs a node's replicas on a fixed pool of workers, and group-commits their log
+// writes. Each worker is an event loop that owns a set of replicas. In one iteration, it:
+//  1. delivers the items in its mailbox, and fires timers;
+//  2. collects the replicas' log writes and messages;
+//  3. sends the messages that do not depend on those writes;
+//  4. submits the writes to the node's committer as one batch, called a save;
+//  5. lets the replicas apply committed entries.
+//
+// The committer writes the batches of all workers in order, with one fsync for all that are queued.
+// It then sends the messages that had to wait, and notifies the workers. Iterations and commits are
+// ordinary deterministic functions, so the simulator can run the same code. The package knows
+// replicas only through the Replica interface.
 package scheduler
 
 import (
@@ -25,60 +30,62 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Item is mail for the replica of a range. If its sender waits for an answer, Refuse tells it
-// that nothing was done.
+// Item is a mailbox item for the replica of a range. If the item cannot be delivered, Reject
+// notifies its sender that it had no effect.
 type Item interface{ Reject(cause error) }
 
-// Replica is the replica of a range, as its worker uses it. Only the worker that owns it calls
-// its methods, in the order of a turn.
+// Replica is the interface through which a worker drives the replica of a range. Only the owning
+// worker calls its methods, in the order given in the package comment.
 type Replica interface {
 	Range() base.RangeID
-	// Deliver handles an item from the mailbox. It returns whether the replica has something to do
-	// in the turn.
+	// Deliver handles an item from the mailbox. It reports whether the replica has work to do in
+	// this iteration.
 	Deliver(now clock.Mono, item Item) bool
-	// Tick is called once per tick interval, or less often while the replica rests. Missed ticks
-	// are not repeated. It returns the same as Deliver.
+	// Tick is called once per tick interval, or less often while the replica is quiescent. Missed
+	// ticks are skipped. The result has the same meaning as that of Deliver.
 	Tick(now clock.Mono) bool
-	// Quiescent says, after a tick, whether the replica needs no other one for long, unless it gets
-	// something meanwhile.
+	// Quiescent reports, after a tick, whether the replica can do without ticks for a long time,
+	// provided that it receives nothing in the meantime.
 	Quiescent() bool
 	// Notify is called at the time that Wake returned, or later.
 	Notify(now clock.Mono)
-	// Collect adds to the turn what the replica wants to save and to send.
+	// Collect adds the replica's log writes and outgoing messages to the iteration.
 	Collect(now clock.Mono, t *Iteration)
-	// Finish applies committed entries. It returns true if another turn should follow at once.
+	// Finish applies committed entries. It returns true if another iteration should follow
+	// immediately.
 	Finish(now clock.Mono) bool
-	// Wake returns when to call Poke, or 0 for never. It is called after Finish, and its answer
-	// holds until the replica takes part in another turn.
+	// Wake returns when to call Notify, or 0 for never. It is called after Finish, and the result
+	// stays in effect until the replica takes part in another iteration.
 	Wake(now clock.Mono) clock.Mono
-	// Saved is called in a later turn, when the data of a turn with NotifySaved is durable. There
-	// is one call for each such turn, in their order.
+	// Saved is called in a later iteration, once the writes of an iteration in which the replica
+	// called NotifySaved are durable. There is one call per such iteration, in order.
 	Saved(now clock.Mono)
-	// Stop answers all waiting requests. The replica gets no more calls.
+	// Stop fails all waiting requests. No other call follows it.
 	Stop()
 }
 
-// Iteration collects what the residents of a worker want to save and to send in a turn.
+// Iteration collects the log writes and outgoing messages of a worker's replicas during one
+// iteration of its loop.
 type Iteration struct {
 	Batch *logstore.Batch
 	early outbox
 	save  save
 }
 
-// MustSync requests a sync for the turn's batch.
+// MustSync requests an fsync for the iteration's batch.
 func (t *Iteration) MustSync() { t.save.sync = true }
 
-// NotifySaved requests a call of r.Saved when the turn's batch is durable. If the batch needs no
-// sync, the call comes when all earlier ones are durable.
+// NotifySaved requests a call of r.Saved once the iteration's batch is durable. If the batch needs
+// no fsync, the call comes once all earlier batches are durable.
 func (t *Iteration) NotifySaved(r Replica) { t.save.notify = append(t.save.notify, r) }
 
-// SendEarly sends a message without waiting for the save.
+// SendEarly sends a message without waiting for the iteration's log write.
 func (t *Iteration) SendEarly(to base.NodeID, m *replication.Message) { t.early.add(to, m) }
 
-// SendLate sends a message after the save.
+// SendLate sends a message after the iteration's log write has completed.
 func (t *Iteration) SendLate(to base.NodeID, m *replication.Message) { t.save.late.add(to, m) }
 
-// outbox groups messages by node, in the order of their first message.
+// outbox groups messages by destination node. Nodes are listed in the order of their first message.
 type outbox struct {
 	nodes []base.NodeID
 	msgs  [][]wire.Message
@@ -113,33 +120,34 @@ type Options struct {
 	Clock     clock.Clock
 	Tick      time.Duration
 	Log       *logstore.Store
-	Committer *Committer // of the node
+	Committer *Committer // shared by all workers of the node
 	Transport transport.Transport
-	Mailbox   int // items; default 65,536
-	// Fatal is called once if a replica panics. The worker then takes no more turns, and the
+	Mailbox   int // capacity in items; default 65,536
+	// Fatal is called once if a replica panics. The worker then runs no more iterations, and the
 	// node must stop.
 	Fatal func(error)
 }
 
-// Worker owns replicas and runs their turns. Only residents that have something to do take part
-// in a turn, after mail, a tick, a wake-up, or the end of a save.
+// Worker is an event loop that owns and runs a set of replicas. An iteration involves only the
+// replicas that have work after a mailbox item, a tick, a wake-up or a completed save, so idle
+// replicas cost it nothing.
 type Worker struct {
 	opts        Options
 	box         *mailbox
 	members     map[base.RangeID]*member
 	timers      *clock.Wheel[timer]
-	active      []*member // take part in this turn
+	active      []*member // the replicas that take part in the current iteration
 	spare       []*member
 	iteration   Iteration
-	begun       uint64       // number of saves given to the committer
-	ended       uint64       // number of those that the committer has completed
-	saveWaiters []saveWaiter // in order
-	running     base.RangeID // range whose replica is being called; 0 if none is
+	begun       uint64       // number of saves submitted to the committer
+	ended       uint64       // number of saves that the committer has completed
+	saveWaiters []saveWaiter // callbacks registered by AfterSaves, oldest first
+	running     base.RangeID // the range whose replica is being called, or 0; for panic reports
 	failed      bool
 	done        chan struct{}
 }
 
-// NewWorker returns a worker without residents. Call Run or Turn.
+// NewWorker returns a worker without replicas. Drive it with Run or Iterate.
 func NewWorker(o Options) *Worker {
 	return &Worker{
 		opts:    o,
@@ -155,19 +163,21 @@ func NotHosted(r base.RangeID) *fault.Error {
 	return fault.New(fault.RangeNotFound, "this node holds no replica of range %d", r).OnRange(r)
 }
 
-// Post sends an item to the replica of a range. It returns false if the mailbox is full. If the
-// range is not here, it refuses the item.
+// Post queues an item for the replica of a range. It returns false if the mailbox is full. If the
+// worker does not own the range, it later rejects the item.
 func (w *Worker) Post(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item})
 }
 
-// Respond sends a replica the answer to something that it has asked for. It works even if the
-// mailbox is full, because a replica limits how much it asks for and waits without a deadline.
+// Respond queues the response to one of a replica's own requests. It ignores the mailbox limit,
+// because the replica waits for the response without a deadline and bounds its outstanding requests
+// itself.
 func (w *Worker) Respond(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item, isResponse: true})
 }
 
-// Do runs f in the worker's next turn, before items that are posted later.
+// Do runs f in the worker's next iteration, before any items that are posted later. It returns
+// false if the worker is closed.
 func (w *Worker) Do(f func(*Worker)) bool { return w.box.post(mail{run: f}) }
 
 // Add gives the worker a replica. Call it through Do.
@@ -193,14 +203,14 @@ func (w *Worker) Remove(id base.RangeID) {
 	m.Stop()
 }
 
-// saveWaiter is a function that waits for saves.
+// saveWaiter is a callback registered by AfterSaves.
 type saveWaiter struct {
-	after uint64 // run the function when this many saves have ended
+	after uint64 // call f once this many saves have completed
 	f     func(error)
 }
 
-// AfterSaves calls f once, in a turn, when everything is written and published that was given
-// to the committer before. If that fails, f gets an error. Call it through Do.
+// AfterSaves calls f once, on the worker, when all saves submitted so far have been written and
+// published. If one of them fails, f receives an error. Call it through Do.
 func (w *Worker) AfterSaves(f func(error)) {
 	w.saveWaiters = append(w.saveWaiters, saveWaiter{w.begun, f})
 	w.runSaveWaiters()
@@ -214,7 +224,8 @@ func (w *Worker) runSaveWaiters() {
 	}
 }
 
-// activate makes a resident take part in this turn, or in the next one if this one is at its end.
+// activate adds a replica to the current iteration or, if that is already finishing, to the next
+// one.
 func (w *Worker) activate(m *member) {
 	if !m.active {
 		m.active = true
@@ -222,14 +233,14 @@ func (w *Worker) activate(m *member) {
 	}
 }
 
-// Iterate runs a turn and says whether another should follow at once.
+// Iterate runs one iteration, and reports whether another should follow immediately.
 func (w *Worker) Iterate() bool {
 	if w.failed {
 		return false
 	}
 	mails := w.box.drain()
-	// Read the clock after emptying the mailbox. Then all requests of this turn arrived before
-	// now, so a lease that is valid now was valid after they arrived (T1, K4).
+	// Read the clock after draining the mailbox. Every request in this iteration then arrived
+	// before now, so a lease that is valid now was valid after the request arrived (T1, K4).
 	now := w.opts.Clock.Mono()
 	for _, m := range mails {
 		if w.failed {
@@ -267,7 +278,7 @@ func (w *Worker) Iterate() bool {
 	return w.finish(now)
 }
 
-// submit gives the turn's data to the committer.
+// submit passes the iteration's log writes to the committer.
 func (w *Worker) submit() {
 	t := &w.iteration
 	s := t.save
@@ -282,10 +293,10 @@ func (w *Worker) submit() {
 	w.opts.Committer.submit(&s)
 }
 
-// saved tells the residents of an earlier turn that its data is durable.
+// saved notifies the replicas of an earlier iteration that its log writes are durable.
 func (w *Worker) saved(now clock.Mono, s *save) {
 	if s.err != nil {
-		w.failed = true // the committer has reported the reason
+		w.failed = true // the committer has already reported the error
 		return
 	}
 	s.batch.Publish()
@@ -302,10 +313,10 @@ func (w *Worker) saved(now clock.Mono, s *save) {
 	w.runSaveWaiters()
 }
 
-// iterateRecovering calls Turn and handles panics. A replica panics if it cannot continue, for example
-// because it cannot read its log. That ends the node, because the other replicas may have
-// completed only half of their turn. So nothing of the turn is saved or sent. A simulator calls
-// Turn itself and gets the panic.
+// iterateRecovering calls Iterate and recovers from panics. A replica panics if it cannot continue,
+// for example because it cannot read its log. That stops the node, because the other replicas may
+// be only halfway through the iteration, so nothing from the iteration is saved or sent. The
+// simulator calls Iterate directly and sees the panic.
 func (w *Worker) iterateRecovering() (again bool) {
 	defer func() {
 		if cause := recover(); cause != nil {
@@ -316,7 +327,7 @@ func (w *Worker) iterateRecovering() (again bool) {
 	return w.Iterate()
 }
 
-// panicked ends the worker after a panic.
+// panicked marks the worker as failed and reports the panic as a fatal error.
 func (w *Worker) panicked(cause any) {
 	if w.iteration.Batch != nil && !w.iteration.Batch.FinalizedBatch() {
 		w.iteration.Batch.Close()
@@ -325,9 +336,9 @@ func (w *Worker) panicked(cause any) {
 	if w.running != 0 {
 		where = fmt.Sprintf("range %d", w.running)
 	}
-	err := fault.New(fault.Internal, "%s can't go on: %v", where, cause).OnRange(w.running)
+	err := fault.New(fault.Internal, "%s panicked: %v", where, cause).OnRange(w.running)
 	if f, ok := cause.(error); ok && fault.KindOf(f) == fault.Corrupt {
-		err.Kind = fault.Corrupt // a damaged disk is no mistake of the program
+		err.Kind = fault.Corrupt // report disk corruption as such, not as a bug
 	}
 	err.Cause = fmt.Errorf("\n%s", debug.Stack())
 	w.failed = true
@@ -351,7 +362,7 @@ func (w *Worker) finish(now clock.Mono) bool {
 	return len(w.active) > 0 || w.box.pending()
 }
 
-// NextWake returns when the next turn is due if no mail arrives.
+// NextWake returns when the next iteration is due if no mail arrives.
 func (w *Worker) NextWake() clock.Mono {
 	if at, ok := w.timers.NextDeadline(); ok {
 		return at
@@ -359,14 +370,15 @@ func (w *Worker) NextWake() clock.Mono {
 	return math.MaxInt64
 }
 
-// Pending says whether mail waits for the next turn. Simulators use it.
+// Pending reports whether the mailbox contains items. The simulator uses it.
 func (w *Worker) Pending() bool { return w.box.pending() }
 
-// Failed says whether the log store has failed or a replica has panicked. The worker then takes
-// no more turns.
+// Failed reports whether the log store has failed or a replica has panicked. The worker then runs
+// no more iterations.
 func (w *Worker) Failed() bool { return w.failed }
 
-// Run takes turns until Close is called. It is the worker's goroutine and owns the residents.
+// Run runs iterations until Close is called. The goroutine that calls it owns the worker's
+// replicas.
 func (w *Worker) Run() {
 	defer close(w.done)
 	timer := time.NewTimer(0)
@@ -390,7 +402,7 @@ func (w *Worker) Run() {
 	}
 }
 
-// stopAll answers the remaining mail and then stops the replicas.
+// stopAll rejects the items left in the mailbox, and then stops the replicas.
 func (w *Worker) stopAll() {
 	w.box.close()
 	for _, m := range w.box.drain() {
@@ -404,7 +416,8 @@ func (w *Worker) stopAll() {
 	}
 }
 
-// drainMail answers mail that is too late for a turn.
+// drainMail handles mail that arrives after the worker has failed or closed: it runs functions
+// passed to Do, and rejects items.
 func (w *Worker) drainMail(m mail) {
 	if m.run != nil {
 		m.run(w)
@@ -424,7 +437,7 @@ func (w *Worker) stop(id base.RangeID) {
 	w.Remove(id)
 }
 
-// Close ends Run after the current turn and waits for that.
+// Close makes Run return after the current iteration, and waits for that.
 func (w *Worker) Close() {
 	w.box.close()
 	<-w.done

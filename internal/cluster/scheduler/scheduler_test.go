@@ -220,7 +220,7 @@ func TestIterationWithoutSync(t *testing.T) {
 	b.wants("commit")
 }
 
-// While one sync is under way turns go on; all that they want saved shares the next.
+// Iterations continue during an fsync, and all their writes share the next one.
 func TestIterationsShareOneSync(t *testing.T) {
 	b := newBench(t, Options{})
 	other := NewWorker(b.w.opts)
@@ -249,7 +249,7 @@ func TestIterationsShareOneSync(t *testing.T) {
 	}
 }
 
-// What is sent late with nothing to save still waits for the saves before it.
+// A late message waits for earlier saves even if its own iteration writes nothing.
 func TestLateMessageWaitsForEarlierSaves(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
@@ -264,8 +264,8 @@ func TestLateMessageWaitsForEarlierSaves(t *testing.T) {
 	b.wants("commit", "sync", "send to 8: 1/1", "send to 7: 1/5")
 }
 
-// While a sync hangs, answers to other nodes use no more than so much memory. Afterwards none are
-// lost.
+// While an fsync hangs, the messages that wait for it use bounded memory. Once it completes, no
+// more messages are dropped.
 func TestLateMessagesAreBounded(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
@@ -303,7 +303,7 @@ func TestLateMessagesAreBounded(t *testing.T) {
 	}
 }
 
-// What waits for saves hears of them once they are published, or that they failed.
+// An AfterSaves callback runs once earlier saves are published, or receives their error.
 func TestAfterSaves(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
@@ -332,7 +332,7 @@ func TestAfterSaves(t *testing.T) {
 	b.wants("1 stop", "after saves: 1 in the log, the worker stopped before its saves were done")
 }
 
-// With nothing under way, what writes nothing waits for nothing.
+// If no save is pending, an iteration that writes nothing does not wait for the committer.
 func TestLateMessageIsSentImmediatelyWhenIdle(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
@@ -397,8 +397,8 @@ func TestFailedCommitEndsTheWorker(t *testing.T) {
 	}
 }
 
-// A replica that finds its log damaged panics with the error; the kind tells the node that
-// its disk is to blame.
+// A replica that finds its log corrupt panics with the error. The error's kind shows the node that
+// its disk is at fault.
 func TestPanicKeepsCorruptKind(t *testing.T) {
 	b := newBench(t, Options{})
 	b.add(7)
@@ -431,7 +431,7 @@ func TestPanicIsFatalAndNamesTheRange(t *testing.T) {
 				!strings.Contains(e.Text, "the log is broken") {
 				t.Errorf("told %v: %s", e.Kind, e.Text)
 			}
-			if !strings.Contains(e.Error(), "host_test.go") {
+			if !strings.Contains(e.Error(), "scheduler_test.go") {
 				t.Errorf("no stack in %s", e)
 			}
 			if call != "finish" && (slices.Contains(b.trace, "commit") || slices.Contains(b.trace, "send to 8: 6/1")) {
@@ -451,7 +451,7 @@ func TestPanicInDoIsFatal(t *testing.T) {
 	b := newBench(t, Options{})
 	b.w.Do(func(*Worker) { panic("nobody's fault") })
 	b.w.iterateRecovering()
-	if len(b.fatal) != 1 || !strings.Contains(b.fatal[0].Error(), "a worker can't go on: nobody's fault") {
+	if len(b.fatal) != 1 || !strings.Contains(b.fatal[0].Error(), "a worker panicked: nobody's fault") {
 		t.Fatalf("told %v", b.fatal)
 	}
 }
@@ -476,7 +476,8 @@ func TestTicksAreNotCaughtUp(t *testing.T) {
 	turn(95*time.Millisecond, "1 tick")
 }
 
-// An idle resident costs a turn nothing, however many there are, and no turn ticks them all.
+// Idle replicas add no cost to an iteration, however many there are, and no iteration ticks them
+// all.
 func TestIterationTouchesOnlyActiveReplicas(t *testing.T) {
 	const many = 4000
 	b := newBench(t, Options{})
@@ -523,7 +524,7 @@ func TestTickDoesNotActivateIdleReplica(t *testing.T) {
 	b.wants("1 tick", "2 tick", "2 collect", "2 finish")
 }
 
-// A resident that rests ticks less often, until it gets something.
+// A quiescent replica ticks less often until it receives something.
 func TestQuiescentReplicaTicksLessOften(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
@@ -675,8 +676,8 @@ func TestRunAndClose(t *testing.T) {
 	}
 }
 
-// Whoever got mail in is answered, even if the worker never reads it in a turn: Close
-// may come between, or the log may fail.
+// Every item that the mailbox accepted is completed, even if no iteration reads it because the
+// worker closed or the log failed.
 func TestUnprocessedMailIsRejected(t *testing.T) {
 	defer leaktest.None(t)
 	b := newBench(t, Options{})

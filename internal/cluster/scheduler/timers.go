@@ -6,18 +6,19 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// member is a resident, and what its worker knows about it.
+// member is a replica together with the worker's scheduling state for it.
 type member struct {
 	Replica
-	active    bool          // it takes part in the turn
-	quiescent bool          // its next tick is far
-	phase     time.Duration // its ticks come this long after each multiple of the tick interval
-	tick      clock.Handle  // timer of its next tick
-	wake      clock.Handle  // timer of its next wake-up; 0 if there is none
+	active    bool          // the replica takes part in the current iteration
+	quiescent bool          // the replica ticks at the reduced rate
+	phase     time.Duration // offset of its ticks within the tick interval
+	tick      clock.Handle  // timer for its next tick
+	wake      clock.Handle  // timer for its next wake-up; 0 if there is none
 	wakeAt    clock.Mono
 }
 
-// timer is an item in the worker's wheel: a tick of a resident, or else its wake-up.
+// timer is an entry in the worker's timing wheel: a replica's tick if ticks is set, and otherwise
+// its wake-up.
 type timer struct {
 	*member
 	ticks bool
@@ -25,23 +26,25 @@ type timer struct {
 
 const (
 	timerGrain = 100 * time.Microsecond
-	// Residents tick in groups, one after the other, so that no turn becomes long because all of
-	// them tick in it. Members of a group share a turn, and messages to other nodes.
+	// tickGroups is the number of groups across which ticks are staggered, so that no iteration has
+	// to tick all replicas. The replicas of one group share an iteration, and therefore their
+	// messages to other nodes are batched.
 	tickGroups = 10
-	// tickGroupSize is how many residents a group gets before the next group gets some. So a few
-	// residents form a single group.
+	// tickGroupSize is how many replicas are added to a group before moving on to the next. A
+	// worker with few replicas therefore has a single group.
 	tickGroupSize = 256
-	// quiescentTickIntervals is how many tick intervals lie between the ticks of a resident that rests.
+	// quiescentTickIntervals is the number of tick intervals between two ticks of a quiescent
+	// replica.
 	quiescentTickIntervals = 100
 )
 
-// nextPhase returns when the next resident to be added should tick.
+// nextPhase returns the tick offset for the next replica to be added.
 func (w *Worker) nextPhase() time.Duration {
 	group := len(w.members) / tickGroupSize % tickGroups
 	return w.opts.Tick / tickGroups * time.Duration(group)
 }
 
-// setTick sets the timer for a resident's next tick after now. It repeats no missed ticks.
+// setTick schedules a replica's next tick after now. Missed ticks are skipped.
 func (w *Worker) setTick(m *member, now clock.Mono) {
 	since := (time.Duration(now) - m.phase) % w.opts.Tick
 	next := w.opts.Tick - since
@@ -51,7 +54,8 @@ func (w *Worker) setTick(m *member, now clock.Mono) {
 	m.tick = w.timers.Add(now.Add(next), timer{m, true})
 }
 
-// resumeTicks gives a resident its ticks back. Call it before the resident gets anything.
+// resumeTicks returns a quiescent replica to the normal tick rate. Call it before delivering
+// anything to the replica.
 func (w *Worker) resumeTicks(m *member, now clock.Mono) {
 	if m.quiescent {
 		m.quiescent = false
@@ -60,7 +64,7 @@ func (w *Worker) resumeTicks(m *member, now clock.Mono) {
 	}
 }
 
-// setWake sets the timer for a resident's wake-up. 0 means that it needs none.
+// setWake schedules a replica's wake-up, or cancels it if at is 0.
 func (w *Worker) setWake(m *member, at clock.Mono) {
 	if at == m.wakeAt {
 		return
@@ -72,7 +76,7 @@ func (w *Worker) setWake(m *member, at clock.Mono) {
 	}
 }
 
-// fireTimers ticks and wakes the residents whose time has come.
+// fireTimers runs the ticks and wake-ups that are due.
 func (w *Worker) fireTimers(now clock.Mono) {
 	w.timers.Advance(now, func(t timer) {
 		w.running = t.Range()
