@@ -1,7 +1,10 @@
-// Package reservation lets a transaction that was refused again and again go first. While one has
-// the turn on keys, nobody else may write them. Turns belong to the orderer of a range and to its
-// term, and last for 3 s at most. The package is pure. No safety rests on it: whoever writes is
-// judged when his command is applied, as without turns.
+// Package reservation gives priority to transactions that have repeatedly lost conflicts. While a
+// transaction has reserved keys, other writers of those keys are blocked. Deadlocks are prevented
+// by wound-wait: an older transaction preempts the reservation of a younger one.
+//
+// Reservations exist only in the memory of a range's leader. They end with its term, and last at
+// most 3 s. They affect only fairness, never safety: every write is still validated when its
+// command is applied. The package performs no I/O and reads no clock.
 package reservation
 
 import (
@@ -16,37 +19,40 @@ import (
 )
 
 const (
-	// MaxDuration is how long a turn lasts at most. Its transaction may have left.
+	// MaxDuration is the maximum lifetime of a reservation. It limits the harm if a client abandons
+	// its transaction.
 	MaxDuration = 3 * time.Second
-	// maxReservations is the largest number of turns that a range has or that wait there.
+	// maxReservations limits both the granted and the waiting reservations of a range.
 	maxReservations = 1000
-	// seniorityMargin is how much earlier than a transaction a write must have begun to ignore its
-	// reservation. It allows for the error in the time that clients put into request ids.
+	// seniorityMargin is how much earlier than a transaction a write must have begun in order to
+	// ignore its reservation. It allows for the error in the time that clients put into request
+	// IDs.
 	seniorityMargin = time.Second
 )
 
-// Reservation is what a transaction wants a turn for.
+// Reservation identifies a transaction and the keys that it reserves.
 type Reservation struct {
-	// First names the first attempt of the transaction, and so says how old it is. All its attempts
-	// have the same.
+	// First is the request ID of the transaction's first attempt. It is the same for all attempts,
+	// and determines the transaction's age.
 	First base.RequestID
-	// Request names the present attempt. Only that may write the keys.
+	// Request is the request ID of the current attempt, which is the only one allowed to write the
+	// keys.
 	Request base.RequestID
-	Spans   []base.Span // in order, none overlaps another
+	Spans   []base.Span // sorted and non-overlapping
 }
 
-// Waiter is an Ask that waits.
+// Waiter is a request for a Reservation that has not been granted yet.
 type Waiter struct {
 	Reservation
 	Until clock.Mono
-	Done  func(error) // called once: with nil if it has the turn
+	Done  func(error) // called once; receives nil if the reservation is granted
 }
 
-// Table are the turns of a range. The zero Turns is ready for use.
+// Table holds the reservations of one range. The zero value is ready for use.
 type Table struct {
 	granted   []grant
 	waiting   []Waiter
-	preempted []grant // that older transactions have taken away. Those who had them do not know
+	preempted []grant // taken over by older transactions; their owners are not notified
 }
 
 type grant struct {
@@ -54,32 +60,34 @@ type grant struct {
 	until clock.Mono
 }
 
-// Older says whether one request began before another one. Those without a name count as new.
+// Older reports whether request a began before request b. A zero request ID counts as the youngest.
 func Older(a, b base.RequestID) bool {
 	return a != base.RequestID{} && (b == base.RequestID{} || byAge(a, b) < 0)
 }
 
-// byAge compares transactions by their first attempts: the older one goes first.
+// byAge orders request IDs from oldest to youngest.
 func byAge(a, b base.RequestID) int {
 	return cmp.Or(cmp.Compare(a.Number, b.Number), cmp.Compare(a.Client, b.Client))
 }
 
-// Empty says whether nobody has a turn and nobody waits for one.
+// Empty reports whether there are no granted, waiting or preempted reservations.
 func (t *Table) Empty() bool { return len(t.granted)+len(t.waiting)+len(t.preempted) == 0 }
 
-// Take gives a transaction its turn as soon as no older one has it on any of the keys. It takes
-// younger ones' away, so no two transactions wait for each other.
+// Take grants a reservation as soon as no older transaction has reserved any of its keys. It
+// preempts the overlapping reservations of younger transactions (wound-wait), so two transactions
+// never wait for each other.
 func (t *Table) Take(now clock.Mono, w Waiter) {
 	if len(t.waiting) >= maxReservations {
-		w.Done(fault.New(fault.Busy, "too many transactions wait for their turn").WithRemedy("back off and try again"))
+		w.Done(fault.New(fault.Busy, "too many transactions are waiting to reserve keys").
+			WithRemedy("back off and retry"))
 		return
 	}
 	t.waiting = append(t.waiting, w)
 	t.grantWaiters(now)
 }
 
-// grantWaiters gives turns to those that wait, the oldest first. What an older one takes away may let a
-// younger one go on.
+// grantWaiters grants the waiting reservations that are no longer blocked, oldest first. The order
+// matters: a preemption by an older waiter may unblock a younger one.
 func (t *Table) grantWaiters(now clock.Mono) {
 	slices.SortStableFunc(t.waiting, func(a, b Waiter) int { return byAge(a.First, b.First) })
 	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiter) bool {
@@ -104,23 +112,24 @@ func (t *Table) tryGrant(now clock.Mono, a *Reservation) bool {
 			t.preempted = append(t.preempted, h)
 			return true
 		}
-		return h.First == a.First && h.Request != a.Request // of an earlier attempt
+		return h.First == a.First && h.Request != a.Request // held by an earlier attempt
 	})
 	t.granted = append(t.granted, grant{*a, now.Add(MaxDuration)})
 	return true
 }
 
-// End gives back all turns of a transaction.
+// End releases all reservations of the transaction whose first attempt had the given ID.
 func (t *Table) End(now clock.Mono, first base.RequestID) {
 	t.end(now, func(h *grant) bool { return h.First == first })
 }
 
-// Done ends the turns of an attempt that has taken effect.
+// Done releases the reservations of an attempt that has committed.
 func (t *Table) Done(now clock.Mono, request base.RequestID) {
 	t.end(now, func(h *grant) bool { return h.Request == request })
 }
 
-// Expire ends turns that have lasted too long, and refuses those whose time to wait is over.
+// Expire releases the reservations that have reached MaxDuration, and rejects the waiters whose
+// deadline has passed.
 func (t *Table) Expire(now clock.Mono) {
 	if t.Empty() {
 		return
@@ -130,11 +139,12 @@ func (t *Table) Expire(now clock.Mono) {
 		if w.Until > now {
 			return nil
 		}
-		return fault.New(fault.Locked, "older transactions have the turn on these keys").WithRemedy("try again")
+		return fault.New(fault.Locked, "older transactions have reserved these keys").
+			WithRemedy("retry the transaction")
 	})
 }
 
-// Close refuses all that wait.
+// Close drops all reservations and rejects all waiters with cause.
 func (t *Table) Close(cause error) {
 	t.granted, t.preempted = nil, nil
 	t.rejectWaiters(func(*Waiter) error { return cause })
@@ -154,7 +164,7 @@ func (t *Table) forgetPreempted(matches func(*grant) bool) {
 	t.preempted = slices.DeleteFunc(t.preempted, func(h grant) bool { return matches(&h) })
 }
 
-// end ends turns, and gives those that waited theirs.
+// end releases the matching reservations, and grants any waiting ones that they blocked.
 func (t *Table) end(now clock.Mono, matches func(*grant) bool) {
 	t.forgetPreempted(matches)
 	before := len(t.granted)
@@ -163,11 +173,11 @@ func (t *Table) end(now clock.Mono, matches func(*grant) bool) {
 	}
 }
 
-// Allow returns an error if a request may not write now, because another one has the turn on a part
-// of that. A younger one does not hold up who has lost his turn here: it may wait for him in
-// another range.
+// Allow returns an error if another transaction has reserved a key that the request writes. A
+// transaction whose own reservation was preempted here is not blocked by younger transactions,
+// because they may be waiting for it in another range, which would be a deadlock.
 func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
-	var first base.RequestID // of a transaction that has lost its turn
+	var first base.RequestID // set only if the request's reservation was preempted
 	if i := slices.IndexFunc(t.preempted, func(h grant) bool { return h.Request == request }); i >= 0 {
 		first = t.preempted[i].First
 	}
@@ -177,20 +187,20 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 			continue
 		}
 		if overlap(h.Spans, writes) {
-			return fault.New(fault.Locked, "a transaction that was refused before has the turn on these keys").
-				WithRemedy("try again")
+			return fault.New(fault.Locked, "another transaction has reserved these keys after repeated conflicts").
+				WithRemedy("retry the request")
 		}
 	}
 	return nil
 }
 
-// senior reports whether a write began long before a transaction. Such a write is not blocked, or a
-// queue of reservations that never empties would starve all writes that reserve nothing.
+// senior reports whether a write began long before a transaction. Such a write is not blocked.
+// Otherwise a continuous stream of reservations would starve all writes that reserve nothing.
 func senior(write, first base.RequestID) bool {
 	return write != base.RequestID{} && first.Since().Millis()-write.Since().Millis() > seniorityMargin.Milliseconds()
 }
 
-// touches says whether a span overlaps one of a list, which is in order.
+// touches reports whether s overlaps any span in list, which must be sorted.
 func touches(list []base.Span, s base.Span) bool {
 	i, _ := slices.BinarySearchFunc(list, s.Start, func(l base.Span, key []byte) int {
 		if len(l.End) > 0 && bytes.Compare(l.End, key) <= 0 {

@@ -16,8 +16,8 @@ import (
 
 func point(k byte) base.Span { return base.PointSpan([]byte{'a' + k}) }
 
-// Transactions take turns and wait for others, in any order: only one has the turn on a key, who
-// waits hears so once, nobody waits for a younger one, and when all are over nobody is left.
+// Transactions reserve keys in random order. At most one holds a key at a time, each waiter is
+// notified exactly once, no transaction waits for a younger one, and the table is empty at the end.
 func TestReservationsAreExclusiveUnderRandomOrder(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		const clients, keys = 5, 6
@@ -110,9 +110,9 @@ func TestReservationsAreExclusiveUnderRandomOrder(t *testing.T) {
 	})
 }
 
-// Transactions ask several ranges for their turn, one after another, and then write in all of them.
-// All get through although no turn expires: one that lost a turn to an older transaction does not
-// know that, and must not wait for a younger one, which waits for it elsewhere.
+// Transactions reserve keys in several ranges, one after another, and then write to all of them.
+// All finish although no reservation expires. A preempted transaction does not know that it was
+// preempted, and must not wait for a younger one that is waiting for it in another range.
 func TestReservationsDoNotDeadlockAcrossRanges(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		ranges, left := make([]Table, 2), 4
