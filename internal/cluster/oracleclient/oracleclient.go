@@ -1,6 +1,10 @@
-// Package oracleclient fetches timestamps from the oracle for all parts of a node. Requests that
-// arrive while a fetch is under way share the next one, so each timestamp comes from a fetch
-// that began after its request (K3, T4). The package also remembers the last oracle time.
+// Package oracleclient fetches timestamps from the timestamp oracle for all components of a node.
+// Requests that arrive while fetches are in flight are batched into the next one, so every
+// timestamp comes from a fetch that began after it was requested (K3, T4).
+//
+// The package also keeps an anchor: a recent oracle time, paired with the local time at which it
+// arrived. From the anchor it derives a lower bound on the oracle's current time without a round
+// trip.
 package oracleclient
 
 import (
@@ -21,10 +25,10 @@ type Options struct {
 	Node  base.NodeID
 	Clock clock.Clock
 	Peers *rpc.Peers
-	// Leader returns the node that leads the system range as far as this node's replica
-	// knows; 0: unknown, or there is no replica here.
+	// Leader returns the leader of the system range according to this node's replica. It returns 0
+	// if the leader is unknown or the node has no such replica.
 	Leader func() base.NodeID
-	// SystemNodes returns the last known nodes of the system range's replicas.
+	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
 }
 
@@ -34,16 +38,18 @@ type Fetcher struct {
 	requests coalesce.Queue[struct{}, request]
 
 	mu       sync.Mutex
-	hint     base.NodeID // the node that answered last, or was named as the oracle's
-	redirect base.NodeID // the node that the last failure named, to be asked next; 0: none
-	failures int         // failures in a row, to go round the candidates
-	stale    base.NodeID // Options.Leader named this node, and it did not answer; 0: none
-	anchorMS int64       // the last oracle time seen here
+	hint     base.NodeID // the node that last responded, or that an error last named as leader
+	redirect base.NodeID // the leader named by the last error, to be tried next; 0 if none
+	failures int         // consecutive failures, used to rotate through the candidates
+	stale    base.NodeID // a node that Options.Leader returned but that failed; 0 if none
+	anchorMS int64       // the anchor's oracle time, in ms since 1970
 	anchorAt clock.Mono
 
-	client  uint64     // names this process in requests: the first timestamp that it got, so nobody else has it
-	number  uint64     // of the last request
-	renewed clock.Mono // when a fetch last began only for the sake of anchorMS
+	// client identifies this process in request IDs. It is a timestamp issued to this process,
+	// which makes it unique.
+	client  uint64
+	number  uint64     // number of the last request ID issued
+	renewed clock.Mono // when the last fetch to refresh the anchor began
 }
 
 type request struct {
@@ -52,8 +58,8 @@ type request struct {
 }
 
 const (
-	// maxFetches bounds the fetches under way. With two, a request that arrives while one is
-	// travelling need not wait for its return.
+	// maxFetches limits the fetches in flight. With two, a request that arrives during one fetch
+	// does not have to wait for it to return.
 	maxFetches   = 2
 	fetchTimeout = 500 * time.Millisecond
 )
@@ -66,27 +72,27 @@ func New(o Options) *Fetcher {
 	return f
 }
 
-// FetchTimestamps fetches n consecutive timestamps that are above all issued before the call. done
-// must not block.
+// FetchTimestamps fetches n consecutive timestamps that are higher than any issued before the call.
+// done must not block.
 func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err error)) {
 	if f.requests.Add(struct{}{}, request{n, done}) {
 		f.fetch()
 	}
 }
 
-// OracleAnchor returns the last oracle time that this node saw, in ms since 1970, and when it
-// came. It returns false if the node has seen none, and has one fetched.
+// OracleAnchor returns the last oracle time that this node has seen, in ms since 1970, and when it
+// arrived. If there is none, it returns false and starts a fetch in the background.
 func (f *Fetcher) OracleAnchor() (ms int64, at clock.Mono, ok bool) {
 	f.withOracleTime(func(int64) { ms, at, ok = f.anchorMS, f.anchorAt, true })
 	return ms, at, ok
 }
 
-// anchorTTL is how long an anchor serves for the numbers of requests. Clocks drift, and the next
-// oracle may be behind.
+// anchorTTL is the age at which the anchor is refreshed. Extrapolating from an old anchor is
+// inaccurate, because clocks drift and a new oracle may be behind the previous one.
 const anchorTTL = 10 * time.Second
 
-// NewRequest names a write that is tried for the first time now. It returns the zero RequestID if
-// this node has seen no oracle time yet.
+// NewRequest returns a unique request ID for the first attempt of a write. It returns the zero
+// RequestID if this node has seen no oracle time yet.
 func (f *Fetcher) NewRequest() (id base.RequestID) {
 	f.withOracleTime(func(ms int64) {
 		f.number = max(f.number+1, base.RequestNumberAt(ms))
@@ -95,15 +101,16 @@ func (f *Fetcher) NewRequest() (id base.RequestID) {
 	return id
 }
 
-// OracleTime returns a time that the oracle has surely reached, in ms since 1970. It returns 0 if
+// OracleTime returns a lower bound on the oracle's current time, in ms since 1970. It returns 0 if
 // this node has seen no oracle time yet.
 func (f *Fetcher) OracleTime() (now int64) {
 	f.withOracleTime(func(ms int64) { now = ms })
 	return now
 }
 
-// withOracleTime calls use with a time that the oracle has surely reached, if there is one. mu is held
-// then. If the last oracle time is old, or there is none, reached fetches another one for later.
+// withOracleTime calls use, with mu held, with a lower bound on the oracle's current time. It skips
+// the call if there is no anchor. If the anchor is missing or old, it also starts a background
+// fetch to refresh it.
 func (f *Fetcher) withOracleTime(use func(ms int64)) {
 	now := f.opts.Clock.Coarse()
 	f.mu.Lock()
@@ -121,7 +128,7 @@ func (f *Fetcher) withOracleTime(use func(ms int64)) {
 	}
 }
 
-// fetch asks for all timestamps that requests wait for. The answer begins the next fetch.
+// fetch sends one RPC for the next batch of queued requests. Its response starts the next fetch.
 func (f *Fetcher) fetch() {
 	batch := f.requests.Take(struct{}{})
 	if batch == nil {
@@ -148,10 +155,10 @@ func (f *Fetcher) fetch() {
 		})
 }
 
-// candidate returns the node most likely to run the oracle. mu is held.
+// candidate returns the node that is most likely to run the oracle. The caller must hold mu.
 func (f *Fetcher) candidate() base.NodeID {
 	if to := f.redirect; to != 0 && f.failures%3 != 0 {
-		f.redirect = 0 // not again, unless it is named again
+		f.redirect = 0 // follow each redirect only once
 		return to
 	}
 	if f.failures%2 == 0 {
@@ -169,9 +176,12 @@ func (f *Fetcher) candidate() base.NodeID {
 	return f.opts.Node
 }
 
-// handleResponse takes the answer of a node: timestamps, or a failure that may name the oracle's node. began
-// is when it was asked.
-func (f *Fetcher) handleResponse(from base.NodeID, began clock.Mono, body []byte, err error) (first base.Timestamp, _ error) {
+// handleResponse processes the result of a fetch that was sent to node from at time began, and
+// returns the first timestamp. It updates the anchor after a success, and the routing hints in
+// either case.
+func (f *Fetcher) handleResponse(
+	from base.NodeID, began clock.Mono, body []byte, err error,
+) (first base.Timestamp, _ error) {
 	var m wire.TimestampsReply
 	if err == nil {
 		err = m.Decode(body)
@@ -181,7 +191,7 @@ func (f *Fetcher) handleResponse(from base.NodeID, began clock.Mono, body []byte
 	if err != nil {
 		f.failures++
 		f.redirect = 0
-		if from == f.opts.Leader() { // a replica that has left its range does not hear of later leaders
+		if from == f.opts.Leader() { // a removed replica keeps reporting an old leader
 			f.stale = from
 		}
 		if leader := fault.As(err).Leader; leader != 0 {
@@ -194,19 +204,22 @@ func (f *Fetcher) handleResponse(from base.NodeID, began clock.Mono, body []byte
 		f.stale = 0
 	}
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {
-		// A new oracle may be behind the time that this node expected. Numbers that go on from
-		// there would have to wait for it, so they begin anew under another name.
+		// A new oracle may be behind the time that this node extrapolated. Request numbers that
+		// continued from there would lie in the oracle's future and have to wait, so restart the
+		// numbering under a new client ID.
 		f.client, f.number = uint64(m.First), 0
 	}
 	f.anchor(m.First.Millis(), began)
 	return m.First, nil
 }
 
-// anchor takes note of an oracle time that was fetched since began. Answers travel, so an earlier
-// one may tell more. It stays then, unless the oracle is behind what it told. mu is held.
+// anchor considers the oracle time ms, from a fetch that started at began, as the new anchor. A
+// slow response can give a weaker lower bound than the current anchor. In that case the current
+// anchor is kept, unless the response shows that the oracle is behind it. The caller must hold mu.
 func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	now := f.opts.Clock.Mono()
-	ahead := func(at clock.Mono) time.Duration { // of ms
+	// ahead returns how far the current anchor, extrapolated to local time at, is ahead of ms.
+	ahead := func(at clock.Mono) time.Duration {
 		return time.Duration(f.anchorMS-ms)*time.Millisecond + minOracleElapsed(at.Sub(f.anchorAt))
 	}
 	if f.anchorMS == 0 || ms-f.anchorMS > anchorTTL.Milliseconds() ||
@@ -215,6 +228,6 @@ func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	}
 }
 
-// minOracleElapsed returns how far the oracle has got while a node's clock went on for d. No oracle is slower
-// (T2), and no clock so much faster.
+// minOracleElapsed returns the least amount by which oracle time advances while the local clock
+// advances by d. It allows 0.2% for the oracle running slow (T2) and the local clock running fast.
 func minOracleElapsed(d time.Duration) time.Duration { return d - d/500 }

@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// The node that a failure names as the oracle's is asked next, once: it may not know better.
+// The node that an error names as the leader is tried next, but only once, because the hint may be
+// wrong.
 func TestFetcherFollowsRedirectOnce(t *testing.T) {
 	f := New(Options{
 		Node: 1, Leader: func() base.NodeID { return 0 },
@@ -34,8 +35,8 @@ func TestFetcherFollowsRedirectOnce(t *testing.T) {
 	}
 }
 
-// The replica here may have left the range, and then it names an old leader for ever. That costs
-// one failure, not one for each fetch.
+// A local replica that has been removed from the range keeps reporting an old leader. That must
+// cost one failed fetch in total, not one per fetch.
 func TestFetcherTriesStaleLeaderOnlyOnce(t *testing.T) {
 	f := New(Options{
 		Node: 1, Clock: clock.NewManual(0), Leader: func() base.NodeID { return 2 },
@@ -63,8 +64,8 @@ func (w *wires) Send(_ base.NodeID, _ transport.Class, msgs ...wire.Message) boo
 	return true
 }
 
-// Each timestamp comes from a fetch that began after its request (K3, T4): requests that come
-// while two fetches are under way share the next one.
+// Each timestamp comes from a fetch that began after its request (K3, T4). Requests that arrive
+// while two fetches are in flight share the next one.
 func TestRequestsShareTheNextFetch(t *testing.T) {
 	w, hand := &wires{}, clock.NewManual(1e12)
 	peers := rpc.New(rpc.Options{Node: 1, Clock: hand, Transport: w})
@@ -103,8 +104,8 @@ func TestRequestsShareTheNextFetch(t *testing.T) {
 	}
 }
 
-// An orderer without an oracle time would hand out no failed event again. It only asks for the time
-// that the node knows.
+// A leader only reads the node's cached oracle time, and without one it would never redeliver a
+// failed event. Reading the time must therefore trigger a fetch.
 func TestMissingOracleTimeTriggersFetch(t *testing.T) {
 	w, hand := &wires{}, clock.NewManual(1e12)
 	f := New(Options{
@@ -116,8 +117,9 @@ func TestMissingOracleTimeTriggersFetch(t *testing.T) {
 	}
 }
 
-// An answer that took long tells less than an earlier one. But if the oracle is behind what a node
-// knew, another one has taken over.
+// A slow response gives a weaker lower bound than an earlier one, and is ignored. But if a response
+// shows that the oracle is behind the anchor, a new oracle has taken over, and the anchor is
+// replaced.
 func TestFetcherKeepsTightestAnchor(t *testing.T) {
 	hand := clock.NewManual(1e12)
 	f := New(Options{Clock: hand})
@@ -143,8 +145,8 @@ func TestFetcherKeepsTightestAnchor(t *testing.T) {
 	}
 }
 
-// Request ids differ from those of all processes, and begin with a time that the oracle has surely
-// reached, however old the last timestamp is.
+// Request IDs are unique across processes, and begin with a time that the oracle has certainly
+// reached, however old the last fetched timestamp is.
 func TestNewRequestIDsAreUniqueAndNotInFuture(t *testing.T) {
 	w, hand := &wires{}, clock.NewManual(1e12)
 	peers := rpc.New(rpc.Options{Node: 1, Clock: hand, Transport: w})
