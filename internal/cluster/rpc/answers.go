@@ -13,26 +13,26 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// partSize is the longest body that an answer carries whole. A longer one goes in parts of
-// this size, as bulk, so that it does not delay urgent messages.
+// partSize is the largest response body that is sent as one message. Larger bodies are split into
+// parts of this size and sent as bulk traffic, so that they do not delay urgent messages.
 const partSize = 1 << 20
 
-// maxQueuedResponseBytes is how many bytes of answers may wait for room in the transport's queues.
-// One alone may be larger.
+// maxQueuedResponseBytes limits the total size of the responses that wait for space in the
+// transport's queues. A single response may exceed it.
 const maxQueuedResponseBytes = 64 << 20
 
-// responseOverheadBytes is about the memory that an answer takes besides its body.
+// responseOverheadBytes estimates the memory that a queued response uses in addition to its body.
 const responseOverheadBytes = 512
 
-// responseQueue are the answers that the transport did not take. They are offered again until their
-// callers wait no longer.
+// responseQueue holds the responses that the transport rejected because its queues were full. They
+// are resent until their callers' deadlines pass.
 type responseQueue struct {
 	mu    sync.Mutex
 	list  []*response
 	bytes int
 }
 
-// response is an answer on its way to its caller.
+// response is an encoded response that is waiting to be resent.
 type response struct {
 	to    base.NodeID
 	class transport.Class
@@ -41,9 +41,9 @@ type response struct {
 	until clock.Mono
 }
 
-// replier returns the function that sends the answer of a call back to its caller.
+// replier returns the function that sends a call's response to the calling node.
 func (p *Peers) replier(to base.NodeID, c *wire.Call) Done {
-	id, method, until := c.ID, c.Method, p.Deadline(c) // the call's body is not kept
+	id, method, until := c.ID, c.Method, p.Deadline(c) // copied, so the closure does not retain the body
 	return func(body []byte, err error) {
 		if err == nil && len(body) > wire.MaxBody {
 			err = responseTooLarge(method, len(body))
@@ -54,22 +54,24 @@ func (p *Peers) replier(to base.NodeID, c *wire.Call) Done {
 		}
 		class, msgs := inParts(r)
 		if !p.opts.Transport.Send(to, class, msgs...) {
-			p.responses.keep(&response{to: to, class: class, msgs: msgs, bytes: responseOverheadBytes + len(r.Body), until: until})
+			p.responses.keep(&response{
+				to: to, class: class, msgs: msgs, bytes: responseOverheadBytes + len(r.Body), until: until,
+			})
 		}
 	}
 }
 
-// responseTooLarge is the error of a call whose answer is longer than any may be.
+// responseTooLarge returns the error for a call whose response exceeds wire.MaxBody.
 func responseTooLarge(m wire.Method, bytes int) *fault.Error {
 	kind, done := fault.TooLarge, ""
 	if mutates(m) {
-		kind, done = fault.UnknownOutcome, "what was asked for was done, but "
+		kind, done = fault.UnknownOutcome, "the operation was executed, but "
 	}
-	return fault.New(kind, "%sthe answer of %d bytes is above the limit of %d", done, bytes, wire.MaxBody).
-		WithRemedy("ask for less at once")
+	return fault.New(kind, "%sthe response of %d bytes exceeds the limit of %d bytes", done, bytes, wire.MaxBody).
+		WithRemedy("request less data at a time")
 }
 
-// inParts cuts an answer into messages, and says in which class they go.
+// inParts splits a response into messages, and returns the traffic class in which to send them.
 func inParts(r *wire.Reply) (transport.Class, []wire.Message) {
 	if len(r.Body) <= partSize || r.Fault != nil {
 		return transport.ClassCalls, []wire.Message{{Reply: r}}
@@ -83,7 +85,8 @@ func inParts(r *wire.Reply) (transport.Class, []wire.Message) {
 	return transport.ClassBulk, msgs
 }
 
-// keep keeps an answer, if there is room. Else its caller hears that its time is over.
+// keep queues a response for resending. If the queue is full, it drops the response, and the caller
+// times out.
 func (b *responseQueue) keep(a *response) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -94,7 +97,8 @@ func (b *responseQueue) keep(a *response) {
 	b.bytes += a.bytes
 }
 
-// resend offers the answers that wait to the transport.
+// resend passes the queued responses to the transport again, and drops those whose callers have
+// timed out.
 func (b *responseQueue) resend(t transport.Transport, now clock.Mono) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -108,17 +112,17 @@ func (b *responseQueue) resend(t transport.Transport, now clock.Mono) {
 	})
 }
 
-// partTimeout is how long the next part of an answer may take.
+// partTimeout is how long a caller waits for the next part of a response.
 const partTimeout = 5 * time.Second
 
-// parts are the parts of a long answer that have come.
+// parts reassembles a response that arrives in several parts.
 type parts struct {
 	body  []byte
-	total uint64          // 0 before the first part
-	held  *admission.Pool // the whole answer's size is taken from it
+	total uint64          // size of the complete body; 0 until the first part arrives
+	held  *admission.Pool // the pool from which total bytes are reserved
 }
 
-// begin takes memory for the whole answer; false if there is none.
+// begin reserves memory for the complete response. It returns false if the pool is exhausted.
 func (x *parts) begin(share *admission.Pool, total uint64) bool {
 	if !share.Take(int(total)) {
 		return false
@@ -127,27 +131,27 @@ func (x *parts) begin(share *admission.Pool, total uint64) bool {
 	return true
 }
 
-// free gives back the memory that the answer holds.
+// free releases the memory reserved for the response.
 func (x *parts) free() {
 	x.held.Put(int(x.total))
 	*x = parts{}
 }
 
-// part takes a part of an answer, and ends the call with the last.
+// part handles one part of a response, and completes the call after the last part.
 func (p *Peers) part(from base.NodeID, m *wire.Reply) {
 	b := &p.calls
 	b.mu.Lock()
 	c := b.pending[m.ID]
 	if c == nil || c.to != from {
 		b.mu.Unlock()
-		return // too late
+		return // the call has already ended
 	}
 	var err error
 	switch x := &c.parts; {
 	case x.total == 0 && !x.begin(p.opts.Responses, m.Total):
 		err = c.noMemory(p.opts.Node, m.Total)
 	case m.Offset != uint64(len(x.body)) || m.Total != x.total:
-		err = c.lost("answered, and a part of its answer was lost")
+		err = c.lost("responded, but part of the response was lost")
 	default:
 		x.body = append(x.body, m.Body...)
 		c.until = max(c.until, p.opts.Clock.Coarse().Add(partTimeout))
@@ -165,12 +169,12 @@ func (p *Peers) part(from base.NodeID, m *wire.Reply) {
 	c.end(c.parts.body, nil)
 }
 
-// noMemory is the error of a call whose answer finds no memory here.
+// noMemory returns the error for a call whose response does not fit into this node's memory pool.
 func (c *call) noMemory(here base.NodeID, bytes uint64) *fault.Error {
-	const text = "node %d has no memory for the answer of %d MiB"
+	const text = "node %d does not have enough memory for a response of %d MiB"
 	if mutates(c.method) {
-		return fault.New(fault.UnknownOutcome, "what was asked for was done, but "+text, here, bytes>>20).
-			WithRemedy("read back what you need, and ask for smaller answers")
+		return fault.New(fault.UnknownOutcome, "the operation was executed, but "+text, here, bytes>>20).
+			WithRemedy("read the data back separately, and request smaller responses")
 	}
 	return fault.New(fault.Busy, text, here, bytes>>20).
 		WithRemedy("read with a limit, page by page, or give the node more memory with --memory")

@@ -96,7 +96,7 @@ func TestIncompleteResponseFailsCall(t *testing.T) {
 	}
 }
 
-// What the transport has no room for now is offered again, for as long as its caller waits.
+// A response that the transport rejects is resent for as long as its caller waits.
 func TestResponseIsResentWhenTransportIsFull(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.out.refuse = true
@@ -140,8 +140,8 @@ func TestResponseQueueIsBounded(t *testing.T) {
 	}
 }
 
-// A command that no message can carry is refused before it is appended: it would never reach a
-// follower.
+// A command that does not fit into a message is rejected before it is appended, because it would
+// never reach a follower.
 func TestOversizedRequestIsRejectedImmediately(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.Call(2, wire.MethodPropose, 2, make([]byte, transport.MaxMessage), time.Second, func(_ []byte, err error) {

@@ -13,35 +13,36 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// calls are this node's calls to other nodes that are under way.
+// calls tracks this node's outgoing calls that are in flight.
 type calls struct {
-	last    atomic.Uint64 // the last number that was used
+	last    atomic.Uint64 // the last call ID that was assigned
 	mu      sync.Mutex
-	pending map[uint64]*call // by number
-	closed  bool             // a call would get no answer any more
+	pending map[uint64]*call // by call ID
+	closed  bool             // the node is shutting down, so new calls are rejected
 }
 
-// call is a call to another node that is under way.
+// call is an outgoing call that is waiting for its response.
 type call struct {
 	id     uint64
 	to     base.NodeID
 	method wire.Method
-	until  clock.Mono // when the caller stops waiting; later if parts of the answer have come
+	until  clock.Mono // deadline; extended whenever a part of the response arrives
 	parts  parts
 	done   Done
 }
 
-// end answers a call that was taken from those under way.
+// end completes a call that has already been removed from the pending calls.
 func (c *call) end(body []byte, err error) {
 	c.parts.free()
 	c.done(body, err)
 }
 
-// callGrace is how much longer than the callee the caller waits, so that the callee's
-// more telling error wins.
+// callGrace is how much longer the caller waits than the timeout that it gives the callee. The
+// callee's error, which is more specific, then arrives before the caller times out.
 const callGrace = 200 * time.Millisecond
 
-// begin numbers a call and waits for its answer; false if the node is shutting down.
+// begin assigns an ID to a call and registers it as pending. It returns false if the node is
+// shutting down.
 func (b *calls) begin(m *wire.Call, to base.NodeID, until clock.Mono, done Done) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -53,7 +54,8 @@ func (b *calls) begin(m *wire.Call, to base.NodeID, until clock.Mono, done Done)
 	return true
 }
 
-// take takes a call to a node from those under way; nil if it is none of them any more.
+// take removes and returns the pending call with the given destination and ID, or nil if there is
+// none.
 func (b *calls) take(to base.NodeID, id uint64) *call {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -65,9 +67,8 @@ func (b *calls) take(to base.NodeID, id uint64) *call {
 	return c
 }
 
-// takeAll takes all calls for which over returns true from those under way, and returns them,
-// oldest first. It looks at every call. It runs so rarely that this costs less than to keep the
-// calls in the order of their deadlines.
+// takeAll removes and returns the pending calls for which over returns true, oldest first. It scans
+// all calls, but runs so rarely that this is cheaper than keeping them sorted by deadline.
 func (b *calls) takeAll(over func(*call) bool) (list []*call) {
 	b.mu.Lock()
 	for id, c := range b.pending {
@@ -84,7 +85,7 @@ func (b *calls) takeAll(over func(*call) bool) (list []*call) {
 func (b *calls) reply(from base.NodeID, m *wire.Reply) {
 	c := b.take(from, m.ID)
 	if c == nil {
-		return // answered too late
+		return // the call has already ended
 	}
 	if m.Fault != nil {
 		c.end(m.Body, m.Fault)
@@ -93,30 +94,31 @@ func (b *calls) reply(from base.NodeID, m *wire.Reply) {
 	c.end(m.Body, nil)
 }
 
-// mutates says whether a method changes the cluster's data.
+// mutates reports whether a method changes the cluster's data.
 func mutates(m wire.Method) bool { return m == wire.MethodPropose || m == wire.MethodPlacement }
 
-// lost is the error of a call that was sent and got no answer.
+// lost returns the error for a call that was sent but got no response. reason is a verb phrase that
+// follows "node N".
 func (c *call) lost(reason string) *fault.Error {
 	switch c.method {
 	case wire.MethodPropose:
 		return fault.New(fault.UnknownOutcome, "node %d %s; the write may or may not take effect", c.to, reason).
-			WithRemedy("read the key back before trying again")
+			WithRemedy("read the key to check whether the write took effect before retrying")
 	case wire.MethodPlacement:
 		return fault.New(fault.UnknownOutcome, "node %d %s; the change may or may not have been made", c.to, reason).
-			WithRemedy("look whether it was made before trying again")
+			WithRemedy("check whether the change was made before retrying")
 	}
 	return fault.New(fault.Unavailable, "node %d %s", c.to, reason)
 }
 
-// expire ends the calls whose deadline has come.
+// expire fails the calls whose deadline has passed.
 func (b *calls) expire(now clock.Mono) {
 	for _, c := range b.takeAll(func(c *call) bool { return c.until <= now }) {
-		c.end(nil, c.lost("did not answer in time"))
+		c.end(nil, c.lost("did not respond in time"))
 	}
 }
 
-// close ends all calls under way.
+// close fails all pending calls and rejects new ones.
 func (b *calls) close() {
 	b.mu.Lock()
 	b.closed = true

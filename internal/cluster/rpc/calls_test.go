@@ -120,8 +120,7 @@ func TestPeerLost(t *testing.T) {
 	c.wants(t, 0)
 }
 
-// What stood in the queue of a link that failed was never sent; nothing is said of what else
-// is under way.
+// Calls that were queued on a failed link fail as not sent. Other pending calls are unaffected.
 func TestUnsentFailsOnlyDroppedCalls(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	left := c.ask(2, wire.MethodPropose, time.Second)
@@ -142,8 +141,8 @@ func TestUnsentFailsOnlyDroppedCalls(t *testing.T) {
 	c.wants(t, fault.UnknownOutcome)
 }
 
-// A call is noted before it is queued. If a link fails and comes back in between, the call
-// is sent after all: who hears "not sent" would propose it twice.
+// A call is registered before it is queued. If the link fails and recovers in between, the call is
+// still sent. Reporting it as not sent would make the caller propose it twice.
 func TestACallQueuedAfterItsLinkFailedIsNotCalledUnsent(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.ask(2, wire.MethodPropose, time.Second)
@@ -154,7 +153,7 @@ func TestACallQueuedAfterItsLinkFailedIsNotCalledUnsent(t *testing.T) {
 	c.wants(t, 0)
 }
 
-// What was never sent was not done, a write neither.
+// A call that was never sent fails definitely, even if it is a write.
 func TestRejectedSendIsDefiniteFailure(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.out.refuse = true
@@ -171,8 +170,8 @@ func TestReplyOfAnotherNodeIsIgnored(t *testing.T) {
 	c.wants(t, 0)
 }
 
-// A restarted node must not take an answer to its earlier life's call, or deliveries to
-// its earlier life's session, for its own.
+// A restarted node must not mistake responses or deliveries addressed to its previous process for
+// its own.
 func TestCallIDsAreNotReusedAfterRestart(t *testing.T) {
 	hand := clock.NewManual(1e12)
 	first := newCaller(hand)
@@ -205,8 +204,8 @@ func TestCloseFailsPendingCalls(t *testing.T) {
 	c.wants(t, fault.Stopped)
 }
 
-// Answered calls are not kept until their deadline, and neither is what their callers hold. A
-// call that is under way still ends at its deadline.
+// Completed calls, and the memory that their callbacks reference, are not kept until their
+// deadline. A pending call still fails at its deadline.
 func TestCompletedCallsAreCleared(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	waiting := c.ask(2, wire.MethodReadIndex, time.Second)

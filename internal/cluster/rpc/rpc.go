@@ -1,9 +1,10 @@
-// Package rpc carries calls between the nodes of a cluster. It owns the calls of this node
-// that wait for an answer, and the answers that wait for room in the transport's queues. Other
-// packages register a handler for each method that they answer; a call to the node itself reaches
-// the same handler without the network. The package does not know the methods, but one thing:
-// whether a method changes the cluster's data, because a caller without an answer must hear that
-// the outcome is unknown.
+// Package rpc implements request-response calls between the nodes of a cluster. It tracks this
+// node's pending calls, and the responses that wait for space in the transport's queues. Other
+// packages register a handler for each method that they serve. A call to the local node invokes the
+// same handler directly.
+//
+// The only thing that the package knows about a method is whether it changes the cluster's data. If
+// such a call gets no response, it fails with an unknown outcome.
 package rpc
 
 import (
@@ -23,50 +24,50 @@ type Options struct {
 	Node      base.NodeID
 	Clock     clock.Clock
 	Transport transport.Transport
-	// Responses is the share of memory that long answers take from while they arrive. Nil:
-	// unbounded.
+	// Responses is the memory pool for reassembling responses that arrive in parts. Nil means no
+	// limit.
 	Responses *admission.Pool
 }
 
-// Done takes the answer to a call, once. The body means nothing if there is an error. Done must
-// not block.
+// Done receives the response to a call. It is called once and must not block. If err is not nil,
+// body must be ignored.
 type Done func(body []byte, err error)
 
-// Handler answers a call of another node, or of this one, through done. It must not block.
-// Methods without a reply leave done alone.
+// Handler serves a call from another node or from this one, and responds through done. It must not
+// block. Handlers of one-way methods never call done.
 type Handler func(from base.NodeID, c *wire.Call, done Done)
 
-// Peers are the other nodes, as this one asks them and answers them. Safe for concurrent use
-// once all handlers are registered.
+// Peers is a node's RPC client and server. It is safe for concurrent use once all handlers are
+// registered.
 type Peers struct {
 	opts      Options
-	handlers  [256]Handler // by method
+	handlers  [256]Handler // indexed by method
 	replicate func(*replication.Message)
 	calls     calls
 	responses responseQueue
 	stop      chan struct{}
 }
 
-// New returns Peers that know no method yet.
+// New returns a Peers with no handlers registered.
 func New(o Options) *Peers {
 	p := &Peers{opts: o, stop: make(chan struct{})}
 	p.calls.pending = make(map[uint64]*call)
-	// This life of the node numbers its calls above those of earlier lives, so that an
-	// answer that is late by a whole restart is not taken for another's. No life needs a
-	// million numbers a millisecond.
+	// Seed call IDs from the wall clock, so that they exceed those used before a restart, and a
+	// delayed response cannot match a new call. No process uses a million IDs per millisecond.
 	p.calls.last.Store(uint64(max(0, o.Clock.WallMS())) << 20)
 	return p
 }
 
-// Handle registers the handler of a method. Call it before anything is received or called.
+// Handle registers the handler for a method. Call it before any message is received or any call is
+// made.
 func (p *Peers) Handle(m wire.Method, h Handler) { p.handlers[m] = h }
 
-// HandleReplication registers the function that takes the messages between the replicas of a
-// range. Call it before anything is received.
+// HandleReplication registers the handler for replication messages. Call it before any message is
+// received.
 func (p *Peers) HandleReplication(f func(*replication.Message)) { p.replicate = f }
 
-// Start begins to expire calls on a goroutine of its own, until Close. A simulator calls
-// Expire instead.
+// Start runs a goroutine that calls Expire periodically until Close. The simulator calls Expire
+// directly instead.
 func (p *Peers) Start() { go p.run() }
 
 func (p *Peers) run() {
@@ -82,32 +83,33 @@ func (p *Peers) run() {
 	}
 }
 
-// Expire ends calls whose time ran out, and offers answers that found no room before to the
-// transport again.
+// Expire fails the calls whose deadline has passed, and resends the responses that the transport
+// rejected earlier.
 func (p *Peers) Expire() {
 	now := p.opts.Clock.Mono()
 	p.calls.expire(now)
 	p.responses.resend(p.opts.Transport, now)
 }
 
-// Close ends all calls under way; later ones fail. Call it once.
+// Close fails all pending and future calls. Call it only once.
 func (p *Peers) Close() {
 	close(p.stop)
 	p.calls.close()
 }
 
-// Number returns a number that neither this life of the node nor an earlier one has used, for
-// a call or anything else that other nodes know by number.
+// Number returns an ID that this node has never used, even before a restart. It is suitable for
+// calls and for anything else that other nodes refer to by ID, such as sessions.
 func (p *Peers) Number() uint64 { return p.calls.last.Add(1) }
 
-// Call asks a node, this one included, and gives the answer to done. The error is Unavailable
-// if the node did not carry out the call, or if trying again does no harm; UnknownOutcome if the
-// node may have changed the cluster's data.
+// Call invokes a method on a node, which may be the local one, and passes the response to done. If
+// no response arrives, the error is UnknownOutcome if the call may have changed the cluster's data.
+// It is Unavailable if the call was not executed or is safe to retry.
 func (p *Peers) Call(to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done) {
 	p.call(transport.ClassCalls, to, m, r, body, timeout, done)
 }
 
-// CallBulk is Call for bodies of megabytes, which must not hold up others.
+// CallBulk is like Call, but sends the request as bulk traffic, so that a body of megabytes does
+// not delay other messages.
 func (p *Peers) CallBulk(to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done) {
 	p.call(transport.ClassBulk, to, m, r, body, timeout, done)
 }
@@ -160,7 +162,8 @@ func (p *Peers) handle(from base.NodeID, c *wire.Call, done Done) {
 		WithRemedy("run the same version on every node"))
 }
 
-// Deadline returns until when the caller of a call that has just come waits; 0: without limit.
+// Deadline converts the timeout of a call that has just arrived to a local deadline. It returns 0
+// if the call has no timeout.
 func (p *Peers) Deadline(c *wire.Call) clock.Mono {
 	if c.TimeoutMS == 0 {
 		return 0
@@ -168,15 +171,16 @@ func (p *Peers) Deadline(c *wire.Call) clock.Mono {
 	return p.opts.Clock.Coarse().Add(time.Duration(c.TimeoutMS) * time.Millisecond)
 }
 
-// Lost tells that the connection to a node broke: calls to it get no answer.
+// Lost fails all pending calls to a node after the connection to it has broken.
 func (p *Peers) Lost(n base.NodeID) {
 	for _, c := range p.calls.takeAll(func(c *call) bool { return c.to == n }) {
-		c.end(nil, c.lost("went away"))
+		c.end(nil, c.lost("disconnected"))
 	}
 }
 
-// Unsent tells that messages to a node were dropped from the transport's queue. Only the
-// calls among them surely were not sent: another, which is about to be queued, may still be.
+// Unsent reports that the transport dropped queued messages to a node, and fails the calls among
+// them as definitely not sent. Other pending calls to that node are unaffected, because one that is
+// about to be queued may still be sent.
 func (p *Peers) Unsent(n base.NodeID, msgs []wire.Message) {
 	for i := range msgs {
 		if m := msgs[i].Call; m != nil {
@@ -187,13 +191,13 @@ func (p *Peers) Unsent(n base.NodeID, msgs []wire.Message) {
 	}
 }
 
-// TooLarge returns the error of a request that is longer than a message between nodes may be.
+// TooLarge returns the error for a request that exceeds the maximum message size between nodes.
 func TooLarge(bytes int) *fault.Error {
-	return fault.New(fault.TooLarge, "a request of %d bytes is above the limit of %d between nodes",
+	return fault.New(fault.TooLarge, "a request of %d bytes exceeds the limit of %d bytes for messages between nodes",
 		bytes, transport.MaxMessage).
-		WithRemedy("split the request")
+		WithRemedy("split the request into smaller ones")
 }
 
 func notSent(to base.NodeID) *fault.Error {
-	return fault.New(fault.Unavailable, "node %d cannot be reached, or too much is queued for it", to)
+	return fault.New(fault.Unavailable, "node %d cannot be reached, or its send queue is full", to)
 }
