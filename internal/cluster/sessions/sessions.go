@@ -1,6 +1,6 @@
-// Package sessions carries deliveries from the leaders of ranges to the gateways. On the
-// gateway's node it knows which subscription gets the deliveries of which session. It does not
-// know which events a session gets.
+// Package sessions carries event deliveries from the leaders of ranges to the gateways. A session
+// is one gateway subscription at one leader. On the gateway's node, the package routes each
+// session's deliveries to its subscription. Package dispatch decides which events a session gets.
 package sessions
 
 import (
@@ -15,26 +15,28 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Sink takes the deliveries of a hand-out session. Each orderer calls it from one goroutine at
-// a time. It must not block.
+// Sink receives the deliveries of a session. Each leader calls it from one goroutine at a time. Its
+// methods must not block.
 type Sink interface {
-	// Deliver takes a batch; first is its first delivery's running number.
+	// Deliver receives a batch of deliveries. first is the sequence number of the first one within
+	// the session.
 	Deliver(first uint64, deliveries []wire.Delivery)
-	// End says that the orderer ended the session.
+	// End reports that the leader has ended the session.
 	End(why *fault.Error)
 }
 
-// Sessions are the hand-out sessions of a node's gateways. Safe for concurrent use.
+// Sessions holds the delivery sessions of a node's gateways. It is safe for concurrent use.
 type Sessions struct {
 	node      base.NodeID
 	peers     *rpc.Peers
 	transport transport.Transport
 
 	mu    sync.Mutex
-	sinks map[uint64]Sink // by session
+	sinks map[uint64]Sink // by session ID
 }
 
-// New returns the sessions of a node, which take deliveries of other nodes from now on.
+// New returns the Sessions of a node, and registers the RPC handlers that receive deliveries from
+// other nodes.
 func New(node base.NodeID, p *rpc.Peers, t transport.Transport) *Sessions {
 	s := &Sessions{node: node, peers: p, transport: t, sinks: make(map[uint64]Sink)}
 	p.Handle(wire.MethodSessionEvents, s.deliver)
@@ -42,8 +44,8 @@ func New(node base.NodeID, p *rpc.Peers, t transport.Transport) *Sessions {
 	return s
 }
 
-// Open returns the number of a new session, for wire.SessionOpen. The sink takes its
-// deliveries until Close. The number is not used again.
+// Open registers a sink and returns a new session ID for wire.SessionOpen. The sink receives the
+// session's deliveries until Close. IDs are never reused.
 func (s *Sessions) Open(sink Sink) uint64 {
 	id := s.peers.Number()
 	s.mu.Lock()
@@ -52,7 +54,7 @@ func (s *Sessions) Open(sink Sink) uint64 {
 	return id
 }
 
-// Close forgets a session's sink. Deliveries that still arrive are dropped.
+// Close unregisters a session's sink. Deliveries that arrive later are dropped.
 func (s *Sessions) Close(id uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -79,14 +81,16 @@ func (s *Sessions) end(_ base.NodeID, c *wire.Call, _ rpc.Done) {
 	}
 }
 
-// Send takes deliveries from an orderer to the session's gateway. If the deliveries cannot get
-// there, it returns an item that gives them back to the range's replica; else nil.
+// Send sends a leader's batch of deliveries to the session's gateway, and returns nil. If the batch
+// cannot be sent, it returns an item that the caller should post to the range's replica, which
+// takes the deliveries back.
 func (s *Sessions) Send(r base.RangeID, out dispatch.Batch) replica.Item {
 	if out.Session.Gateway == s.node {
 		sink := s.sink(out.Session.ID)
 		switch {
 		case sink == nil:
-			// The gateway closes the session before it forgets the sink, but that call may be lost.
+			// The gateway closes a session at the leader before it unregisters the sink, but that
+			// call may have been lost.
 			return replica.SessionClose{Session: out.Session, Returned: []wire.Numbers{numbers(&out)}}
 		case out.Deliveries == nil:
 			sink.End(out.End)

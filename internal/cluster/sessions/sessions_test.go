@@ -32,8 +32,8 @@ type sink struct {
 func (s *sink) Deliver(first uint64, list []wire.Delivery) { s.first, s.got = first, s.got+len(list) }
 func (s *sink) End(*fault.Error)                           { s.ended = true }
 
-// Deliveries reach the sink of their session, on the orderer's own node and on another. What
-// cannot get there goes back to the orderer.
+// Deliveries reach their session's sink, both on the leader's node and on another node. Those that
+// cannot be sent are returned to the leader.
 func TestDeliveriesReachSinkOrReturnToLeader(t *testing.T) {
 	out := &line{}
 	open := func(node base.NodeID) (*Sessions, *rpc.Peers) {
