@@ -7,12 +7,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// rateLimiter leaves clients their part of the network and the disks. It tells each file how long to wait,
-// so that all of them together keep a rate. The zero value has no limit.
+// rateLimiter limits the combined bandwidth of snapshot transfers, to leave network and disk
+// capacity for clients. The zero value imposes no limit.
 type rateLimiter struct {
 	mu   sync.Mutex
-	rate uint64     // bytes a second; 0: no limit
-	free clock.Mono // when all files so far have had their time
+	rate uint64     // bytes per second; 0 means no limit
+	free clock.Mono // when the bytes admitted so far will have been transferred at that rate
 }
 
 func (p *rateLimiter) limit(rate uint64) {
@@ -21,7 +21,7 @@ func (p *rateLimiter) limit(rate uint64) {
 	p.rate = rate
 }
 
-// take gives n bytes their time. It returns how long that of the bytes before them still lasts.
+// take admits n bytes, and returns how long the caller must wait for the bytes admitted earlier.
 func (p *rateLimiter) take(now clock.Mono, n int) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -16,7 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// arrivals keeps the snapshots that are being received, one a range.
+// arrivals tracks the snapshots that are being received, at most one per range.
 type arrivals struct {
 	mu     sync.Mutex
 	ranges map[base.RangeID]*incoming
@@ -27,10 +27,12 @@ type incoming struct {
 	id         uint64
 	from       base.NodeID
 	mark       base.LogMark
-	lastFileAt clock.Mono     // when the last file came; the book's mu guards it
-	state      *command.State // nil until the last file has come; the book's mu guards it
+	lastFileAt clock.Mono     // when the latest file arrived; guarded by arrivals.mu
+	state      *command.State // nil until the final file has arrived; guarded by arrivals.mu
 
-	adding sync.Mutex // a sender that gave up on a file may begin again while it is staged
+	// adding is held while a file is being staged. A sender whose call timed out may resend the
+	// file or start over in the meantime.
+	adding sync.Mutex
 	files  *statestore.Installer
 }
 
@@ -51,8 +53,9 @@ func (in *incoming) Abort() {
 	in.files.Abort()
 }
 
-// begin returns the snapshot that a file belongs to; nil if its first file did not come. The
-// first file of another snapshot takes the place of one that is being received.
+// begin returns the incoming snapshot that a file belongs to, or nil if the snapshot's first file
+// was never received. A file of a different snapshot aborts the one in progress for that range, and
+// so does any first file.
 func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.NodeID, m *wire.SnapshotFile) *incoming {
 	b.mu.Lock()
 	in := b.ranges[m.Range]
@@ -70,12 +73,12 @@ func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.Nod
 	}
 	b.mu.Unlock()
 	if stale != nil {
-		stale.Abort() // may wait for a disk, so not while others need the book
+		stale.Abort() // may block on the disk, so it runs without b.mu
 	}
 	return in
 }
 
-// drop aborts some of the snapshots.
+// drop aborts the incoming snapshots for which the predicate returns true.
 func (b *arrivals) drop(which func(base.RangeID, *incoming) bool) {
 	b.mu.Lock()
 	var dropped []*incoming
@@ -91,17 +94,18 @@ func (b *arrivals) drop(which func(base.RangeID, *incoming) bool) {
 	}
 }
 
-// abandonTimeout is how long after its last file a snapshot counts as given up: longer than a sender
-// repeats a file.
+// abandonTimeout is how long after its latest file an incomplete snapshot is discarded. It exceeds
+// the time for which a sender retries a file.
 const abandonTimeout = 2 * maxFileAttempts * (fileTimeout + fileRetryDelay)
 
-// Tidy deletes the files of snapshots whose senders have fallen silent. Call it now and then.
+// Tidy deletes the staged files of snapshots whose senders have stopped sending. Call it
+// periodically.
 func (s *Snapshots) Tidy() {
 	now := s.opts.Clock.Mono()
 	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.lastFileAt.Add(abandonTimeout) < now })
 }
 
-// take takes a complete snapshot from the book; nil if it is not here.
+// take removes and returns the fully received snapshot of a range at mark, or nil if there is none.
 func (b *arrivals) take(r base.RangeID, mark base.LogMark) *incoming {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -113,7 +117,8 @@ func (b *arrivals) take(r base.RangeID, mark base.LogMark) *incoming {
 	return in
 }
 
-// expect says why a snapshot is of no use here, before the rest of it comes.
+// expect checks, on the first file of a snapshot for a new replica, that the replica can be created
+// on this node. This avoids transferring a snapshot that cannot be used.
 func (s *Snapshots) expect(m *wire.SnapshotFile) error {
 	if s.store.Replica(m.Range) != nil || m.Seq > 0 {
 		return nil
@@ -125,15 +130,16 @@ func (s *Snapshots) expect(m *wire.SnapshotFile) error {
 	return s.store.Expect(st, m.To)
 }
 
-// receive takes a file. If it refuses one, the sender gives up the whole snapshot, and so does this
-// node.
+// receive handles one snapshot file. If it rejects the file, the sender abandons the whole
+// snapshot, so receive discards the files staged so far.
 func (s *Snapshots) receive(from base.NodeID, c *wire.Call) error {
 	var m wire.SnapshotFile
 	err := m.Decode(c.Body)
 	if err == nil {
 		err = s.takeFile(from, &m)
 	}
-	// a late copy of an earlier file is invalid, and the sender does not ask for it
+	// Keep the staged files after an Invalid error. It may come from a delayed duplicate of an
+	// earlier file, whose result the sender no longer awaits.
 	if err != nil && fault.KindOf(err) != fault.Invalid {
 		s.incoming.drop(func(r base.RangeID, in *incoming) bool {
 			return r == m.Range && in.from == from && in.id == m.ID
@@ -152,7 +158,9 @@ func (s *Snapshots) takeFile(from base.NodeID, m *wire.SnapshotFile) error {
 	}
 	in := s.incoming.begin(s.opts.Clock.Mono(), s.opts.States, from, m)
 	if in == nil {
-		return fault.New(fault.Invalid, "file %d of a snapshot came without its beginning", m.Seq)
+		return fault.New(fault.Invalid,
+			"file %d of a snapshot arrived, but the snapshot's first file was not received or has been discarded",
+			m.Seq)
 	}
 	if err := in.add(statestore.File{Seq: m.Seq, Last: m.Last, Data: m.File, Sum: m.Sum}); err != nil {
 		return err
@@ -171,12 +179,12 @@ func (s *Snapshots) takeFile(from base.NodeID, m *wire.SnapshotFile) error {
 	return nil
 }
 
-// Arrived takes the message that follows the files of a snapshot. It hands the snapshot to the
-// range's replica. If there is none, the replica begins with it.
+// Arrived handles the replication message that follows the files of a snapshot. It passes the
+// snapshot to the range's replica or, if there is none, creates the replica from it.
 func (s *Snapshots) Arrived(m *replication.Message) {
 	in := s.incoming.take(m.Range, m.Snapshot.Mark)
 	if in == nil {
-		return // the sender will try again
+		return // the sender will retry
 	}
 	if s.store.Replica(m.Range) == nil {
 		s.opts.After(0, func() { s.store.Begin(in.state, m.To, in) })

@@ -16,8 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
-// Two nodes that each take themselves for the orderer may send a snapshot at once: the
-// second one's first file drops the first one's while a file of that is being written.
+// Two nodes that both believe they are the leader may send snapshots concurrently. The second
+// snapshot's first file aborts the first snapshot while one of its files is being written.
 func TestSnapshotsFromTwoSendersAtOnce(t *testing.T) {
 	states := statestore.New(memengine.New(memengine.Options{}))
 	book := arrivals{ranges: make(map[base.RangeID]*incoming)}
@@ -53,8 +53,8 @@ func TestSnapshotsFromTwoSendersAtOnce(t *testing.T) {
 	}
 }
 
-// A sender dies amid a snapshot, or the receiver refuses a file because its disk is full. What has
-// come of the snapshot goes.
+// The staged files are deleted if the sender dies during a transfer, or if the receiver rejects a
+// file because its disk is full.
 func TestPartialSnapshotIsDeleted(t *testing.T) {
 	for _, full := range []bool{false, true} {
 		p := newPair()

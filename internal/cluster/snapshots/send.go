@@ -13,9 +13,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Send sends the range's state as of now, then the message. Files go one at a time, each
-// answered. A replica.SnapshotSent follows. Send returns false if there is no memory for
-// another snapshot now; then none follows.
+// Send asynchronously sends a snapshot of the range's current state, followed by the replication
+// message. It sends one file at a time and waits for each acknowledgement. The replica receives the
+// result as a replica.SnapshotSent. If there is no memory for another snapshot, Send returns false
+// and no SnapshotSent follows.
 func (s *Snapshots) Send(out replication.Outgoing) bool {
 	m := out.Message
 	if !s.opts.Memory.Take(sendingBytes) {
@@ -32,27 +33,28 @@ func (s *Snapshots) Send(out replication.Outgoing) bool {
 	return true
 }
 
-// sendingBytes is about the memory that a snapshot on its way takes: a file, and its message.
+// sendingBytes estimates the memory that an outgoing snapshot uses: one file and its encoded
+// message.
 const sendingBytes = 3 * statestore.FileBytes
 
-// sending is a snapshot on its way to another node.
+// sending is an outgoing snapshot transfer.
 type sending struct {
 	snapshots *Snapshots
 	to        base.NodeID
 	message   replication.Message
 	reader    *statestore.SnapshotReader
 	id        uint64
-	attempts  int // of the file under way
+	attempts  int // attempts made to send the current file
 }
 
-// A file whose call fails is sent again, so that a snapshot of many gigabytes outlives a broken
+// A file is retried if its call fails, so that a transfer of many gigabytes survives a broken
 // connection.
 const (
 	maxFileAttempts = 10
 	fileRetryDelay  = time.Second
 )
 
-// next sends the next file. The answer sends the one after it.
+// next reads and sends the next file. The acknowledgement triggers the one after it.
 func (t *sending) next() {
 	f, err := t.reader.Next()
 	if err != nil {
@@ -87,7 +89,8 @@ func (t *sending) send(file []byte, last bool) {
 	})
 }
 
-// finish sends the message that follows the files, unless there was an error.
+// finish ends the transfer. Unless it failed, finish sends the replication message that follows the
+// files.
 func (t *sending) finish(err error) {
 	o := &t.snapshots.opts
 	defer o.Memory.Put(sendingBytes)
@@ -103,7 +106,7 @@ func (t *sending) finish(err error) {
 	t.snapshots.ended(&t.message, err)
 }
 
-// ended tells the replica that its snapshot was sent, or was not.
+// ended reports the result of a transfer to the replica.
 func (s *Snapshots) ended(m *replication.Message, err error) {
 	s.opts.Observe.SnapshotSent(observe.Snapshot{Range: m.Range, Index: m.Snapshot.Mark.Index, To: m.To, Err: err})
 	s.store.Respond(m.Range, replica.SnapshotSent{To: m.To, OK: err == nil})

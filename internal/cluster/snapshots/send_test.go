@@ -97,8 +97,7 @@ func newPair() *pair {
 	return p
 }
 
-// A snapshot of several files arrives although calls get lost, and no faster than the cluster
-// allows.
+// A snapshot of several files arrives despite lost calls, and respects the cluster's rate limit.
 func TestSnapshotOutlivesLostCalls(t *testing.T) {
 	p := newPair()
 	from, to := p.nodes[1], p.nodes[2]

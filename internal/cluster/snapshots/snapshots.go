@@ -1,6 +1,6 @@
-// Package snapshots carries the state of a range from one node to another: to a new replica, and to
-// a follower that is too far behind. It owns the snapshots under way in both directions. It refuses
-// to know how a range keeps its logs equal.
+// Package snapshots transfers the state of a range between nodes, for new replicas and for
+// followers that are too far behind to catch up from the log. It manages both outgoing and incoming
+// transfers, and is independent of the replication protocol.
 package snapshots
 
 import (
@@ -27,27 +27,29 @@ type Options struct {
 	States    *statestore.Store
 	Peers     *rpc.Peers
 	Transport transport.Transport
-	// Memory is the share that snapshots on their way to other nodes take from.
+	// Memory is the memory pool for outgoing snapshots.
 	Memory *admission.Pool
-	// After runs work that may block, after a time and off the caller's goroutine.
+	// After runs a function that may block, after a delay and on another goroutine.
 	After   func(time.Duration, func())
 	Logger  *slog.Logger
 	Observe *observe.Listener
 }
 
-// Store is a node's set of replicas, as far as snapshots need it.
+// Store is the part of a node's replica store that snapshot transfers use.
 type Store interface {
-	// Replica describes the replica of a range here; nil if there is none.
+	// Replica returns the published state of a range's local replica, or nil if there is none.
 	Replica(r base.RangeID) *replica.Visible
-	// Submit hands an item to a range's replica, or refuses the item.
+	// Submit queues an item for a range's replica, or rejects the item if that fails.
 	Submit(r base.RangeID, item replica.Item)
-	// Respond hands a replica the answer that it waits for, even if its mailbox is full.
+	// Respond queues a response that a replica is waiting for, even if its mailbox is full.
 	Respond(r base.RangeID, item replica.Item)
-	// DiskScarce returns an error while the disk has no space for new data of a range.
+	// DiskScarce returns an error if there is too little disk space to accept new data for a range.
 	DiskScarce(r base.RangeID) error
-	// Expect says why a replica that is not here can't begin with a snapshot now; nil if it can.
+	// Expect returns an error if the replica id cannot currently be created on this node from a
+	// snapshot with state st.
 	Expect(st *command.State, id base.ReplicaID) error
-	// Begin makes a complete snapshot a replica that is not here, or aborts it.
+	// Begin creates the replica id from a fully received snapshot. If it cannot, it discards the
+	// files.
 	Begin(st *command.State, id base.ReplicaID, files replica.Installer)
 }
 
@@ -55,16 +57,16 @@ type Store interface {
 type Snapshots struct {
 	opts     Options
 	store    Store
-	last     atomic.Uint64 // number of a snapshot sent
+	last     atomic.Uint64 // ID of the most recent outgoing snapshot
 	incoming arrivals
 
 	sent, received rateLimiter
 }
 
-// fileTimeout bounds how long one file of a snapshot may take.
+// fileTimeout is the timeout of the call that transfers one snapshot file.
 const fileTimeout = 30 * time.Second
 
-// New returns Snapshots, which answer other nodes from now on.
+// New returns a Snapshots and registers its RPC handler.
 func New(o Options, of Store) *Snapshots {
 	s := &Snapshots{opts: o, store: of}
 	s.incoming.ranges = make(map[base.RangeID]*incoming)
@@ -77,7 +79,8 @@ func New(o Options, of Store) *Snapshots {
 	return s
 }
 
-// Limit sets how many bytes of snapshots the node sends, and how many it receives, in a second.
+// Limit sets the node's snapshot bandwidth in bytes per second, separately for sending and
+// receiving. 0 means no limit.
 func (s *Snapshots) Limit(bytes uint64) {
 	s.sent.limit(bytes)
 	s.received.limit(bytes)
