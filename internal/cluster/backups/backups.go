@@ -1,6 +1,7 @@
-// Package backups is a node's part in backups of the cluster. It holds the ranges that the node
-// orders until all of them are still, takes one snapshot of the engine for all of them (S7), and
-// gives others the records in it. It refuses to know what a backup is for, and where it goes.
+// Package backups implements one node's part of a cluster-wide backup (S7). It pauses writes to the
+// ranges that the node leads until they have drained, takes one engine snapshot for all of them,
+// and serves the snapshot's records to the backup's coordinator. Coordinating and storing the
+// backup are up to higher layers.
 package backups
 
 import (
@@ -27,48 +28,48 @@ import (
 type Options struct {
 	Node   base.NodeID
 	Clock  clock.Clock
-	Engine engine.Engine // of the state store
+	Engine engine.Engine // the state store's engine
 	Peers  *rpc.Peers
-	// After runs work that may block, after a time and off the caller's goroutine.
+	// After runs a function that may block, after a delay and on another goroutine.
 	After func(time.Duration, func())
-	// Spare returns how many processors were idle lately.
+	// Spare returns the number of recently idle CPU cores.
 	Spare func() float64
 }
 
-// Store is a node's set of replicas, as far as backups need it.
+// Store is the part of a node's replica store that backups use.
 type Store interface {
-	// Replicas describes all replicas on this node.
+	// Replicas returns the published state of all replicas on this node.
 	Replicas() []*replica.Visible
-	// Submit hands an item to a range's replica, or refuses the item.
+	// Submit queues an item for a range's replica, or rejects the item if that fails.
 	Submit(r base.RangeID, item replica.Item)
 }
 
-// Backups has what the node keeps for backups under way. Safe for concurrent use.
+// Backups holds a node's state for the backups in progress. It is safe for concurrent use.
 type Backups struct {
 	opts     Options
 	store    Store
 	throttle throttle
 
 	mu       sync.Mutex
-	attempts map[uint64]*backup // by number
-	reading  sync.WaitGroup     // questions under way
-	buffers  sync.Pool          // of *[]byte, for records on their way into an answer
+	attempts map[uint64]*backup // by backup attempt ID
+	reading  sync.WaitGroup     // counts the calls that are using a snapshot
+	buffers  sync.Pool          // reusable *[]byte buffers for reading records
 }
 
-// backup is a try of a backup.
+// backup is this node's state for one backup attempt.
 type backup struct {
-	ranges   []base.RangeID // that were held here
+	ranges   []base.RangeID // the ranges that this node held for the attempt
 	snapshot engine.Snapshot
-	used     clock.Mono // when somebody last asked for it
+	used     clock.Mono // when a call last used the attempt
 	readers  int
-	dropped  bool // the last reader closes the snapshot
+	dropped  bool // the attempt was dropped, so the last reader closes the snapshot
 }
 
-// snapshotIdleTimeout is how long a snapshot stays after the last question for it. It keeps old data on the
-// disk.
+// snapshotIdleTimeout is how long an unused engine snapshot is kept. An open snapshot prevents the
+// engine from reclaiming the space of deleted data.
 const snapshotIdleTimeout = time.Minute
 
-// New returns Backups, which answer other nodes from now on.
+// New returns a Backups and registers its RPC handlers.
 func New(o Options, of Store) *Backups {
 	b := &Backups{opts: o, store: of, attempts: make(map[uint64]*backup)}
 	o.Peers.Handle(wire.MethodBackupHold, b.hold)
@@ -78,7 +79,8 @@ func New(o Options, of Store) *Backups {
 	return b
 }
 
-// hold holds all ranges that this node orders, and answers when all are still or the hold is over.
+// hold pauses writes to all ranges that this node leads. It responds once every range has drained
+// or its hold has failed. If LastMS is 0, it only lists the ranges.
 func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupHold
 	if err := m.Decode(c.Body); err != nil {
@@ -111,13 +113,13 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	}, func(error) { done(held.Append(nil), nil) })
 }
 
-// ledRanges returns the ranges that this node orders, but for those in some spans.
+// ledRanges returns the ranges that this node leads, except those within the excluded spans.
 func (b *Backups) ledRanges(exclude []base.Span) *wire.BackupHeld {
 	all := new(wire.BackupHeld)
 	for _, v := range b.store.Replicas() {
 		if v.Serving && !wire.Within(exclude, v.Descriptor) {
 			r := wire.HeldRange{Range: v.Descriptor.Range, Span: v.Descriptor.Span}
-			if v.Loading { // no hold would be of use
+			if v.Loading { // a hold would fail anyway
 				r.Reason = fmt.Sprintf("range %d is being restored from a backup", r.Range)
 			}
 			all.Ranges = append(all.Ranges, r)
@@ -126,7 +128,8 @@ func (b *Backups) ledRanges(exclude []base.Span) *wire.BackupHeld {
 	return all
 }
 
-// fanOut does a thing for each of n, and calls done once with an error if there was one.
+// fanOut starts n asynchronous operations by calling do for each. When all have reported their
+// result, it calls done with the first error, if any.
 func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 	var mu sync.Mutex
 	var first error
@@ -149,8 +152,8 @@ func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 	one(nil)
 }
 
-// take takes a snapshot of the ranges that are held, and lets them go on. It counts only if all
-// holds have lasted until then.
+// take takes an engine snapshot and releases the held ranges. It fails unless every hold was still
+// active when the snapshot was taken.
 func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupTake
 	if err := m.Decode(c.Body); err != nil {
@@ -163,12 +166,12 @@ func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		return
 	}
 	b.mu.Lock()
-	if attempt.snapshot == nil { // else the call came twice
+	if attempt.snapshot == nil { // a duplicate call keeps the first snapshot
 		attempt.snapshot = b.opts.Engine.NewSnapshot()
 	}
 	b.mu.Unlock()
 	b.release(m.Backup, attempt.ranges, m.At, b.opts.Peers.Deadline(c), func(lasted time.Duration, err error) {
-		b.opts.After(0, func() { // off the worker's goroutine
+		b.opts.After(0, func() { // do not read from disk on the worker's goroutine
 			taken := wire.BackupTaken{Pause: lasted}
 			for i := 0; i < len(attempt.ranges) && err == nil; i++ {
 				var saved wire.SavedRange
@@ -203,8 +206,8 @@ func describe(from engine.Snapshot, r base.RangeID) (wire.SavedRange, error) {
 	}, nil
 }
 
-// release lets ranges go on that a backup has held. done learns for how long they were held, at
-// most.
+// release ends a backup's holds on the given ranges. done receives the longest time for which any
+// of them was held.
 func (b *Backups) release(
 	number uint64, ranges []base.RangeID, at base.Timestamp, until clock.Mono,
 	done func(lasted time.Duration, err error),
@@ -223,7 +226,7 @@ func (b *Backups) release(
 	})
 }
 
-// read returns records of the snapshot.
+// read returns a chunk of records from a backup's snapshot, after any throttling delay.
 func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupRead
 	err := m.Decode(c.Body)
@@ -257,8 +260,9 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// records returns the answer to a question for records of a range, and whether the caller has them
-// already.
+// records reads a chunk of a range's records and returns the encoded response. same is true if the
+// chunk's hash equals m.Known, in which case the caller already has the records and the response
+// omits them.
 func (b *Backups) records(
 	from engine.Snapshot, r base.RangeID, m *wire.BackupRead,
 ) (body []byte, same bool, err error) {
@@ -284,7 +288,7 @@ func (b *Backups) records(
 	return found.Append(make([]byte, 0, len(found.Records)+len(found.Next)+2*binary.MaxVarintLen64)), found.Same, nil
 }
 
-// end drops what the node has for a backup, and lets its ranges go on if they are still held.
+// end discards the node's state for a backup, and releases any ranges that are still held.
 func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupEnd
 	if err := m.Decode(c.Body); err != nil {
@@ -295,15 +299,16 @@ func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	done(nil, nil)
 }
 
-// use returns a backup whose snapshot nobody closes before leave.
+// use returns a backup attempt and keeps its snapshot open until the caller calls leave.
 func (b *Backups) use(number uint64) (*backup, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	attempt := b.attempts[number]
 	if attempt == nil {
-		return nil, fault.New(fault.NotFound, "node %d has no snapshot for this backup any more: it has restarted, "+
-			"its disk has run low, or nobody asked for a minute",
-			b.opts.Node).WithRemedy("make a new backup")
+		return nil, fault.New(fault.NotFound,
+			"node %d no longer has its snapshot for this backup: the node has restarted, "+
+				"its disk has run low, or the snapshot was unused for a minute",
+			b.opts.Node).WithRemedy("start a new backup")
 	}
 	attempt.readers++
 	attempt.used = b.opts.Clock.Mono()
@@ -319,7 +324,8 @@ func (b *Backups) leave(attempt *backup) {
 	b.reading.Done()
 }
 
-// close closes the snapshot of a backup that nobody needs any more. mu is held.
+// close closes the snapshot if the attempt has been dropped and has no readers. The caller must
+// hold Backups.mu.
 func (attempt *backup) close() {
 	if attempt.dropped && attempt.readers == 0 && attempt.snapshot != nil {
 		_ = attempt.snapshot.Close()
@@ -342,17 +348,17 @@ func (b *Backups) drop(number uint64) {
 	}
 }
 
-// Tidy drops the snapshots that nobody has asked for lately.
+// Tidy drops the backup attempts that have been unused for snapshotIdleTimeout.
 func (b *Backups) Tidy() {
 	before := b.opts.Clock.Coarse().Add(-snapshotIdleTimeout)
 	b.dropIf(func(attempt *backup) bool { return attempt.used <= before && attempt.readers == 0 })
 }
 
-// DropAll drops all snapshots, so that the engine can free what was deleted since they were taken.
-// Their backups look for another moment.
+// DropAll drops all snapshots, so that the engine can reclaim the space of data deleted since they
+// were taken. The affected backups start over with a new backup timestamp.
 func (b *Backups) DropAll() { b.dropIf(func(*backup) bool { return true }) }
 
-// Close closes all snapshots once nobody reads them. Then the engine can be closed.
+// Close waits for all readers and closes all snapshots. The engine can be closed afterwards.
 func (b *Backups) Close() {
 	b.DropAll()
 	b.reading.Wait()

@@ -31,9 +31,8 @@ func (s *slow) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return s.Snapshot.NewIter(lower, upper)
 }
 
-// A node that reads for a backup leaves time to its clients: the more, the longer reading takes and
-// the fewer processors are idle. But no caller waits in vain, and one that hurries does not wait at
-// all.
+// A node pauses between backup reads: the longer a read takes and the less CPU is idle, the longer
+// the pause. No pause makes a caller time out, and NoThrottle disables pausing.
 func TestBackupReadsAreThrottled(t *testing.T) {
 	const r = 7
 	e := memengine.New(memengine.Options{})

@@ -7,28 +7,29 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// throttle has a node rest between its reads for backups, so that clients go first. Safe for concurrent
-// use.
+// throttle inserts pauses between a node's backup reads, to protect client traffic. It is safe for
+// concurrent use.
 type throttle struct {
 	mu    sync.Mutex
-	until clock.Mono // the node has read enough until then
+	until clock.Mono // when the current pause ends
 }
 
 const (
-	// With a whole processor to spare, a node rests idlePauseFactor times as long as it has worked for
-	// backups. With none it rests busyPauseFactor times as long.
+	// idlePauseFactor is the ratio of pause time to work time when at least one CPU core is idle.
+	// busyPauseFactor is the ratio when the CPU is saturated.
 	idlePauseFactor = 0.4
 	busyPauseFactor = 100
-	// sentCost is about how many times as much work records make that are read, sent and stored, as
-	// those that are only read.
+	// sentCost estimates the cost of reading, sending and storing records, as a multiple of the
+	// cost of only reading them.
 	sentCost = 5
-	// Short rests are taken together, because a timer rings later than that.
+	// minPause is the shortest pause taken. Shorter ones accumulate, because timers are not precise
+	// enough for them.
 	minPause = 5 * time.Millisecond
-	// maxPause lets a backup get on, however busy the node is.
+	// maxPause ensures that a backup makes progress however busy the node is.
 	maxPause = time.Second
 )
 
-// delay returns for how long the node rests before it reads again.
+// delay returns how long to pause before the next read.
 func (p *throttle) delay(now clock.Mono) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -38,10 +39,12 @@ func (p *throttle) delay(now clock.Mono) time.Duration {
 	return 0
 }
 
-// charge has the node rest after some work, with so many processors to spare.
+// charge extends the pause in proportion to the work just done. spare is the number of idle CPU
+// cores.
 func (p *throttle) charge(now clock.Mono, work time.Duration, spare float64) {
 	lack := max(0, 1-spare)
-	factor := idlePauseFactor + (busyPauseFactor-idlePauseFactor)*lack*lack // so that a little lack costs a backup little
+	// quadratic, so light load barely slows a backup
+	factor := idlePauseFactor + (busyPauseFactor-idlePauseFactor)*lack*lack
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.until = min(max(p.until, now).Add(time.Duration(factor*float64(work))), now.Add(maxPause))
