@@ -12,22 +12,22 @@ import (
 
 // HandedOut says whether a due event may have been handed out by this Dispatcher, to any group.
 func (d *Dispatcher) HandedOut(p base.PartitionID, pos base.Position) bool {
-	return pos.Compare(d.handed[p]) <= 0 ||
-		slices.ContainsFunc(d.lanes[p], func(l *lane) bool { return l.handedOut(pos) })
+	return pos.Compare(d.deliveredUpTo[p]) <= 0 ||
+		slices.ContainsFunc(d.partitions[p], func(l *partitionDispatcher) bool { return l.mayHaveDelivered(pos) })
 }
 
-// handedOut says whether a member may have got the event. A lane hands out new events in order, but
+// mayHaveDelivered says whether a member may have got the event. A lane hands out new events in order, but
 // for those that stand in the line of their key.
-func (l *lane) handedOut(pos base.Position) bool {
+func (l *partitionDispatcher) mayHaveDelivered(pos base.Position) bool {
 	it := l.items[pos]
-	return pos.Compare(l.last) <= 0 && (it == nil || it.handed)
+	return pos.Compare(l.last) <= 0 && (it == nil || it.delivered)
 }
 
-// forgetHandedOut has the Dispatcher remember that any event may have been handed out up to the
+// saveDeliveredBound has the Dispatcher remember that any event may have been handed out up to the
 // lane's last one, because the lane forgets its items.
-func (l *lane) forgetHandedOut() {
-	if l.last.Compare(l.of.handed[l.partition]) > 0 {
-		l.of.handed[l.partition] = l.last
+func (l *partitionDispatcher) saveDeliveredBound() {
+	if l.last.Compare(l.parent.deliveredUpTo[l.partition]) > 0 {
+		l.parent.deliveredUpTo[l.partition] = l.last
 	}
 	l.last = base.Position{}
 }
@@ -37,7 +37,7 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 	if len(positions) == 0 {
 		return nil
 	}
-	for _, l := range slices.Clone(d.lanes[p]) {
+	for _, l := range slices.Clone(d.partitions[p]) {
 		if err := d.Changed(r, &command.GroupChange{
 			Partition: p, Group: l.group.Group, Settled: positions,
 		}); err != nil {

@@ -79,39 +79,39 @@ type Dispatcher struct {
 	// Pump.
 	Marked bool
 
-	opts     Options
-	sessions []*session                   // in order of opening
-	lanes    map[base.PartitionID][]*lane // in order of opening
-	busy     []*lane                      // those that have something to hand out, or may have it
-	first    int                          // which of them Pump serves first next time
-	expiry   expiry                       // deadlines of the deliveries that applications have taken
+	opts       Options
+	sessions   []*session                                  // in order of opening
+	partitions map[base.PartitionID][]*partitionDispatcher // in order of opening
+	busy       []*partitionDispatcher                      // those that have something to hand out, or may have it
+	first      int                                         // which of them Pump serves first next time
+	expiry     expiry                                      // deadlines of the deliveries that applications have taken
 	// lanes of ordered groups: whether the log has opened them for this orderer
 	opened  map[timeline.GroupPartition]bool
-	sealed  []timeline.GroupPartition // those that it is to open
+	toOpen  []timeline.GroupPartition // those that it is to open
 	load    Load                      // as of the last Expire
 	reports []*item                   // whose last delivery failed, which the log is to know
 	// all events up to there may have been handed out by lanes that do not remember it
-	handed map[base.PartitionID]base.Position
+	deliveredUpTo map[base.PartitionID]base.Position
 }
 
 type session struct {
-	id       SessionID
-	topic    base.TopicID
-	group    base.GroupID
-	lanes    []*lane
-	granted  uint64      // number of credits since the session opened
-	sent     uint64      // number of deliveries since the session opened
-	taken    uint64      // the application has taken all deliveries below this number
-	untaken  []*delivery // the others, by number; some may be settled
-	pulse    uint64      // the last that the gateway told
-	moved    clock.Mono  // when the application last showed that it works, or the first event began to wait for it
-	hangs    bool        // others got what waited for the application, and it has taken nothing since
-	lastSeen clock.Mono
-	gone     bool // its group was deleted
+	id           SessionID
+	topic        base.TopicID
+	group        base.GroupID
+	partitions   []*partitionDispatcher
+	granted      uint64      // number of credits since the session opened
+	sent         uint64      // number of deliveries since the session opened
+	taken        uint64      // the application has taken all deliveries below this number
+	untaken      []*delivery // the others, by number; some may be settled
+	heartbeat    uint64      // the last that the gateway told
+	lastProgress clock.Mono  // when the application last showed that it works, or the first event began to wait for it
+	stalled      bool        // others got what waited for the application, and it has taken nothing since
+	lastSeen     clock.Mono
+	groupDeleted bool // its group was deleted
 }
 
 func (s *session) credit() int {
-	if s.hangs {
+	if s.stalled {
 		return 0
 	}
 	return int(s.granted - s.sent)
@@ -121,16 +121,16 @@ func (s *session) credit() int {
 func New(o Options) *Dispatcher {
 	o.setDefaults()
 	return &Dispatcher{
-		opts:   o,
-		lanes:  make(map[base.PartitionID][]*lane),
-		handed: make(map[base.PartitionID]base.Position),
-		opened: make(map[timeline.GroupPartition]bool),
+		opts:          o,
+		partitions:    make(map[base.PartitionID][]*partitionDispatcher),
+		deliveredUpTo: make(map[base.PartitionID]base.Position),
+		opened:        make(map[timeline.GroupPartition]bool),
 	}
 }
 
 // Idle says whether the dispatcher has nothing to remember: there is no session, and no
 // delivery of an earlier session has returned.
-func (d *Dispatcher) Idle() bool { return len(d.lanes) == 0 }
+func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 }
 
 // Sessions returns the number of open sessions.
 func (d *Dispatcher) Sessions() int { return len(d.sessions) }
@@ -143,17 +143,17 @@ func (d *Dispatcher) Open(
 	if d.session(id) != nil {
 		return nil
 	}
-	s := &session{id: id, group: g, lastSeen: now, lanes: make([]*lane, 0, len(parts))}
+	s := &session{id: id, group: g, lastSeen: now, partitions: make([]*partitionDispatcher, 0, len(parts))}
 	for _, p := range parts {
 		s.topic = p.Topic
-		l, err := d.openLane(r, p, g)
+		l, err := d.openPartition(r, p, g)
 		if err != nil {
 			d.drop(s, 0)
 			return err
 		}
-		s.lanes = append(s.lanes, l)
+		s.partitions = append(s.partitions, l)
 	}
-	for _, l := range s.lanes {
+	for _, l := range s.partitions {
 		if !slices.Contains(l.sessions, s) { // parts may name a partition twice
 			l.sessions = append(l.sessions, s)
 		}
@@ -179,8 +179,8 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 		return 0, false
 	}
 	s.lastSeen = now
-	if n.Heartbeat > s.pulse {
-		s.pulse, s.moved, s.hangs = n.Heartbeat, now, false
+	if n.Heartbeat > s.heartbeat {
+		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
 	}
 	s.granted = max(s.granted, n.Granted)
 	s.giveBack(n.Returned)
@@ -190,29 +190,29 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 }
 
 // Pause says why a session gets nothing new of some partition.
-func (d *Dispatcher) Pause(id SessionID) (why wire.Pause) {
+func (d *Dispatcher) Pause(id SessionID) (cause wire.Pause) {
 	if s := d.session(id); s != nil {
-		for _, l := range s.lanes {
-			why = max(why, l.pause())
+		for _, l := range s.partitions {
+			cause = max(cause, l.pause())
 		}
 	}
-	return why
+	return cause
 }
 
 // DeliveryStatus says how a group's members get on in a partition.
 func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.DeliveryStatus {
 	h := wire.DeliveryStatus{Partition: p.Partition}
-	l := d.lane(p, g)
+	l := d.partitionFor(p, g)
 	if l == nil {
 		return h
 	}
-	h.Members, h.InFlight, h.Pause = uint32(len(l.sessions)), uint32(l.flying), l.pause()
+	h.Members, h.InFlight, h.Pause = uint32(len(l.sessions)), uint32(l.inFlight), l.pause()
 	return h
 }
 
 // Flights returns the groups whose members have an event. nowMS is the oracle time at now.
 func (d *Dispatcher) Flights(now clock.Mono, nowMS int64, p base.PartitionID, pos base.Position) (list []wire.Flight) {
-	for _, l := range d.lanes[p] {
+	for _, l := range d.partitions[p] {
 		it := l.items[pos]
 		if it == nil || it.flight == nil {
 			continue
@@ -235,19 +235,19 @@ type Load struct {
 // Add adds the sums of another range.
 func (s *Load) Add(o *Load) {
 	s.InFlight += o.InFlight
-	for why, n := range o.Paused {
-		s.Paused[why] += n
+	for cause, n := range o.Paused {
+		s.Paused[cause] += n
 	}
 }
 
 // Load returns the sums as of the last Expire.
 func (d *Dispatcher) Load() Load { return d.load }
 
-func (d *Dispatcher) sumUp() {
+func (d *Dispatcher) updateLoad() {
 	d.load = Load{}
-	for _, list := range d.lanes {
+	for _, list := range d.partitions {
 		for _, l := range list {
-			d.load.InFlight += l.flying
+			d.load.InFlight += l.inFlight
 			d.load.Paused[l.pause()]++
 		}
 	}
@@ -256,7 +256,7 @@ func (d *Dispatcher) sumUp() {
 // extend moves the deadlines of deliveries that the session's application has taken.
 func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 	for _, e := range list {
-		l := d.lane(base.PartitionID{Topic: s.topic, Partition: e.Partition}, s.group)
+		l := d.partitionFor(base.PartitionID{Topic: s.topic, Partition: e.Partition}, s.group)
 		if l == nil {
 			continue
 		}
@@ -284,9 +284,9 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 			continue
 		}
 		for _, del := range s.untaken[from:to] {
-			if del.flying() {
+			if del.inFlight() {
 				del.item.deliveries--
-				del.item.lane.giveBack(del.item)
+				del.item.owner.giveBack(del.item)
 			}
 		}
 		s.untaken = slices.Delete(s.untaken, from, to)
@@ -296,12 +296,12 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 // take starts the time to ack for deliveries that the application has taken.
 func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	if below = min(below, s.sent); below > s.taken {
-		s.taken, s.moved, s.hangs = below, now, false
+		s.taken, s.lastProgress, s.stalled = below, now, false
 	}
 	n := 0
 	for ; n < len(s.untaken) && s.untaken[n].number < below; n++ {
-		if del := s.untaken[n]; del.flying() {
-			d.expiry.add(d.opts.deadline(now, del.item.lane.group.Policy.AckDeadlineMS), del)
+		if del := s.untaken[n]; del.inFlight() {
+			d.expiry.add(d.opts.deadline(now, del.item.owner.group.Policy.AckDeadlineMS), del)
 		}
 	}
 	if n > 0 {
@@ -320,51 +320,51 @@ func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) 
 }
 
 func (d *Dispatcher) drop(s *session, taken uint64) {
-	for _, l := range s.lanes {
+	for _, l := range s.partitions {
 		for _, del := range l.leave(s) {
 			d.lost(del.item, del.number < taken)
 		}
-		d.tidy(l)
+		d.dropIfIdle(l)
 	}
 	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
 }
 
-// passOn gives other members what waits for an application that has shown no sign of work for as
+// reassignStalled gives other members what waits for an application that has shown no sign of work for as
 // long as it has to ack an event. It may still take the events, so their next deliveries have other
 // numbers, as in ordered groups.
-func (d *Dispatcher) passOn(now clock.Mono, s *session) {
+func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 	if plant.On(plant.HungKeeps) {
 		return
 	}
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
-		if !del.flying() {
+		if !del.inFlight() {
 			return true
 		}
-		l := del.item.lane
+		l := del.item.owner
 		idle := func(o *session) bool { return o != s && o.credit() > 0 }
-		if d.opts.deadline(s.moved, l.group.Policy.AckDeadlineMS).Add(d.opts.SessionTimeout/2) >= now ||
+		if d.opts.deadline(s.lastProgress, l.group.Policy.AckDeadlineMS).Add(d.opts.SessionTimeout/2) >= now ||
 			!slices.ContainsFunc(l.sessions, idle) {
 			return false
 		}
-		s.hangs = true
+		s.stalled = true
 		l.end(del.item)
 		d.report(del.item, timeline.FailureUntaken)
 		return true
 	})
 }
 
-// tidy drops a lane that has nothing to remember.
-func (d *Dispatcher) tidy(l *lane) {
+// dropIfIdle drops a lane that has nothing to remember.
+func (d *Dispatcher) dropIfIdle(l *partitionDispatcher) {
 	if !l.forgettable() {
 		return
 	}
 	d.opts.Memory.Put(len(l.items) * itemBytes)
-	l.forgetHandedOut()
+	l.saveDeliveredBound()
 	l.items = nil
-	same := func(m *lane) bool { return m == l }
+	same := func(m *partitionDispatcher) bool { return m == l }
 	d.busy = slices.DeleteFunc(d.busy, same)
-	if d.lanes[l.partition] = slices.DeleteFunc(d.lanes[l.partition], same); len(d.lanes[l.partition]) == 0 {
-		delete(d.lanes, l.partition)
+	if d.partitions[l.partition] = slices.DeleteFunc(d.partitions[l.partition], same); len(d.partitions[l.partition]) == 0 {
+		delete(d.partitions, l.partition)
 	}
 }
 
@@ -377,8 +377,8 @@ func (d *Dispatcher) session(id SessionID) *session {
 	return nil
 }
 
-func (d *Dispatcher) lane(p base.PartitionID, g base.GroupID) *lane {
-	for _, l := range d.lanes[p] {
+func (d *Dispatcher) partitionFor(p base.PartitionID, g base.GroupID) *partitionDispatcher {
+	for _, l := range d.partitions[p] {
 		if l.group.Group == g {
 			return l
 		}
@@ -386,8 +386,8 @@ func (d *Dispatcher) lane(p base.PartitionID, g base.GroupID) *lane {
 	return nil
 }
 
-func (d *Dispatcher) openLane(r storage.Reader, p base.PartitionID, g base.GroupID) (*lane, error) {
-	if l := d.lane(p, g); l != nil && !l.group.Deleted() {
+func (d *Dispatcher) openPartition(r storage.Reader, p base.PartitionID, g base.GroupID) (*partitionDispatcher, error) {
+	if l := d.partitionFor(p, g); l != nil && !l.group.Deleted() {
 		return l, nil
 	}
 	rec, ok, err := timeline.ReadGroup(r, p, g)
@@ -397,20 +397,20 @@ func (d *Dispatcher) openLane(r storage.Reader, p base.PartitionID, g base.Group
 	if !ok {
 		return nil, fault.New(fault.NotFound, "group %d does not exist in partition %v", g, p)
 	}
-	l := &lane{of: d, partition: p}
+	l := &partitionDispatcher{parent: d, partition: p}
 	if err := l.begin(r, rec); err != nil {
 		return nil, err
 	}
 	if l.ordered() {
-		l.seal()
+		l.requireOpen()
 	}
-	d.lanes[p] = append(d.lanes[p], l)
+	d.partitions[p] = append(d.partitions[p], l)
 	return l, nil
 }
 
 // Changed takes note of what an applied command did to a group.
 func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
-	l := d.lane(c.Partition, c.Group)
+	l := d.partitionFor(c.Partition, c.Group)
 	if l == nil {
 		return nil
 	}
@@ -424,18 +424,18 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 			l.end(it)
 		}
 		for _, s := range l.sessions {
-			s.gone = !ok
+			s.groupDeleted = !ok
 		}
 		err := l.begin(r, rec)
-		d.tidy(l)
+		d.dropIfIdle(l)
 		return err
 	}
 	if rec.Policy != l.group.Policy {
-		l.raised()
+		l.markDue()
 	}
 	l.group = rec
 	if c.Gone != (base.Position{}) {
-		if err := l.gone(r, c.Gone); err != nil {
+		if err := l.dropExpired(r, c.Gone); err != nil {
 			return err
 		}
 	}
@@ -449,11 +449,11 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 			l.retry(&e)
 		}
 	}
-	held, err := l.holding(r)
+	held, err := l.cursorBlockers(r)
 	for _, it := range held {
 		d.report(it, timeline.FailureAside)
 	}
-	d.tidy(l)
+	d.dropIfIdle(l)
 	return err
 }
 
@@ -464,14 +464,14 @@ func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 	if plant.On(plant.MarkHoldsUp) {
 		return nil
 	}
-	for _, l := range slices.Clone(d.lanes[p]) {
+	for _, l := range slices.Clone(d.partitions[p]) {
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group}); err != nil {
 			return err
 		}
 	}
-	for _, l := range d.lanes[p] {
-		kept := l.kept
-		l.kept = nil
+	for _, l := range d.partitions[p] {
+		kept := l.blocked
+		l.blocked = nil
 		for _, it := range kept {
 			if l.items[it.pos] == it && it.flight == nil {
 				l.wait(it)
@@ -483,41 +483,41 @@ func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 
 // Raised says that events of a partition have fallen due.
 func (d *Dispatcher) Raised(p base.PartitionID) {
-	for _, l := range d.lanes[p] {
-		l.raised()
+	for _, l := range d.partitions[p] {
+		l.markDue()
 	}
 }
 
 // Expire ends deliveries that are overdue, and sessions that were not refreshed.
 func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
-	defer d.sumUp()
+	defer d.updateLoad()
 	if d.opts.Memory.Full() {
 		byID := func(a, b base.PartitionID) int {
 			return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 		}
-		for _, p := range slices.SortedFunc(maps.Keys(d.lanes), byID) { // the first ones to go may free enough
-			for _, l := range slices.Clone(d.lanes[p]) {
-				d.tidy(l)
+		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) { // the first ones to go may free enough
+			for _, l := range slices.Clone(d.partitions[p]) {
+				d.dropIfIdle(l)
 			}
 		}
 	}
 	for _, del := range d.expiry.due(now) {
-		del.item.lane.end(del.item)
+		del.item.owner.end(del.item)
 		d.report(del.item, timeline.FailureOverdue)
 	}
 	for _, s := range slices.Clone(d.sessions) {
-		d.passOn(now, s)
-		var why *fault.Error
+		d.reassignStalled(now, s)
+		var cause *fault.Error
 		switch {
-		case s.gone:
-			why = fault.New(fault.NotFound, "the group was deleted")
+		case s.groupDeleted:
+			cause = fault.New(fault.NotFound, "the group was deleted")
 		case s.lastSeen.Add(d.opts.SessionTimeout) <= now:
-			why = fault.New(fault.Unavailable, "the session was silent for %v", d.opts.SessionTimeout)
+			cause = fault.New(fault.Unavailable, "the session was silent for %v", d.opts.SessionTimeout)
 		default:
 			continue
 		}
 		d.drop(s, s.taken)
-		emit(Batch{Session: s.id, End: why})
+		emit(Batch{Session: s.id, End: cause})
 	}
 }
 
@@ -526,13 +526,13 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 func (d *Dispatcher) NextReady() int64 {
 	next := int64(math.MaxInt64)
 	for _, l := range d.busy {
-		if !l.open() {
+		if !l.canDeliver() {
 			continue
 		}
 		if len(l.waiting) > 0 {
 			next = min(next, max(1, l.waiting[0].readyMS))
 		}
-		if l.more && l.nextMS != 0 && l.hasRoom() {
+		if l.more && l.nextMS != 0 && l.hasCapacity() {
 			next = min(next, l.nextMS)
 		}
 	}
@@ -578,31 +578,31 @@ func (d *Dispatcher) Pump(
 			}
 			confirmed = true
 		}
-		d.handOut(now, nowMS, l, picked, emit)
+		d.deliver(now, nowMS, l, picked, emit)
 		more = more || l.ready(nowMS)
 	}
-	d.busy = slices.DeleteFunc(d.busy, (*lane).rests)
+	d.busy = slices.DeleteFunc(d.busy, (*partitionDispatcher).clearBusyIfIdle)
 	return more, nil
 }
 
-// handOut gives the picked events to the lane's sessions with credits, in turn.
-func (d *Dispatcher) handOut(now clock.Mono, nowMS int64, l *lane, picked []pick, emit func(Batch)) {
+// deliver gives the picked events to the lane's sessions with credits, in turn.
+func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher, picked []pick, emit func(Batch)) {
 	members := l.withCredit()
 	even := (len(picked) + members - 1) / members
 	for len(picked) > 0 {
 		s := l.nextSession()
 		share := min(s.credit(), even, len(picked))
 		if len(s.untaken) == 0 {
-			s.moved = now
+			s.lastProgress = now
 		}
 		out := Batch{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
 		for i, p := range picked[:share] {
 			it := p.item
-			if it.handed = true; it.pos.Compare(l.last) > 0 {
+			if it.delivered = true; it.pos.Compare(l.last) > 0 {
 				l.last = it.pos
 			}
 			it.deliveries++
-			l.flying++
+			l.inFlight++
 			it.flight = &delivery{item: it, session: s, number: s.sent + uint64(i), sinceMS: nowMS}
 			s.untaken = append(s.untaken, it.flight)
 			out.Deliveries[i] = wire.Delivery{
@@ -621,17 +621,17 @@ func (d *Dispatcher) handOut(now clock.Mono, nowMS int64, l *lane, picked []pick
 
 // EndAll ends every session, because this replica no longer orders the range, or the range is about
 // to be split. The Dispatcher remembers only what it may have handed out.
-func (d *Dispatcher) EndAll(why *fault.Error, emit func(Batch)) {
+func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 	for _, s := range d.sessions {
-		emit(Batch{Session: s.id, End: why})
+		emit(Batch{Session: s.id, End: cause})
 	}
-	for _, list := range d.lanes {
+	for _, list := range d.partitions {
 		for _, l := range list {
 			d.opts.Memory.Put(len(l.items) * itemBytes)
-			l.forgetHandedOut()
+			l.saveDeliveredBound()
 		}
 	}
-	d.sessions, d.busy, d.expiry, d.reports, d.sealed = nil, nil, expiry{}, nil, nil
-	clear(d.lanes)
+	d.sessions, d.busy, d.expiry, d.reports, d.toOpen = nil, nil, expiry{}, nil, nil
+	clear(d.partitions)
 	clear(d.opened)
 }

@@ -173,7 +173,7 @@ func TestFirstCountsAllDeliveriesOfASession(t *testing.T) {
 	}
 }
 
-func TestSilentSessionEnds(t *testing.T) {
+func TestSessionExpiresWithoutRefresh(t *testing.T) {
 	f := newFixture(t, Options{SessionTimeout: 6 * time.Second}, timeline.Policy{AckDeadlineMS: 60000, BackoffMS: 1})
 	ps := f.due(0, 2)
 	f.open(1, 10, modelParts[0])
@@ -223,7 +223,7 @@ func TestMembersShareEvenly(t *testing.T) {
 	}
 }
 
-func TestMemberWithoutCreditIsPassedOver(t *testing.T) {
+func TestMemberWithoutCreditIsSkipped(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.due(0, 50)
 	f.open(1, 0, modelParts[0])
@@ -237,7 +237,7 @@ func TestMemberWithoutCreditIsPassedOver(t *testing.T) {
 
 // The partitions of a session share its credits. A backlog in one must not delay due events in
 // another until it is gone.
-func TestPartitionsTakeTurns(t *testing.T) {
+func TestPumpServesPartitionsRoundRobin(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.due(0, 1000)
 	f.due(1, 10)
@@ -257,7 +257,7 @@ func TestPartitionsTakeTurns(t *testing.T) {
 	}
 }
 
-func TestDoubledPartitionCountsOnce(t *testing.T) {
+func TestOpenIgnoresDuplicatePartition(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.due(0, 10)
 	f.open(1, 3, modelParts[0], modelParts[0])
@@ -319,7 +319,7 @@ func TestAckAfterTheLastMemberLeft(t *testing.T) {
 
 // An ack that finds the window full settles nothing. The event stays with its session and comes
 // again after its deadline.
-func TestAckThatFoundTheWindowFull(t *testing.T) {
+func TestEventIsRedeliveredAfterAckHitsFullWindow(t *testing.T) {
 	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
 	ps := f.due(0, 10_000+2)
 	f.open(1, 2, modelParts[0])
@@ -338,19 +338,19 @@ func TestAckThatFoundTheWindowFull(t *testing.T) {
 }
 
 // A window full of acks must not hold back the one event whose ack would empty it.
-func TestLowestUnsettledNeedsNoRoom(t *testing.T) {
+func TestLowestUnsettledEventIsDeliveredDespiteFullWindow(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{Window: 8})
 	ps := f.due(0, 20)
 	f.ack(0, ps[1:9]...)
 	f.open(1, 100, modelParts[0])
-	if why := f.d.Pause(SessionID{1, 1}); why != wire.NotPaused {
-		t.Fatalf("paused, %d", why)
+	if cause := f.d.Pause(SessionID{1, 1}); cause != wire.NotPaused {
+		t.Fatalf("paused, %d", cause)
 	}
 	if got := positions(f.pump()[1]); !slices.Equal(got, ps[:1]) {
 		t.Fatalf("got %v", got)
 	}
-	if why := f.d.Pause(SessionID{1, 1}); why != wire.WindowFull {
-		t.Fatalf("with a full window: %d", why)
+	if cause := f.d.Pause(SessionID{1, 1}); cause != wire.WindowFull {
+		t.Fatalf("with a full window: %d", cause)
 	}
 	f.ack(0, ps[0])
 	if got := positions(f.pump()[1]); !slices.Equal(got, ps[9:17]) {
@@ -425,7 +425,7 @@ func TestRetryWaitsForTheOracle(t *testing.T) {
 }
 
 // The next orderer finds the failed events in the log, with their attempts and pauses.
-func TestRetriesOutliveTheOrderer(t *testing.T) {
+func TestRetriesSurviveLeaderChange(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{BackoffMS: 1000})
 	ps := f.due(0, 1)
 	f.open(1, 9, modelParts[0])
@@ -476,7 +476,7 @@ func TestSlowEventIsSetAside(t *testing.T) {
 
 // An event whose members always go away ends in the dead letters. What only waited beside it does
 // not.
-func TestEventThatKillsItsMembersDies(t *testing.T) {
+func TestPoisonEventIsDeadLettered(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{MaxDeliveries: 3})
 	ps := f.due(0, 5)
 	for id := range uint64(4) {
@@ -495,7 +495,7 @@ func TestEventThatKillsItsMembersDies(t *testing.T) {
 }
 
 // The time to ack does not run while an event waits for the application.
-func TestDeadlineRunsFromTheTaking(t *testing.T) {
+func TestAckDeadlineStartsWhenApplicationTakesEvent(t *testing.T) {
 	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
 	ps := f.due(0, 3)
 	f.open(1, 3, modelParts[0])
@@ -574,7 +574,7 @@ func TestFlights(t *testing.T) {
 
 // Deliveries that a member never got return to the group one by one and don't count as
 // attempts. The session continues.
-func TestReturnedByName(t *testing.T) {
+func TestReturnedDeliveriesDoNotCountAsAttempts(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	ps := f.due(0, 6)
 	f.open(1, 6, modelParts[0])
@@ -596,7 +596,7 @@ func TestReturnedByName(t *testing.T) {
 }
 
 // When a session ends, only deliveries that the application has taken count as attempts.
-func TestCloseCountsWhatWasTaken(t *testing.T) {
+func TestCloseCountsOnlyTakenDeliveries(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.due(0, 3)
 	f.open(1, 3, modelParts[0])

@@ -16,7 +16,7 @@ const itemBytes = 256
 // item is an event that a lane remembers: it was handed out and is not settled, or it is in the
 // group's retry list. A session has it, or it waits, or its failure is being recorded.
 type item struct {
-	lane       *lane
+	owner      *partitionDispatcher
 	pos        base.Position
 	key        uint64 // hash of its ordering key in an ordered lane; 0: it is not ordered
 	deliveries uint32 // so far, whether the log knows of them or not; also the number of the latest
@@ -26,14 +26,14 @@ type item struct {
 	readyMS    int64 // oracle time before which it is not handed out
 	listed     bool  // it is in the retry list, so the cursor may pass it
 	replayed   bool  // the group had settled it before
-	handed     bool  // a member may have got it
+	delivered  bool  // a member may have got it
 	flight     *delivery
 	// of the last delivery, which the log does not know yet; 0: there is nothing to record
 	report timeline.FailureKind
 }
 
-// out says whether a member has it, or the log is to learn of its last delivery.
-func (it *item) out() bool { return it.flight != nil || it.report != 0 }
+// outstanding says whether a member has it, or the log is to learn of its last delivery.
+func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
 
 type delivery struct {
 	item     *item
@@ -43,8 +43,8 @@ type delivery struct {
 	sinceMS  int64      // oracle time when it was handed out
 }
 
-// flying says whether this is the current delivery of its event.
-func (d *delivery) flying() bool { return d.item.flight == d }
+// inFlight says whether this is the current delivery of its event.
+func (d *delivery) inFlight() bool { return d.item.flight == d }
 
 // queue holds the items that wait, by the time when they are ready, and then by position.
 type queue []*item
@@ -77,19 +77,19 @@ type expiring struct {
 }
 
 // outdated says that the deadline was moved, or that the delivery is over.
-func (e expiring) outdated() bool { return e.delivery.deadline != e.at || !e.delivery.flying() }
+func (e expiring) outdated() bool { return e.delivery.deadline != e.at || !e.delivery.inFlight() }
 
 // expiry holds deadlines in their order. Most are added at the end.
 type expiry struct {
-	list []expiring
-	full int // length at which outdated ones are removed
+	list      []expiring
+	compactAt int // length at which outdated ones are removed
 }
 
 func (e *expiry) add(at clock.Mono, d *delivery) {
 	d.deadline = at
-	if len(e.list) >= e.full {
+	if len(e.list) >= e.compactAt {
 		e.list = slices.DeleteFunc(e.list, expiring.outdated)
-		e.full = 2*len(e.list) + 1024
+		e.compactAt = 2*len(e.list) + 1024
 	}
 	i := len(e.list)
 	if i > 0 && e.list[i-1].at > at {

@@ -11,47 +11,47 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// lane hands out the events of one partition to one group. Each due event is in exactly one
+// partitionDispatcher hands out the events of one partition to one group. Each due event is in exactly one
 // place: after scan (not read yet), among the items, or settled.
-type lane struct {
-	of        *Dispatcher
-	partition base.PartitionID
-	sessions  []*session
-	turn      int // session that gets the next event
+type partitionDispatcher struct {
+	parent     *Dispatcher
+	partition  base.PartitionID
+	sessions   []*session
+	roundRobin int // session that gets the next event
 
-	group     timeline.Group // as last applied
-	scan      base.Position  // all events up to here are items or settled
-	last      base.Position  // the last event that it handed out since it began
-	skipMarks bool           // there may be settled events above scan
-	more      bool           // the range's clock may have passed events above scan
-	nextMS    int64          // none of them is due before this time of the oracle
-	busy      bool           // it is in the dispatcher's list of those
-	unread    bool           // memory was short, so it has yet to read the group's retry list
+	group         timeline.Group // as last applied
+	scan          base.Position  // all events up to here are items or settled
+	last          base.Position  // the last event that it handed out since it began
+	skipMarks     bool           // there may be settled events above scan
+	more          bool           // the range's clock may have passed events above scan
+	nextMS        int64          // none of them is due before this time of the oracle
+	busy          bool           // it is in the dispatcher's list of those
+	retriesUnread bool           // memory was short, so it has yet to read the group's retry list
 
-	items    map[base.Position]*item
-	unlisted int // number of items that are not in the retry list, so that the cursor waits for them
-	flying   int // number of items that members have
-	waiting  queue
-	kept     []*item         // transactions or their guards keep them from the group; some may be settled
-	lines    map[uint64]line // of an ordered group, by the hash of the key; nil: the group is shared
-	ahead    []*item         // above scan, not in line yet; some may be settled
-	sealed   bool            // nothing may be handed out before the group's generation has risen
-	asides   int             // number of marks from which on the lane looks again for events that hold the cursor back
+	items          map[base.Position]*item
+	unlisted       int // number of items that are not in the retry list, so that the cursor waits for them
+	inFlight       int // number of items that members have
+	waiting        queue
+	blocked        []*item             // transactions or their guards keep them from the group; some may be settled
+	keyQueues      map[uint64]keyQueue // of an ordered group, by the hash of the key; nil: the group is shared
+	ahead          []*item             // above scan, not in line yet; some may be settled
+	awaitingOpen   bool                // nothing may be handed out before the group's generation has risen
+	nextAsideCheck int                 // number of marks from which on the lane looks again for events that hold the cursor back
 }
 
 // begin makes the lane as the log knows it.
-func (l *lane) begin(r storage.Reader, g timeline.Group) error {
+func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0 && !plant.On(plant.AcksForgotten)
 	l.nextMS = 0
-	l.raised()
-	l.forgetHandedOut()
-	l.of.opts.Memory.Put(len(l.items) * itemBytes)
-	l.items, l.unlisted, l.waiting, l.kept = make(map[base.Position]*item), 0, nil, nil
-	l.lines, l.ahead = nil, nil
+	l.markDue()
+	l.saveDeliveredBound()
+	l.parent.opts.Memory.Put(len(l.items) * itemBytes)
+	l.items, l.unlisted, l.waiting, l.blocked = make(map[base.Position]*item), 0, nil, nil
+	l.keyQueues, l.ahead = nil, nil
 	if g.Policy.Mode == timeline.Ordered {
-		l.lines = make(map[uint64]line)
+		l.keyQueues = make(map[uint64]keyQueue)
 	}
-	l.unread = g.Retrying > 0 && !plant.On(plant.RetriesForgotten)
+	l.retriesUnread = g.Retrying > 0 && !plant.On(plant.RetriesForgotten)
 	if plant.On(plant.EventsForgotten) {
 		last := base.Position{DueMS: math.MaxInt64}
 		if err := timeline.AckedAbove(r, l.partition, g.Group, g.Cursor, last, func(pos base.Position) bool {
@@ -65,18 +65,18 @@ func (l *lane) begin(r storage.Reader, g timeline.Group) error {
 }
 
 // readRetries reads the group's retry list, once there is memory for it.
-func (l *lane) readRetries(r storage.Reader) error {
-	if !l.unread || l.of.opts.Memory.Full() {
+func (l *partitionDispatcher) readRetries(r storage.Reader) error {
+	if !l.retriesUnread || l.parent.opts.Memory.Full() {
 		return nil
 	}
-	l.unread = false
+	l.retriesUnread = false
 	return timeline.ScanRetries(r, l.partition, l.group.Group, func(e timeline.Retry) bool {
 		l.retry(&e)
 		return true
 	})
 }
 
-func (l *lane) credit() int {
+func (l *partitionDispatcher) credit() int {
 	n := 0
 	for _, s := range l.sessions {
 		n += s.credit()
@@ -85,7 +85,7 @@ func (l *lane) credit() int {
 }
 
 // withCredit returns the number of sessions with credits.
-func (l *lane) withCredit() int {
+func (l *partitionDispatcher) withCredit() int {
 	n := 0
 	for _, s := range l.sessions {
 		if s.credit() > 0 {
@@ -96,33 +96,33 @@ func (l *lane) withCredit() int {
 }
 
 // nextSession returns the next session with credits. There must be one.
-func (l *lane) nextSession() *session {
+func (l *partitionDispatcher) nextSession() *session {
 	for {
-		l.turn = (l.turn + 1) % len(l.sessions)
-		if s := l.sessions[l.turn]; s.credit() > 0 {
+		l.roundRobin = (l.roundRobin + 1) % len(l.sessions)
+		if s := l.sessions[l.roundRobin]; s.credit() > 0 {
 			return s
 		}
 	}
 }
 
 // ready says whether there may be an event to hand out, and a session that may have it.
-func (l *lane) ready(nowMS int64) bool {
-	return (l.more && l.nextMS <= nowMS && l.hasRoom() || l.unread && !l.of.opts.Memory.Full() ||
-		l.waiting.ready(nowMS)) && l.open()
+func (l *partitionDispatcher) ready(nowMS int64) bool {
+	return (l.more && l.nextMS <= nowMS && l.hasCapacity() || l.retriesUnread && !l.parent.opts.Memory.Full() ||
+		l.waiting.ready(nowMS)) && l.canDeliver()
 }
 
-// open says whether the lane may hand out, and has a session with credits. An ordered lane must
+// canDeliver says whether the lane may hand out, and has a session with credits. An ordered lane must
 // know the whole retry list, because any event there may have to go first.
-func (l *lane) open() bool {
-	unknown := l.ordered() && l.unread && l.of.opts.Memory.Full()
-	return !l.group.Policy.Paused && !l.sealed && !unknown && l.credit() > 0
+func (l *partitionDispatcher) canDeliver() bool {
+	unknown := l.ordered() && l.retriesUnread && l.parent.opts.Memory.Full()
+	return !l.group.Policy.Paused && !l.awaitingOpen && !unknown && l.credit() > 0
 }
 
 // forgettable says whether the lane can be dropped without losing anything, including how often
 // events were handed out. What the log knows can be read again. If memory is short, a lane without
 // members forgets what only this orderer knows, as if a new one had taken over.
-func (l *lane) forgettable() bool {
-	short := l.of.opts.Memory.Full()
+func (l *partitionDispatcher) forgettable() bool {
+	short := l.parent.opts.Memory.Full()
 	if len(l.sessions) > 0 || l.unlisted > 0 && !short {
 		return false
 	}
@@ -134,42 +134,42 @@ func (l *lane) forgettable() bool {
 	return true
 }
 
-// keep remembers an event. key is the hash of its ordering key.
-func (l *lane) keep(pos base.Position, key uint64) *item {
-	it := &item{lane: l, pos: pos}
-	l.of.opts.Memory.Hold(itemBytes)
+// track remembers an event. key is the hash of its ordering key.
+func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
+	it := &item{owner: l, pos: pos}
+	l.parent.opts.Memory.Hold(itemBytes)
 	l.items[pos] = it
 	l.unlisted++
 	if l.ordered() && key != 0 {
-		l.lineUp(it, key)
+		l.addToKeyQueue(it, key)
 	}
 	return it
 }
 
 // end ends an event's delivery.
-func (l *lane) end(it *item) {
+func (l *partitionDispatcher) end(it *item) {
 	if it.flight != nil {
-		l.flying--
+		l.inFlight--
 	}
 	it.flight, it.report = nil, 0
 }
 
 // drop forgets an event.
-func (l *lane) drop(it *item) {
+func (l *partitionDispatcher) drop(it *item) {
 	l.waiting.remove(it)
-	l.of.opts.Memory.Put(itemBytes)
+	l.parent.opts.Memory.Put(itemBytes)
 	delete(l.items, it.pos)
 	l.end(it)
 	if !it.listed {
 		l.unlisted--
 	}
 	if it.key != 0 {
-		l.leaveLine(it)
+		l.leaveKeyQueue(it)
 	}
 }
 
 // leave removes a session and returns its deliveries.
-func (l *lane) leave(s *session) (held []*delivery) {
+func (l *partitionDispatcher) leave(s *session) (held []*delivery) {
 	i := slices.Index(l.sessions, s)
 	if i < 0 {
 		return nil
@@ -185,28 +185,28 @@ func (l *lane) leave(s *session) (held []*delivery) {
 	return held
 }
 
-// raised says that there may be due events above scan.
-func (l *lane) raised() {
+// markDue says that there may be due events above scan.
+func (l *partitionDispatcher) markDue() {
 	l.more = true
-	l.stir()
+	l.markBusy()
 }
 
-// stir puts the lane into the list of those that may have something to hand out.
-func (l *lane) stir() {
+// markBusy puts the lane into the list of those that may have something to hand out.
+func (l *partitionDispatcher) markBusy() {
 	if !l.busy {
 		l.busy = true
-		l.of.busy = append(l.of.busy, l)
+		l.parent.busy = append(l.parent.busy, l)
 	}
 }
 
-// rests takes the lane from that list if it has nothing to hand out.
-func (l *lane) rests() bool {
-	l.busy = l.more || l.unread || len(l.waiting) > 0
+// clearBusyIfIdle takes the lane from that list if it has nothing to hand out.
+func (l *partitionDispatcher) clearBusyIfIdle() bool {
+	l.busy = l.more || l.retriesUnread || len(l.waiting) > 0
 	return !l.busy
 }
 
 // giveBack ends a delivery. The event waits for the next one.
-func (l *lane) giveBack(it *item) {
+func (l *partitionDispatcher) giveBack(it *item) {
 	l.end(it)
 	if it.key != 0 {
 		l.yield(it)
@@ -216,15 +216,15 @@ func (l *lane) giveBack(it *item) {
 
 // wait has an event wait for a member, unless others of its key go first, or the log is to learn
 // something of it before.
-func (l *lane) wait(it *item) {
-	if it.report == 0 && l.hasTurn(it) {
+func (l *partitionDispatcher) wait(it *item) {
+	if it.report == 0 && l.isKeyHead(it) {
 		l.waiting.add(it)
-		l.stir()
+		l.markBusy()
 	}
 }
 
 // settled removes settled events.
-func (l *lane) settled(positions []base.Position) {
+func (l *partitionDispatcher) settled(positions []base.Position) {
 	for _, pos := range positions {
 		if it := l.items[pos]; it != nil {
 			l.drop(it)
@@ -237,9 +237,9 @@ func (l *lane) settled(positions []base.Position) {
 	}
 }
 
-// gone forgets the events up to a position that retention deleted, but for those of which the retry
+// dropExpired forgets the events up to a position that retention deleted, but for those of which the retry
 // list has a copy.
-func (l *lane) gone(r storage.Reader, upTo base.Position) error {
+func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) error {
 	var gone []*item
 	for pos, it := range l.items {
 		if pos.Compare(upTo) <= 0 {
@@ -263,11 +263,11 @@ func (l *lane) gone(r storage.Reader, upTo base.Position) error {
 }
 
 // retry takes note of an entry of the retry list.
-func (l *lane) retry(e *timeline.Retry) {
+func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	it := l.items[e.Position]
 	if it == nil {
-		it = l.keep(e.Position, e.KeyHash)
-		it.handed = true // for all that the lane knows
+		it = l.track(e.Position, e.KeyHash)
+		it.delivered = true // for all that the lane knows
 		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
 	if !it.listed {
@@ -285,25 +285,25 @@ func (l *lane) retry(e *timeline.Retry) {
 	l.giveBack(it)
 }
 
-func (l *lane) hasRoom() bool { n, _ := l.room(); return n > 0 }
+func (l *partitionDispatcher) hasCapacity() bool { n, _ := l.capacity(); return n > 0 }
 
 // pause says why the lane hands out nothing new although there may be more.
-func (l *lane) pause() wire.Pause {
+func (l *partitionDispatcher) pause() wire.Pause {
 	if l.group.Policy.Paused {
 		return wire.Paused
 	}
-	if n, full := l.room(); n <= 0 && (l.more || l.unread) {
+	if n, full := l.capacity(); n <= 0 && (l.more || l.retriesUnread) {
 		return full
 	}
 	return wire.NotPaused
 }
 
-// room returns how many new events may be handed out, and what limits them. There must be room for
+// capacity returns how many new events may be handed out, and what limits them. There must be room for
 // what becomes of them: for acks in the window, and for failures in the retry list. The lowest
 // unsettled event needs no room in the window, because its ack moves the cursor. So even a full
 // window empties again. Nor does the lowest one need room in the retry list if events there wait
 // until scan has reached them. If memory is short, the lane goes on with one event at a time.
-func (l *lane) room() (n int, limit wire.Pause) {
+func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
 	n, limit = int(l.group.Policy.Window)-int(l.group.Acked)-l.unlisted, wire.WindowFull
 	if l.unlisted == 0 {
 		n = max(n, 1)
@@ -315,8 +315,8 @@ func (l *lane) room() (n int, limit wire.Pause) {
 	if list <= n {
 		n, limit = list, wire.RetryFull
 	}
-	if l.of.opts.Memory.Full() {
-		if l.unread || l.unlisted > 0 {
+	if l.parent.opts.Memory.Full() {
+		if l.retriesUnread || l.unlisted > 0 {
 			return 0, wire.MemoryFull
 		}
 		n = min(n, 1)
@@ -331,7 +331,7 @@ type pick struct {
 }
 
 // pick chooses events to hand out: first those that wait, then those after scan.
-func (l *lane) pick(r storage.Reader, clockMS, nowMS int64, o Options) ([]pick, error) {
+func (l *partitionDispatcher) pick(r storage.Reader, clockMS, nowMS int64, o Options) ([]pick, error) {
 	if err := l.readRetries(r); err != nil {
 		return nil, err
 	}
@@ -340,7 +340,7 @@ func (l *lane) pick(r storage.Reader, clockMS, nowMS int64, o Options) ([]pick, 
 	if err != nil {
 		return nil, err
 	}
-	room, _ := l.room()
+	room, _ := l.capacity()
 	n = min(n-len(picked), room)
 	if n <= 0 || !l.more || bytes >= o.BatchBytes {
 		return picked, nil
@@ -348,7 +348,7 @@ func (l *lane) pick(r storage.Reader, clockMS, nowMS int64, o Options) ([]pick, 
 	return l.pickNew(r, clockMS, nowMS, n, o.BatchBytes-bytes, picked)
 }
 
-func (l *lane) pickWaiting(r storage.Reader, nowMS int64, n, maxBytes int) (picked []pick, bytes int, err error) {
+func (l *partitionDispatcher) pickWaiting(r storage.Reader, nowMS int64, n, maxBytes int) (picked []pick, bytes int, err error) {
 	taken := 0
 	var gone []*item
 	for ; taken < len(l.waiting) && l.waiting[taken].readyMS <= nowMS && len(picked) < n; taken++ {
@@ -361,7 +361,7 @@ func (l *lane) pickWaiting(r storage.Reader, nowMS int64, n, maxBytes int) (pick
 			gone = append(gone, it)
 			continue
 		}
-		if keeps, err := l.keeps(r, it, &ev); keeps || err != nil {
+		if keeps, err := l.blockIfHeld(r, it, &ev); keeps || err != nil {
 			if err != nil {
 				return nil, 0, err
 			}
@@ -379,25 +379,25 @@ func (l *lane) pickWaiting(r storage.Reader, nowMS int64, n, maxBytes int) (pick
 	return picked, bytes, nil
 }
 
-// keeps says whether an event is kept from the group: nobody has decided about its guard, or a
+// blockIfHeld says whether an event is kept from the group: nobody has decided about its guard, or a
 // transaction acks, cancels or moves it, and is not over. Released lets the event go on.
-func (l *lane) keeps(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
+func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
 	if ev.Undecided() {
-		l.kept = append(l.kept, it)
+		l.blocked = append(l.blocked, it)
 		return true, nil
 	}
-	if !l.of.Marked || plant.On(plant.MarkedHandedOut) {
+	if !l.parent.Marked || plant.On(plant.MarkedHandedOut) {
 		return false, nil
 	}
 	held, err := timeline.Held(r, l.partition, l.group.Group, it.pos)
 	if held {
-		l.kept = append(l.kept, it)
+		l.blocked = append(l.blocked, it)
 	}
 	return held, err
 }
 
 // pickNew chooses events above scan that are due. It skips events that are settled already.
-func (l *lane) pickNew(r storage.Reader, clockMS, nowMS int64, n, maxBytes int, picked []pick) ([]pick, error) {
+func (l *partitionDispatcher) pickNew(r storage.Reader, clockMS, nowMS int64, n, maxBytes int, picked []pick) ([]pick, error) {
 	for held := false; l.more && l.nextMS <= nowMS && !held; {
 		from, read := l.scan, 0
 		l.nextMS = 0
@@ -426,11 +426,11 @@ func (l *lane) pickNew(r storage.Reader, clockMS, nowMS int64, n, maxBytes int, 
 		l.catchUp()
 		held = len(fresh) > 0
 		for _, ev := range fresh {
-			it := l.keep(ev.Position, l.keyOf(&ev))
-			if !l.hasTurn(it) {
+			it := l.track(ev.Position, l.keyOf(&ev))
+			if !l.isKeyHead(it) {
 				continue
 			}
-			keeps, err := l.keeps(r, it, &ev)
+			keeps, err := l.blockIfHeld(r, it, &ev)
 			if err != nil {
 				return nil, err
 			}
@@ -443,7 +443,7 @@ func (l *lane) pickNew(r storage.Reader, clockMS, nowMS int64, n, maxBytes int, 
 }
 
 // unsettled removes events that the cursor may pass from events in (from, scan].
-func (l *lane) unsettled(r storage.Reader, from base.Position, events []timeline.Event) ([]timeline.Event, error) {
+func (l *partitionDispatcher) unsettled(r storage.Reader, from base.Position, events []timeline.Event) ([]timeline.Event, error) {
 	settled := make(map[base.Position]bool)
 	err := timeline.AckedAbove(r, l.partition, l.group.Group, from, l.scan, func(p base.Position) bool {
 		settled[p] = true
@@ -452,25 +452,25 @@ func (l *lane) unsettled(r storage.Reader, from base.Position, events []timeline
 	return slices.DeleteFunc(events, func(ev timeline.Event) bool { return settled[ev.Position] }), err
 }
 
-// holding returns the events that hold the cursor back, in flight or in line, if the window is half
+// cursorBlockers returns the events that hold the cursor back, in flight or in line, if the window is half
 // full because of them. They are those below the middle one of the acked events.
-func (l *lane) holding(r storage.Reader) (held []*item, err error) {
+func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, err error) {
 	marks, half := int(l.group.Acked), int(l.group.Policy.Window)/2
 	if marks < max(half, 1) {
-		l.asides = 0
+		l.nextAsideCheck = 0
 		return nil, nil
 	}
-	if marks < l.asides {
+	if marks < l.nextAsideCheck {
 		return nil, nil
 	}
-	l.asides = marks + half/8 + 1
+	l.nextAsideCheck = marks + half/8 + 1
 	middle, n := l.group.Cursor, 0
 	err = timeline.AckedAbove(r, l.partition, l.group.Group, l.group.Cursor, l.scan, func(p base.Position) bool {
 		middle, n = p, n+1
 		return n < (marks+1)/2
 	})
 	for pos, it := range l.items {
-		if (it.flight != nil || !l.hasTurn(it)) && !it.listed && it.report == 0 && pos.Compare(middle) < 0 {
+		if (it.flight != nil || !l.isKeyHead(it)) && !it.listed && it.report == 0 && pos.Compare(middle) < 0 {
 			held = append(held, it)
 		}
 	}

@@ -45,7 +45,7 @@ func TestLateAckOfAMemberThatLeft(t *testing.T) {
 
 // Each member takes an event, acks it and leaves. What waits for it beside that does not age,
 // however often that happens.
-func TestWhatNobodyTookDoesNotAge(t *testing.T) {
+func TestUntakenDeliveriesDoNotCountTowardsLimit(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, MaxDeliveries: 3})
 		ps := f.keyed("a", "b", "", "c", "d", "e", "f", "g")
@@ -70,7 +70,7 @@ func TestWhatNobodyTookDoesNotAge(t *testing.T) {
 }
 
 // An event whose members always die dies too, and takes no other one along.
-func TestACrashLoopKillsOneEvent(t *testing.T) {
+func TestCrashLoopDeadLettersOnlyPoisonEvent(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, MaxDeliveries: 3})
 		ps := f.keyed("a", "b", "c", "")
@@ -94,7 +94,7 @@ func TestACrashLoopKillsOneEvent(t *testing.T) {
 
 // An application takes an event and hangs. Another member gets what waits for it, and then all that
 // comes, until it goes on.
-func TestAHungMemberKeepsNothing(t *testing.T) {
+func TestStalledMemberLosesPrefetchedEvents(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, AckDeadlineMS: 1000, BackoffMS: 1})
 		ps := f.keyed("a", "b", "c", "")
@@ -134,7 +134,7 @@ func TestAHungMemberKeepsNothing(t *testing.T) {
 
 // An application is busy with events of other ranges, or with one that takes long. What waits for
 // it stays with it, though another member has nothing to do.
-func TestASlowMemberLosesNothing(t *testing.T) {
+func TestSlowMemberKeepsPrefetchedEvents(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 1000})
 	f.due(0, 3)
 	f.open(1, 100, modelParts[0])

@@ -12,7 +12,7 @@ import (
 
 // A new orderer gives nobody an event that a transaction acks. When that is over, the group gets
 // the event if it was not acked.
-func TestWhatATransactionAcksWaits(t *testing.T) {
+func TestEventWithPreparedAckIsNotDelivered(t *testing.T) {
 	for name, committed := range map[string]base.Timestamp{"committed": base.TimestampAt(2000), "aborted": 0} {
 		t.Run(name, func(t *testing.T) {
 			f := newFixture(t, Options{}, timeline.Policy{})
@@ -55,7 +55,7 @@ func TestWhatATransactionAcksWaits(t *testing.T) {
 
 // Cursors pass an event whose guard does not hold, and all behind it that is settled. Nobody gets
 // that again.
-func TestWhatWasSettledBehindAGuard(t *testing.T) {
+func TestEventsSettledAfterSkippedGuardAreNotRedelivered(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	list := publish(t, f.e, 1000, timeline.Batch{
 		Partition: modelParts[0], Events: []timeline.NewEvent{{OnlyIf: []byte("x")}, {}, {}, {}},

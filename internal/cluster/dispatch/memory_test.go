@@ -13,7 +13,7 @@ func (f *fixture) handOut(p int) wire.DeliveryStatus { return f.d.DeliveryStatus
 
 // Once the share of memory is used up, partitions go on with one event at a time, and say why.
 // Without a member a partition keeps no memory then.
-func TestShortMemory(t *testing.T) {
+func TestLowMemoryDeliversOneEventAtATime(t *testing.T) {
 	memory := admission.NewPool(3 * itemBytes)
 	f := newFixture(t, Options{Memory: memory, BatchEvents: 1}, timeline.Policy{})
 	if h := f.handOut(0); h != (wire.DeliveryStatus{}) {
@@ -50,7 +50,7 @@ func TestShortMemory(t *testing.T) {
 
 // While memory is short, a group in ordered mode waits until its whole retry list is read: any
 // event there may have to go first.
-func TestOrderedGroupKnowsItsRetries(t *testing.T) {
+func TestOrderedGroupWaitsUntilRetryListIsRead(t *testing.T) {
 	memory := admission.NewPool(2 * itemBytes)
 	f := newFixture(t, Options{Memory: memory}, timeline.Policy{Mode: timeline.Ordered})
 	events := f.due(0, 2)

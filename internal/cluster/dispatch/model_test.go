@@ -551,11 +551,11 @@ func (m *model) Pump(t *rapid.T) {
 }
 
 func (m *model) pump(lease bool) {
-	asked := 0
+	requested := 0
 	clear(m.fresh)
-	_, err := m.d.Pump(m.now, m.e, m.clockMS, m.nowMS, func() bool { asked++; return lease }, func(o Batch) {
-		if asked != 1 || !lease {
-			m.t.Fatalf("something left with the lease asked %d times and answered %v", asked, lease)
+	_, err := m.d.Pump(m.now, m.e, m.clockMS, m.nowMS, func() bool { requested++; return lease }, func(o Batch) {
+		if requested != 1 || !lease {
+			m.t.Fatalf("something left with the lease asked %d times and answered %v", requested, lease)
 		}
 		m.emit(o)
 	})
@@ -563,7 +563,7 @@ func (m *model) pump(lease bool) {
 		m.t.Fatal(err)
 	}
 	for k := range m.fresh {
-		l := m.d.lane(k.part, k.group)
+		l := m.d.partitionFor(k.part, k.group)
 		// If the window is full, only the lowest unsettled event may be delivered.
 		if marks := int(l.group.Acked); l.unlisted > 1 && marks+l.unlisted > int(modelPolicy.Window) {
 			m.t.Fatalf("%v: %d acks out of order, %d unsettled, the window is %d",
@@ -589,7 +589,7 @@ func (m *model) Expire(t *rapid.T) {
 	m.d.Expire(m.now, m.emit)
 	for k, l := range m.lanes {
 		for pos, h := range l.held {
-			dl := m.d.lane(k.part, k.group)
+			dl := m.d.partitionFor(k.part, k.group)
 			if dl == nil || dl.items[pos] == nil || dl.items[pos].flight != nil {
 				continue
 			}
@@ -670,7 +670,7 @@ func (m *model) Check(t *rapid.T) {
 		}
 	}
 	for k, l := range m.lanes {
-		dl := m.d.lane(k.part, k.group)
+		dl := m.d.partitionFor(k.part, k.group)
 		if dl == nil {
 			if len(l.held) > 0 {
 				t.Fatalf("%v: events are held and the lane is gone", k)
@@ -690,13 +690,13 @@ func (m *model) Check(t *rapid.T) {
 				flying++
 			}
 		}
-		if flying != len(l.held) || flying != dl.flying {
+		if flying != len(l.held) || flying != dl.inFlight {
 			t.Fatalf("%v: %d in flight, %d held", k, flying, len(l.held))
 		}
 	}
 }
 
-func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *lane, pos base.Position) {
+func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *partitionDispatcher, pos base.Position) {
 	var places []string
 	if it := dl.items[pos]; it != nil {
 		_, waits := dl.waiting.find(it)
@@ -708,7 +708,7 @@ func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *lane, pos ba
 			}
 		case waits != (it.report != 0):
 			places = append(places, "waiting, or to be reported")
-		case slices.Contains(dl.lines[it.key].rest, it) || slices.Contains(dl.ahead, it):
+		case slices.Contains(dl.keyQueues[it.key].rest, it) || slices.Contains(dl.ahead, it):
 			places = append(places, "in line")
 		}
 		if e, listed := l.retries[pos]; listed != it.listed || e.Failures != it.failures {
@@ -716,7 +716,7 @@ func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *lane, pos ba
 		}
 	}
 	_, marked := l.retries[pos]
-	if marked && dl.unread && len(places) == 0 {
+	if marked && dl.retriesUnread && len(places) == 0 {
 		places = append(places, "in the list that is yet to be read")
 	}
 	if marked = marked && dl.skipMarks; pos.Compare(dl.scan) > 0 && !marked { // the scan will pass over its mark

@@ -56,7 +56,7 @@ func (f *fixture) done(ps ...base.Position) {
 
 // An event that waits for an earlier one of its key was not handed out, although a later one of
 // another key was.
-func TestEventsInLineWereNotHandedOut(t *testing.T) {
+func TestHandedOutIsFalseForEventQueuedBehindItsKey(t *testing.T) {
 	f := newOrderedFixture(t, timeline.Policy{})
 	ps := f.keyed("a", "a", "b")
 	f.pump()
@@ -81,7 +81,7 @@ func TestEventsInLineWereNotHandedOut(t *testing.T) {
 
 // A key with many events takes the room that the other keys of its partition need. The group's
 // state says so, and a larger window and retry list make room.
-func TestAKeyWithManyEventsHoldsUpOthers(t *testing.T) {
+func TestHotKeyBlocksOtherKeys(t *testing.T) {
 	f := newOrderedFixture(t, timeline.Policy{Window: 4, RetryLimit: 4})
 	ps := f.keyed("a", "a", "a", "a", "a", "b")
 	sent := func(want ...base.Position) {

@@ -21,45 +21,45 @@ func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
 // taken it. The log learns of it if there must be no further one. It always does in an ordered
 // group: the next delivery has another number then, so that a late ack of this one does not count.
 func (d *Dispatcher) lost(it *item, taken bool) {
-	why := timeline.FailureLost
+	cause := timeline.FailureLost
 	if !taken {
-		why = timeline.FailureUntaken
+		cause = timeline.FailureUntaken
 	}
 	switch {
-	case it.lane.ordered() && !plant.On(plant.NumberRepeats) ||
-		taken && it.deliveries-it.untaken >= it.lane.group.Policy.MaxDeliveries:
-		it.lane.end(it)
-		d.report(it, why)
+	case it.owner.ordered() && !plant.On(plant.NumberRepeats) ||
+		taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries:
+		it.owner.end(it)
+		d.report(it, cause)
 		return
 	case !taken:
 		it.deliveries--
 	}
-	it.lane.giveBack(it)
+	it.owner.giveBack(it)
 }
 
 // Reports returns failures that the log does not know yet, for one command; nil if there are none.
 // Call Reported with the answers. sparing says whether the range's log may hold
 // timeline.FailureUntaken. If not, such deliveries count.
-func (d *Dispatcher) Reports(sparing bool) *timeline.Settle {
+func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 	s, n := &timeline.Settle{}, 0
-	var last *lane
+	var last *partitionDispatcher
 	for ; n < len(d.reports) && n < maxReport; n++ {
 		it := d.reports[n]
 		if !it.reporting() {
 			continue
 		}
-		if it.report == timeline.FailureUntaken && !sparing {
+		if it.report == timeline.FailureUntaken && !untakenSupported {
 			it.report = timeline.FailureLost
 		}
-		if it.lane != last {
-			last = it.lane
+		if it.owner != last {
+			last = it.owner
 			s.Batches = append(s.Batches, timeline.SettleBatch{
 				Partition: last.partition, Group: last.group.Group, Generation: last.group.Generation,
 			})
 		}
 		b := &s.Batches[len(s.Batches)-1]
 		b.Failures = append(b.Failures,
-			timeline.Failure{Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: whyFailed[it.report]})
+			timeline.Failure{Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: failureMessages[it.report]})
 	}
 	if d.reports = d.reports[n:]; len(s.Batches) == 0 {
 		return nil
@@ -67,26 +67,26 @@ func (d *Dispatcher) Reports(sparing bool) *timeline.Settle {
 	return s
 }
 
-var whyFailed = map[timeline.FailureKind]string{
+var failureMessages = map[timeline.FailureKind]string{
 	timeline.FailureOverdue: "no ack came before the deadline",
 	timeline.FailureLost:    "the member went away without an ack",
 }
 
 // reporting says that the item was not settled since its delivery failed.
-func (it *item) reporting() bool { return it.report != 0 && it.lane.items[it.pos] == it }
+func (it *item) reporting() bool { return it.report != 0 && it.owner.items[it.pos] == it }
 
 // Reported takes the answers to a command of Reports. Without answers the log does not know of the
 // failures, and Reports returns them again. What the command did comes through Changed, before
 // this.
-func (d *Dispatcher) Reported(s *timeline.Settle, answers []timeline.Outcome) {
+func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 	n := 0
 	for i := range s.Batches {
 		b := &s.Batches[i]
-		l := d.lane(b.Partition, b.Group)
+		l := d.partitionFor(b.Partition, b.Group)
 		for _, f := range b.Failures {
-			answer := timeline.Full
-			if n < len(answers) {
-				answer = answers[n]
+			outcome := timeline.Full
+			if n < len(outcomes) {
+				outcome = outcomes[n]
 			}
 			n++
 			if l == nil {
@@ -95,7 +95,7 @@ func (d *Dispatcher) Reported(s *timeline.Settle, answers []timeline.Outcome) {
 			it := l.items[f.Position]
 			switch {
 			case it == nil || it.report != f.Kind || it.deliveries != f.Attempt:
-			case len(answers) == 0 || (answer == timeline.Full || answer == timeline.Locked) && l.ordered():
+			case len(outcomes) == 0 || (outcome == timeline.Full || outcome == timeline.Locked) && l.ordered():
 				d.reports = append(d.reports, it)
 			case it.flight != nil:
 				it.report = 0
