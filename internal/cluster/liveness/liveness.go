@@ -1,5 +1,5 @@
-// Package liveness reports a node to placement, and makes the changes that placement answers with.
-// It does not know how reports reach placement.
+// Package liveness builds a node's heartbeats for placement, and executes the instructions in
+// placement's responses. The caller is responsible for sending the heartbeats.
 package liveness
 
 import (
@@ -18,33 +18,38 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Reporter makes a node's heartbeats. It belongs to one goroutine.
+// Reporter builds a node's heartbeats. It is not safe for concurrent use.
 type Reporter struct {
 	Store    *store.Store
 	Node     func() base.NodeDescriptor
 	Locality base.Locality
 	Capacity func() allocator.Capacity
-	Stopping bool // the node ends soon
+	Stopping bool // the node is shutting down
 
-	describe      map[base.RangeID]bool            // ranges that placement wants to know about
-	catalogueAsOf base.Timestamp                   // of the last answer
-	number        uint64                           // of the last heartbeat
-	sent          clock.Mono                       // when the last heartbeat was begun
-	reported      map[base.RangeID]reportedReplica // what placement knows after it; nil: the next one is full
-	recheck       *clock.Wheel[base.RangeID]       // when to look at replicas that seem to rest
+	describe      map[base.RangeID]bool // ranges whose descriptors placement has requested
+	catalogueAsOf base.Timestamp        // catalogue timestamp of the last response
+	number        uint64                // sequence number of the last heartbeat
+	sent          clock.Mono            // when Report began building the last heartbeat
+	// reported holds the state of each replica as last reported to placement. If it is nil, the
+	// next heartbeat is a full one.
+	reported map[base.RangeID]reportedReplica
+	// recheck schedules when to examine unchanged replicas again, such as when their size estimate
+	// expires.
+	recheck *clock.Wheel[base.RangeID]
 }
 
-// reportedReplica is what placement knows of a replica.
+// reportedReplica is the last reported state of a replica, with its timer in Reporter.recheck.
 type reportedReplica struct {
 	allocator.Replica
 	recheck clock.Handle
 }
 
-// Report returns the next heartbeat. After a full one, it has only what has changed, and costs
-// nothing for ranges that rest.
+// Report returns the next heartbeat. The first one lists all replicas. Later ones are incremental,
+// so idle ranges add no cost.
 func (r *Reporter) Report() *wire.Heartbeat {
 	r.number++
-	// before it looks at the replicas, so that a lease covers only what they are by then
+	// Read the clock before examining the replicas, so that a lease granted for this heartbeat
+	// covers only replica states that the heartbeat reflects.
 	r.sent = r.Store.Clock().Mono()
 	b := &wire.Heartbeat{
 		Node:     catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
@@ -54,7 +59,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 		Capacity: r.Capacity(),
 		Stopping: r.Stopping,
 	}
-	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // after an error, the next heartbeat has them
+	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // on error, a later heartbeat reports them
 	for _, id := range r.due() {
 		was, known := r.reported[id]
 		r.recheck.Cancel(was.recheck)
@@ -111,11 +116,12 @@ func (r *Reporter) Report() *wire.Heartbeat {
 	return b
 }
 
-// due returns the ranges that the next heartbeat may have to name, by id.
+// due returns the ranges that the next heartbeat must examine, sorted by ID.
 func (r *Reporter) due() []base.RangeID {
 	list := r.Store.Changes().Take()
 	if r.reported == nil {
-		r.reported, r.recheck = make(map[base.RangeID]reportedReplica), clock.NewWheel[base.RangeID](time.Millisecond, r.sent)
+		r.reported, r.recheck = make(map[base.RangeID]reportedReplica),
+			clock.NewWheel[base.RangeID](time.Millisecond, r.sent)
 		for _, v := range r.Store.Replicas() {
 			list = append(list, v.Descriptor.Range)
 		}
@@ -126,7 +132,8 @@ func (r *Reporter) due() []base.RangeID {
 	return slices.Compact(list)
 }
 
-// Execute makes the changes of an answer to a heartbeat.
+// Execute applies placement's response to a heartbeat: it updates the cluster settings and the
+// lease, creates and removes replicas, and transfers leadership.
 func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	if reply.Resend {
 		r.reported = nil
@@ -143,8 +150,8 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	for _, id := range reply.Describe {
 		r.describe[id] = true
 	}
-	// Busy: something else changes the range here, such as a split that makes it. Placement asks
-	// again if it has to.
+	// Busy errors are ignored. They mean that another operation, such as a split, is changing the
+	// range on this node. Placement repeats the instruction if it is still needed.
 	var errs []error
 	for _, d := range reply.Create {
 		if err := r.Store.CreateReplica(d, reply.AsOf); err != nil && fault.KindOf(err) != fault.Invalid &&
@@ -163,8 +170,9 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }
 
-// excepted returns the ranges that the lease in an answer does not cover. A placement of an earlier
-// version does not list them: then they are those of which it says anything.
+// excepted returns the ranges that the lease in a response does not cover. Earlier versions of
+// placement do not list them, so in that case every range that the response asks to describe,
+// create or remove is excluded.
 func excepted(reply *wire.HeartbeatReply) []base.RangeID {
 	if reply.Level >= command.ExceptLevel {
 		return reply.Except

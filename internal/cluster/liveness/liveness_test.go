@@ -127,8 +127,8 @@ func (n *node) remove(t *testing.T, id base.RangeID) {
 	}
 }
 
-// TestReportSkipsIdleRanges checks that a report looks only at replicas that changed, or
-// whose sizes are old.
+// TestReportSkipsIdleRanges checks that a heartbeat examines only the replicas that have changed or
+// whose size estimates have expired.
 func TestReportSkipsIdleRanges(t *testing.T) {
 	const ranges = 50
 	n := newNode(t, ranges)
@@ -153,8 +153,8 @@ func TestReportSkipsIdleRanges(t *testing.T) {
 	}
 }
 
-// An order to create a range whose keys another one here still owns is in vain, and no failure:
-// placement asks again.
+// An instruction to create a range whose keys another local range still owns has no effect and is
+// not an error, because placement repeats it.
 func TestExecuteIgnoresPrematureCreate(t *testing.T) {
 	n := newNode(t, 1)
 	d := *n.Store.Replica(10).Descriptor
@@ -165,9 +165,9 @@ func TestExecuteIgnoresPrematureCreate(t *testing.T) {
 	}
 }
 
-// A replica that is about to save its first epoch of a chain does not say that it takes no part in
-// it: placement would leave it out, and grant its node a lease. That is so in a new chain, and in
-// one that a split makes.
+// A replica that has not yet saved its first epoch of a chain must not report that it is inactive
+// in that epoch. Placement would exclude it and grant its node a lease. This applies both to a new
+// chain and to one created by a split.
 func TestReportOmitsChainEpochUntilSaved(t *testing.T) {
 	n := newNode(t, 0)
 	n.Store.Learn(store.Cluster{Level: command.Level})
