@@ -14,30 +14,30 @@ import (
 )
 
 const (
-	// lettersAtOnce is the most events in one command.
-	lettersAtOnce = 1000
-	// roomPatience is how long a retry list may stay full.
-	roomPatience = 10 * time.Second
+	// maxRedriveBatch is the most events in one command.
+	maxRedriveBatch = 1000
+	// retryListFullTimeout is how long a retry list may stay full.
+	retryListFullTimeout = 10 * time.Second
 )
 
-// letterer has timeline.Letters ordered, piece by piece.
-type letterer struct {
+// deadLetterProposer has timeline.Letters ordered, piece by piece.
+type deadLetterProposer struct {
 	Groups
-	rate  int        // most events in a second; 0: no limit
-	began clock.Mono // with the first piece; 0: there was none
-	done  uint64     // events so far
-	told  func(done uint64) error
+	rate     int        // most events in a second; 0: no limit
+	began    clock.Mono // with the first piece; 0: there was none
+	done     uint64     // events so far
+	progress func(done uint64) error
 }
 
-// order carries out l, which is either about dead letters or about replayed events. While the
+// propose carries out l, which is either about dead letters or about replayed events. While the
 // group's retry list is full, it waits.
-func (o *letterer) order(ctx context.Context, l timeline.DeadLetterOp) error {
+func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterOp) error {
 	now := o.store.Clock().Mono
 	if o.began == 0 {
 		o.began = now()
 	}
-	for pause, room := time.Duration(0), now(); l.Len() > 0; {
-		n := lettersAtOnce
+	for pause, lastProgress := time.Duration(0), now(); l.Len() > 0; {
+		n := maxRedriveBatch
 		if o.rate > 0 {
 			n = min(n, max(o.rate/10, 1))
 			pause = max(pause, o.began.Add(time.Duration(o.done)*time.Second/time.Duration(o.rate)).Sub(now()))
@@ -58,13 +58,13 @@ func (o *letterer) order(ctx context.Context, l timeline.DeadLetterOp) error {
 				o.done++
 			}
 		}
-		if err := o.told(o.done); err != nil {
+		if err := o.progress(o.done); err != nil {
 			return err
 		}
-		switch answered := func(o timeline.Outcome) bool { return o != timeline.Full }; {
-		case slices.ContainsFunc(res.Outcomes, answered):
-			pause, room = 0, now()
-		case now().Sub(room) > roomPatience:
+		switch processed := func(o timeline.Outcome) bool { return o != timeline.Full }; {
+		case slices.ContainsFunc(res.Outcomes, processed):
+			pause, lastProgress = 0, now()
+		case now().Sub(lastProgress) > retryListFullTimeout:
 			return fault.New(fault.Busy, "the group has too many events to try again in partition %d",
 				l.Partition.Partition).
 				WithRemedy("go on when its members have handled some, or raise its retry limit")

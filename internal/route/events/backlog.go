@@ -58,17 +58,17 @@ func (s *Surveys) Readable(ctx context.Context, of *base.RangeDescriptor) error 
 }
 
 const (
-	// surveyTime is about how long one call looks at ranges. The next one goes on with those that
+	// surveyBudget is about how long one call looks at ranges. The next one goes on with those that
 	// it did not get to.
-	surveyTime = time.Second
-	// namingTime bounds how long it waits for the names of groups.
-	namingTime = 2 * time.Second
+	surveyBudget = time.Second
+	// nameLookupTimeout bounds how long it waits for the names of groups.
+	nameLookupTimeout = 2 * time.Second
 )
 
 // Backlogs returns the number of pending events, and the groups with the most lag, that with the
 // largest first. All groups beyond most, and those whose names cannot be had now, are summed up in
 // the last one, which has no name.
-func (s *Surveys) Backlogs(ctx context.Context, most int) (pending uint64, groups []Backlog) {
+func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.survey()
@@ -96,7 +96,7 @@ func (s *Surveys) Backlogs(ctx context.Context, most int) (pending uint64, group
 			cmp.Compare(x.id.topic, y.id.topic))
 	})
 	wanted := map[groupKey]bool{}
-	for _, t := range list[:min(most, len(list))] {
+	for _, t := range list[:min(maxGroups, len(list))] {
 		wanted[t.id] = true
 	}
 	s.name(ctx, wanted)
@@ -116,7 +116,7 @@ func (s *Surveys) Backlogs(ctx context.Context, most int) (pending uint64, group
 // survey looks at the ranges that have changed, the longest unseen first. s.mu is held.
 func (s *Surveys) survey() {
 	now := s.gateway.store.Clock().Mono
-	until := now().Add(surveyTime)
+	until := now().Add(surveyBudget)
 	led := map[base.RangeID]surveyed{}
 	var changed []*replica.Visible
 	for _, v := range s.gateway.store.Replicas() {
@@ -145,7 +145,7 @@ func (s *Surveys) survey() {
 
 // name finds the names of groups and forgets those of all others. s.mu is held.
 func (s *Surveys) name(ctx context.Context, wanted map[groupKey]bool) {
-	ctx, cancel := context.WithTimeout(ctx, namingTime)
+	ctx, cancel := context.WithTimeout(ctx, nameLookupTimeout)
 	defer cancel()
 	names, unknown := map[groupKey]groupName{}, map[base.TopicID]bool{}
 	for id := range wanted {

@@ -24,14 +24,14 @@ func TestBacklogs(t *testing.T) {
 		}
 		// told waits until the nodes tell of groups what they should. A replica may be a moment
 		// behind.
-		told := func(most int, want string) {
+		progress := func(maxGroups int, want string) {
 			t.Helper()
 			got := ""
 			for end := time.Now().Add(time.Minute); got != want &&
 				time.Now().Before(end); <-time.After(50 * time.Millisecond) {
 				sums, pending := map[string]uint64{}, uint64(0)
 				for _, s := range surveys {
-					n, groups := s.Backlogs(t.Context(), most)
+					n, groups := s.Backlogs(t.Context(), maxGroups)
 					pending += n
 					for _, g := range groups {
 						sums[g.Topic+"/"+g.Group] += g.Lag
@@ -65,12 +65,12 @@ func TestBacklogs(t *testing.T) {
 			}
 			sub.Close()
 		}
-		told(10, "5 pending map[/:0 t/busy:0 t/idle:20]")
-		told(1, "5 pending map[/:0 t/idle:20]")
-		told(0, "5 pending map[/:20]")
+		progress(10, "5 pending map[/:0 t/busy:0 t/idle:20]")
+		progress(1, "5 pending map[/:0 t/idle:20]")
+		progress(0, "5 pending map[/:20]")
 		if err := (events.Groups{Gateway: m.events}).Delete(t.Context(), "t", "idle"); err != nil {
 			t.Fatal(err)
 		}
-		told(10, "5 pending map[/:0 t/busy:0]")
+		progress(10, "5 pending map[/:0 t/busy:0]")
 	})
 }

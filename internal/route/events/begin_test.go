@@ -31,7 +31,7 @@ func (p *publishing) begin(timeout time.Duration, topic, id string) (o *outcome,
 
 // A begun publish is answered within its own time, whatever it shares a command with, and
 // says whether it may have been done.
-func TestBegunPublishKeepsItsTime(t *testing.T) {
+func TestBeginPublishRespondsWithinTimeout(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		lets := func(d time.Duration) {
 			for range d / time.Millisecond {
@@ -67,7 +67,7 @@ func TestBegunPublishKeepsItsTime(t *testing.T) {
 }
 
 // A begun publish joins the others, holds its place in the gate, and is told of its own.
-func TestBegunPublish(t *testing.T) {
+func TestBeginPublishSharesCommand(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		p.into(2)
 		begin := func(topic, id string) (*outcome, bool) { return p.begin(5*time.Second, topic, id) }

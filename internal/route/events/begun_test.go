@@ -13,7 +13,7 @@ import (
 
 // What is begun at a node that is cut off is answered within its own time, whatever is under
 // way already; what cannot be is not begun.
-func TestBegunCallsKeepTheirTime(t *testing.T) {
+func TestAsyncCallsRespondWithinTimeoutWhenPartitioned(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1})

@@ -72,7 +72,7 @@ func (m *member) read(t *testing.T, topic string) map[string]bool {
 // A gateway that remembers a topic which was deleted and made again through another one
 // serves the new topic at the first try, whatever it is asked for first.
 func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
-	for what, ask := range map[string]func(t *testing.T, m *member, now base.TopicID){
+	for what, req := range map[string]func(t *testing.T, m *member, now base.TopicID){
 		"publish": func(t *testing.T, m *member, _ base.TopicID) {
 			if err := m.publish(t.Context(), "t", "new"); err != nil {
 				t.Fatal(err)
@@ -135,7 +135,7 @@ func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
 					t.Fatal(err)
 				}
 				now := one.create(t, wire.CreateTopic{Name: "t", Partitions: 2}).Topic.ID
-				ask(t, two, now)
+				req(t, two, now)
 				// Who was subscribed to the old topic hears of its end.
 				old.Grant(10)
 				for err = nil; err == nil; {
@@ -187,12 +187,12 @@ func TestDeletedTopicIsGoneEverywhere(t *testing.T) {
 
 // One node of three that answers nothing, or is dead, holds up no topic: whether placement
 // still believes it alive or not, and whichever range it was to lead.
-func TestSilentNodeHoldsUpNoTopic(t *testing.T) {
+func TestUnresponsiveNodeDoesNotBlockTopics(t *testing.T) {
 	soon := 500 * time.Millisecond
 	if *protocol == base.ProtocolChain.String() {
 		soon += 2 * allocator.LeaseLength // a chain goes on without a node once that surely answers no reads
 	}
-	for what, silence := range map[string]func(w *world, id base.NodeID){
+	for what, sinceResponse := range map[string]func(w *world, id base.NodeID){
 		"frozen": func(w *world, id base.NodeID) { w.freeze(id) },
 		"dead":   func(w *world, id base.NodeID) { w.nodes[id-1].kill() },
 	} {
@@ -206,7 +206,7 @@ func TestSilentNodeHoldsUpNoTopic(t *testing.T) {
 					if w.leader(base.SystemRange) == silent {
 						silent = 2
 					}
-					silence(w, silent)
+					sinceResponse(w, silent)
 					<-time.After(since)
 					other := w.at(3)
 					for i := range 3 {
@@ -234,7 +234,7 @@ func TestSilentNodeHoldsUpNoTopic(t *testing.T) {
 
 // A topic that is asked for while the cluster forms is made as any other, and whoever asks
 // for the nodes hears of all that formed the cluster.
-func TestTopicMadeWhileTheClusterForms(t *testing.T) {
+func TestCreateTopicDuringBootstrap(t *testing.T) {
 	for _, up := range []int{3, 2} {
 		t.Run(fmt.Sprintf("%d nodes up", up), func(t *testing.T) {
 			inWorld(t, 3, 1, func(t *testing.T, w *world) {
@@ -281,7 +281,7 @@ func TestTopicMadeWhileTheClusterForms(t *testing.T) {
 // next one: its requests go on, and its heartbeats. The first one waits for an election, and 3 s
 // until the frozen node counts as dead. Votes may split, and each further election takes more than
 // a second.
-func TestFrozenLeaderOfTheCatalogueIsLeft(t *testing.T) {
+func TestRouterFailsOverFromFrozenSystemLeader(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		w.well()
 		<-time.After(5 * time.Second)
@@ -311,7 +311,7 @@ func TestFrozenLeaderOfTheCatalogueIsLeft(t *testing.T) {
 
 // So does a node without a replica of a range of keys whose leader froze: one write is
 // unknown, and then it asks the others.
-func TestFrozenLeaderOfARangeIsLeft(t *testing.T) {
+func TestRouterFailsOverFromFrozenRangeLeader(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		w.well()
 		<-time.After(5 * time.Second)

@@ -21,8 +21,8 @@ type Changed struct {
 	timeline.Changed
 }
 
-// cancelsAtOnce is how many events one command cancels at most.
-const cancelsAtOnce = 1000
+// maxCancelBatch is how many events one command cancels at most.
+const maxCancelBatch = 1000
 
 // Cancel takes back events of a topic, and answers for each, in order. After UnknownOutcome some
 // may be cancelled. A retry with the same request ID, which may be zero, returns the results of the
@@ -68,10 +68,10 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 			return int(results[a].Partition) - int(results[b].Partition)
 		})
 		var cancels errgroup.Group
-		cancels.SetLimit(readsAtOnce)
+		cancels.SetLimit(maxParallelReads)
 		for from := 0; from < len(indexes); {
 			to, p := from, results[indexes[from]].Partition
-			for to < len(indexes) && to-from < cancelsAtOnce && results[indexes[to]].Partition == p {
+			for to < len(indexes) && to-from < maxCancelBatch && results[indexes[to]].Partition == p {
 				to++
 			}
 			some := indexes[from:to]
@@ -99,7 +99,7 @@ type Cancels struct{ Cancelled, Withdrawn, HandedOut uint64 }
 // of their due times. It leaves those alone that are published after it began. It calls told with
 // the numbers of each piece, and with where to go on behind it. With dry it only counts.
 func (g *Gateway) CancelWhere(
-	ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, told func(Cancels, Mark) error,
+	ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, progress func(Cancels, Mark) error,
 ) error {
 	if err := g.begin(ctx, &from); err != nil {
 		return err
@@ -111,7 +111,7 @@ func (g *Gateway) CancelWhere(
 				return e.Revision.Millis() >= from.EndMS && e.Handle == e.Position
 			})
 			if dry {
-				return told(Cancels{Cancelled: uint64(len(found))}, next)
+				return progress(Cancels{Cancelled: uint64(len(found))}, next)
 			}
 			refs := make([]Ref, len(found))
 			for i := range found {
@@ -133,7 +133,7 @@ func (g *Gateway) CancelWhere(
 					n.HandedOut++
 				}
 			}
-			return told(n, next)
+			return progress(n, next)
 		})
 }
 

@@ -16,14 +16,14 @@ import (
 
 // PartitionOf returns the partition of an event: FNV-1a 64 of the ordering key, else of
 // the message id, modulo the number of partitions. An event with neither goes to otherwise (E4).
-func PartitionOf(e *timeline.NewEvent, partitions uint32, otherwise base.Partition) base.Partition {
+func PartitionOf(e *timeline.NewEvent, partitions uint32, keyless base.Partition) base.Partition {
 	switch {
 	case len(e.OrderingKey) > 0:
 		return hashed(e.OrderingKey, partitions)
 	case e.MessageID != "":
 		return hashed([]byte(e.MessageID), partitions)
 	}
-	return otherwise
+	return keyless
 }
 
 func hashed(b []byte, partitions uint32) base.Partition {
@@ -46,13 +46,13 @@ type choice struct {
 
 // A choice expires after this time or this many bytes.
 const (
-	choiceFor   = 50 * time.Millisecond
+	choiceTTL   = 50 * time.Millisecond
 	choiceBytes = 64 << 10
 )
 
-// otherwise returns the partition for the events without key and id of a request (E4): the one that
+// keylessPartition returns the partition for the events without key and id of a request (E4): the one that
 // its client chose, or that follows from its name, because each try needs the same one.
-func (g *Gateway) otherwise(
+func (g *Gateway) keylessPartition(
 	t *catalogue.Topic, events []timeline.NewEvent, chosen *uint32, by base.RequestID,
 ) base.Partition {
 	switch {
@@ -79,7 +79,7 @@ func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clo
 		g.choices.topics[t.ID] = c
 	}
 	if now >= c.until || c.bytes <= 0 {
-		*c = choice{g.choose(t), now.Add(choiceFor), choiceBytes}
+		*c = choice{g.choose(t), now.Add(choiceTTL), choiceBytes}
 	}
 	for i := range events {
 		c.bytes -= events[i].Weight()

@@ -55,7 +55,7 @@ func needsQuorum(t *testing.T) {
 // A range has no majority while its topic is deleted. Its nodes return, and hear from placement
 // only later. Once the deletion has succeeded, the range takes no event, also from gateways that
 // have not heard of the deletion. The deletion goes on by itself.
-func TestADeletedTopicTakesNothingWhenItsNodesReturn(t *testing.T) {
+func TestDeletedTopicRejectsEventsWhenItsNodesReturn(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		other, away := w.withoutMajority()
 		err := other.events.DeleteTopic(t.Context(), "t")

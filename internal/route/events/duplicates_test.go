@@ -20,7 +20,7 @@ func TestTransactPublishesEachMessageIDOnce(t *testing.T) {
 		event := func(id, payload string, replace bool) timeline.NewEvent {
 			return timeline.NewEvent{MessageID: id, Payload: []byte(payload), Replace: replace, DelayMS: 1000}
 		}
-		acts := []events.Op{
+		ops := []events.Op{
 			{Topic: "t", Publish: []timeline.NewEvent{
 				event("a", "first", false), event("a", "duplicate", false), event("b", "old", false),
 			}},
@@ -29,7 +29,7 @@ func TestTransactPublishesEachMessageIDOnce(t *testing.T) {
 			}},
 			{Topic: "other", Publish: []timeline.NewEvent{event("a", "elsewhere", false)}},
 		}
-		err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts,
+		err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, ops,
 			func(items []timeline.Item) error {
 				var payloads []string
 				for _, item := range items {
@@ -69,8 +69,8 @@ func TestTransactReportsPublishThatCanNeverFitQuota(t *testing.T) {
 		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{QuotaBytes: 1000}})
 		for size, want := range map[int]fault.Kind{400: fault.QuotaExceeded, 600: fault.TooLarge} {
 			e := timeline.NewEvent{Payload: make([]byte, size)}
-			acts := []events.Op{{Topic: "t", Publish: []timeline.NewEvent{e, e}}}
-			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts,
+			ops := []events.Op{{Topic: "t", Publish: []timeline.NewEvent{e, e}}}
+			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, ops,
 				func([]timeline.Item) error {
 					return &fault.Error{
 						Kind: fault.ItemRefused, Item: &fault.Item{Index: 1, Reason: fault.QuotaExceeded},
@@ -93,10 +93,10 @@ func TestTransactRejectsSameMessageIDThatIsNoDuplicate(t *testing.T) {
 			Name: "no window", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending},
 		})
 		for topic, replace := range map[string]bool{"window": true, "no window": false} {
-			acts := []events.Op{
+			ops := []events.Op{
 				{Topic: topic, Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a", Replace: replace}}},
 			}
-			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts,
+			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, ops,
 				timeline.ValidateItems)
 			if fault.KindOf(err) != fault.Invalid {
 				t.Errorf("%s: got %v", topic, err)

@@ -18,7 +18,7 @@ var errEndless = errors.New("it goes on with what came after it began")
 
 // Each event that comes dies at once. A redrive has the group get each dead letter once, and a
 // purge forgets those that there were.
-func TestLettersThatComeMeanwhile(t *testing.T) {
+func TestRedriveAndPurgeIgnoreLaterDeadLetters(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1})
@@ -92,7 +92,7 @@ func TestLettersThatComeMeanwhile(t *testing.T) {
 
 // A cancel by filter takes back what was published before it began, and leaves alone what comes
 // meanwhile.
-func TestCancelWhereLeavesWhatComesMeanwhile(t *testing.T) {
+func TestCancelWhereIgnoresLaterEvents(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1})

@@ -46,7 +46,7 @@ func New(o Options) *Gateway {
 	}
 	g := &Gateway{opts: o, router: o.Router, store: o.Store, peers: o.Peers}
 	g.publishes.Weigh, g.publishes.Limit = func(p *publishPart) int { return p.bytes }, commandBytes
-	g.acks.Weigh, g.acks.Limit = (*ackPart).weight, ackedEvents
+	g.acks.Weigh, g.acks.Limit = (*ackPart).weight, maxAcksPerCommand
 	g.choices.topics = make(map[base.TopicID]*choice)
 	g.topics.byName = make(map[string]cachedTopic)
 	return g

@@ -87,7 +87,7 @@ func TestListAndFind(t *testing.T) {
 }
 
 // What is published in all partitions can be moved, counted and cancelled through any node.
-func TestChanges(t *testing.T) {
+func TestMoveCountAndCancelThroughAnyNode(t *testing.T) {
 	inWorld(t, 4, 1, func(t *testing.T, w *world) {
 		w.well()
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 5})
@@ -112,15 +112,15 @@ func TestChanges(t *testing.T) {
 		id := func(s string) events.Ref { return events.Ref{Ref: timeline.Ref{MessageID: s}} }
 		changes, err := w.at(4).events.Cancel(t.Context(), base.RequestID{}, "t",
 			[]events.Ref{id("m1"), id("m2"), id("none"), id("m3"), id("m1")})
-		var answers []timeline.ChangeResult
+		var results []timeline.ChangeResult
 		for _, c := range changes {
-			answers = append(answers, c.Result)
+			results = append(results, c.Result)
 		}
 		if want := []timeline.ChangeResult{
 			timeline.ResultCancelled, timeline.ResultCancelled, timeline.ResultNotFound, timeline.ResultCancelled,
 			timeline.ResultAlreadyCancelled,
-		}; err != nil || !slices.Equal(answers, want) {
-			t.Errorf("answered %v, %v", answers, err)
+		}; err != nil || !slices.Equal(results, want) {
+			t.Errorf("answered %v, %v", results, err)
 		}
 		count(2497)
 		ref := id("m4")
@@ -151,7 +151,7 @@ func TestChanges(t *testing.T) {
 }
 
 // A question about events does not wait for a leader whose machine is frozen.
-func TestQuestionsLeaveAFrozenLeader(t *testing.T) {
+func TestEventReadsDoNotWaitForFrozenLeader(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
 		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1}).Topic

@@ -55,7 +55,7 @@ func refuse(b *timeline.SettleBatch, d *wire.Delivery) {
 // The life of a group, over all ranges of a topic: its events fail, die, are tried again, and come
 // anew after a reset. Acks of deliveries before that count no more. Its members hear that it was
 // deleted, and then it begins anew.
-func TestLifeOfAGroup(t *testing.T) {
+func TestGroupLifecycle(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
 		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 3}).Topic

@@ -14,10 +14,10 @@ import (
 func TestCancelIfPendingWaitsForFeatureLevel(t *testing.T) {
 	g, _, _ := newGateway(t)
 	topics := map[string]*catalogue.Topic{"t": {ID: 1, Partitions: 1}}
-	acts := []Op{{Topic: "t", Cancel: []Ref{{Ref: timeline.Ref{MessageID: "pay"}}}, IfPending: true}}
+	ops := []Op{{Topic: "t", Cancel: []Ref{{Ref: timeline.Ref{MessageID: "pay"}}}, IfPending: true}}
 	for _, level := range []uint32{command.CancelIfPendingLevel - 1, command.CancelIfPendingLevel} {
 		g.store.Learn(store.Cluster{Level: level})
-		items, err := g.items(t.Context(), base.RequestID{}, topics, acts)
+		items, err := g.items(t.Context(), base.RequestID{}, topics, ops)
 		if err != nil || len(items) != 1 || items[0].IfPending != (level == command.CancelIfPendingLevel) {
 			t.Errorf("at level %d the items are %+v, %v", level, items, err)
 		}

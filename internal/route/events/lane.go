@@ -14,50 +14,50 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// lane keeps a session at the orderer of one range. Its goroutine opens, refreshes and closes the
+// rangeSubscription keeps a session at the orderer of one range. Its goroutine opens, refreshes and closes the
 // session; the store calls Deliver and End.
-type lane struct {
+type rangeSubscription struct {
 	sub        *Subscription
 	partitions []base.Partition // ascending
 	wake       chan struct{}
 
 	// Of the session. Only the lane's goroutine uses them.
-	at      base.RangeID
-	orderer base.NodeID
+	at     base.RangeID
+	leader base.NodeID
 
 	// Guarded by sub.mu.
-	open int  // credit that the range has not used
-	held int  // number of deliveries in sub.queue that came through this lane
-	room room // memory for deliveries that wait
-	laneSession
+	unusedCredit int         // credit that the range has not used
+	held         int         // number of deliveries in sub.queue that came through this lane
+	memory       memoryState // memory for deliveries that wait
+	sessionState
 }
 
-// room says how much of the share of memory is left for a lane.
-type room uint8
+// memoryState says how much of the share of memory is left for a lane.
+type memoryState uint8
 
 const (
-	roomForMany room = iota
-	roomToTry        // none was left: the lane asks for one delivery, to try
-	roomForNone      // none is left: the lane gives no more credit before the next refresh
+	memoryAvailable memoryState = iota
+	memoryProbing               // none was left: the lane asks for one delivery, to try
+	memoryExhausted             // none is left: the lane gives no more credit before the next refresh
 )
 
-// laneSession is the state of one session.
-type laneSession struct {
-	id       uint64           // 0: none
-	answered bool             // the orderer has answered at least once
-	over     bool             // the session must be closed
-	granted  uint64           // since it opened
-	told     uint64           // the part of granted that the orderer knows
-	received uint64           // number of the next delivery
-	passed   uint64           // the client gets all below this number
-	taken    uint64           // its application has taken all below this number
-	returned []wire.Numbers   // go back to the group; not sent to the orderer yet
-	telling  []wire.Numbers   // the same, sent and not answered
-	extended []wire.Extension // not sent yet
-	pause    wire.Pause
+// sessionState is the state of one session.
+type sessionState struct {
+	id              uint64           // 0: none
+	confirmed       bool             // the orderer has answered at least once
+	over            bool             // the session must be closed
+	granted         uint64           // since it opened
+	sentCredit      uint64           // the part of granted that the orderer knows
+	received        uint64           // number of the next delivery
+	passed          uint64           // the client gets all below this number
+	taken           uint64           // its application has taken all below this number
+	returned        []wire.Numbers   // go back to the group; not sent to the orderer yet
+	returnsInFlight []wire.Numbers   // the same, sent and not answered
+	extended        []wire.Extension // not sent yet
+	pause           wire.Pause
 }
 
-func (l *lane) poke() {
+func (l *rangeSubscription) poke() {
 	select {
 	case l.wake <- struct{}{}:
 	default:
@@ -65,9 +65,9 @@ func (l *lane) poke() {
 }
 
 // grant adds credit. The caller holds sub.mu.
-func (l *lane) grant(n int) {
+func (l *rangeSubscription) grant(n int) {
 	if n > 0 {
-		l.open += n
+		l.unusedCredit += n
 		l.granted += uint64(n)
 		l.poke()
 	}
@@ -75,14 +75,14 @@ func (l *lane) grant(n int) {
 
 // giveBack returns deliveries to the group that the client did not get. Their credit serves other
 // ones. The caller holds sub.mu.
-func (l *lane) giveBack(from, to uint64) {
-	l.turnAway(from, to)
+func (l *rangeSubscription) giveBack(from, to uint64) {
+	l.returnWithoutCredit(from, to)
 	l.granted += to - from
 }
 
-// turnAway returns deliveries to the group for which the client has no credit. The caller holds
+// returnWithoutCredit returns deliveries to the group for which the client has no credit. The caller holds
 // sub.mu.
-func (l *lane) turnAway(from, to uint64) {
+func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 	if n := len(l.returned); n > 0 && l.returned[n-1].To == from {
 		l.returned[n-1].To = to
 	} else {
@@ -93,7 +93,7 @@ func (l *lane) turnAway(from, to uint64) {
 
 // missed notes that the orderer has sent all deliveries below next: those that have not arrived
 // were lost. The caller holds sub.mu.
-func (l *lane) missed(next uint64) {
+func (l *rangeSubscription) missed(next uint64) {
 	if next > l.received {
 		if !plant.On(plant.LossUnseen) {
 			l.giveBack(l.received, next)
@@ -105,22 +105,22 @@ func (l *lane) missed(next uint64) {
 // allowed returns the part of granted that the orderer may know. Only as many deliveries may wait
 // for a slow client as fit into the lane's part of the memory, judged by the weight of the latest
 // ones; but always one, unless there was no memory for the last. The caller holds sub.mu.
-func (l *lane) allowed() uint64 {
+func (l *rangeSubscription) allowed() uint64 {
 	share := l.sub.gateway.opts.Deliveries
 	if share == nil {
 		return l.granted
 	}
 	may := l.received - uint64(l.held)
-	switch l.room {
-	case roomForNone:
-		return l.told
-	case roomToTry:
+	switch l.memory {
+	case memoryExhausted:
+		return l.sentCredit
+	case memoryProbing:
 		may++
 	default:
-		lane := min(max(share.Limit()/32, 64<<10), 4<<20)
-		may += uint64(max(1, lane/int64(l.sub.average)))
+		budget := min(max(share.Limit()/32, 64<<10), 4<<20)
+		may += uint64(max(1, budget/int64(l.sub.average)))
 	}
-	return max(l.told, min(l.granted, may))
+	return max(l.sentCredit, min(l.granted, may))
 }
 
 // weigh returns the weight of each delivery and their sum, and updates the average. The caller
@@ -135,15 +135,15 @@ func (s *Subscription) weigh(deliveries []wire.Delivery) (each []int, sum int) {
 	return each, sum
 }
 
-// laneSink takes the deliveries of one session. It may get some after the session's end.
-type laneSink struct {
-	lane *lane
-	id   uint64
+// sessionSink takes the deliveries of one session. It may get some after the session's end.
+type sessionSink struct {
+	owner *rangeSubscription
+	id    uint64
 }
 
 // Deliver implements sessions.Sink.
-func (k *laneSink) Deliver(first uint64, deliveries []wire.Delivery) {
-	l, s := k.lane, k.lane.sub
+func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
+	l, s := k.owner, k.owner.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if l.id != k.id || l.over || len(deliveries) == 0 || first < l.received {
@@ -161,15 +161,15 @@ func (k *laneSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	now := s.gateway.store.Clock().Mono()
 	for i := range n {
 		s.queue = append(s.queue, queued{
-			lane: l, number: first + uint64(i), delivery: deliveries[i], bytes: each[i], at: now,
+			from: l, number: first + uint64(i), delivery: deliveries[i], bytes: each[i], at: now,
 		})
 	}
 	l.received += uint64(n)
-	l.open -= n
+	l.unusedCredit -= n
 	l.held += n
-	l.room = roomForMany
+	l.memory = memoryAvailable
 	if n < len(deliveries) {
-		l.room = roomForNone
+		l.memory = memoryExhausted
 		l.over = plant.On(plant.LaneSpins)
 		l.missed(first + uint64(len(deliveries)))
 	}
@@ -180,8 +180,8 @@ func (k *laneSink) Deliver(first uint64, deliveries []wire.Delivery) {
 }
 
 // End implements sessions.Sink.
-func (k *laneSink) End(*fault.Error) {
-	l, s := k.lane, k.lane.sub
+func (k *sessionSink) End(*fault.Error) {
+	l, s := k.owner, k.owner.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if l.id == k.id {
@@ -190,16 +190,16 @@ func (k *laneSink) End(*fault.Error) {
 	}
 }
 
-// reopenAfter is the pause after a session could not be opened.
-const reopenAfter = 100 * time.Millisecond
+// reopenDelay is the pause after a session could not be opened.
+const reopenDelay = 100 * time.Millisecond
 
 // run keeps a session open until ctx ends or the topic is deleted.
-func (l *lane) run(ctx context.Context) {
+func (l *rangeSubscription) run(ctx context.Context) {
 	restored := false
 	for ctx.Err() == nil {
 		err := l.openSession(ctx)
 		if err == nil {
-			l.keep(ctx)
+			l.keepAlive(ctx)
 		}
 		l.close()
 		if err == nil {
@@ -218,201 +218,201 @@ func (l *lane) run(ctx context.Context) {
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(reopenAfter):
+		case <-time.After(reopenDelay):
 		}
 	}
 }
 
 // openSession opens a session at the orderer of the range that holds the lane's partitions. Each
 // try has a session of its own.
-func (l *lane) openSession(ctx context.Context) error {
+func (l *rangeSubscription) openSession(ctx context.Context) error {
 	g := l.sub.gateway
 	ctx, cancel := g.router.Bound(ctx)
 	defer cancel()
 	return g.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)),
 		Task: router.Attempt(func(q *router.Request) {
 			l.close()
-			l.cut(q.Route().Desc.Span)
+			l.splitOff(q.Route().Desc.Span)
 			l.newSession(q.Route().Desc.Range, q.Leader())
-			l.tell(min(q.Left(), g.opts.Attempt), q.HandleResponse)
+			l.sendRefresh(min(q.Left(), g.opts.Attempt), q.HandleResponse)
 		})})
 }
 
 // key returns the key of the lane's i-th partition.
-func (l *lane) key(i int) []byte {
+func (l *rangeSubscription) key(i int) []byte {
 	return keys.Partition(base.PartitionID{Topic: l.sub.topic.ID, Partition: l.partitions[i]})
 }
 
-// cut leaves the partitions that lie beyond the lane's range, which was split, to a lane of their
+// splitOff leaves the partitions that lie beyond the lane's range, which was split, to a lane of their
 // own.
-func (l *lane) cut(own base.Span) {
+func (l *rangeSubscription) splitOff(own base.Span) {
 	for i := range l.partitions {
 		if own.ContainsKey(l.key(i)) {
 			continue
 		}
-		rest := &lane{sub: l.sub, partitions: l.partitions[i:], wake: make(chan struct{}, 1), open: 1}
+		rest := &rangeSubscription{sub: l.sub, partitions: l.partitions[i:], wake: make(chan struct{}, 1), unusedCredit: 1}
 		l.partitions = l.partitions[:i]
 		l.sub.mu.Lock()
 		defer l.sub.mu.Unlock()
-		l.sub.openLane(rest)
+		l.sub.startRange(rest)
 		return
 	}
 }
 
-// keep refreshes the session until it must be opened anew.
-func (l *lane) keep(ctx context.Context) {
+// keepAlive refreshes the session until it must be opened anew.
+func (l *rangeSubscription) keepAlive(ctx context.Context) {
 	now := l.sub.gateway.store.Clock().Mono
 	refresh := time.NewTicker(sessionRefresh)
 	defer refresh.Stop()
-	var again <-chan time.Time // when the last refresh failed
-	for heard := now(); ; {
+	var retry <-chan time.Time // when the last refresh failed
+	for lastResponse := now(); ; {
 		select {
 		case <-ctx.Done():
 			return
-		case <-again:
+		case <-retry:
 		case <-refresh.C:
-			l.tryRoom()
+			l.probeMemory()
 		case <-l.wake:
-			if over, tell := l.look(); over {
+			if over, needsRefresh := l.pendingWork(); over {
 				return
-			} else if !tell {
+			} else if !needsRefresh {
 				continue
 			}
 		}
-		answer := make(chan error, 1)
-		l.tell(l.sub.gateway.opts.Attempt, func(err error) { answer <- err })
+		result := make(chan error, 1)
+		l.sendRefresh(l.sub.gateway.opts.Attempt, func(err error) { result <- err })
 		select {
 		case <-ctx.Done():
 			return
-		case err := <-answer:
-			again = nil
+		case err := <-result:
+			retry = nil
 			if err == nil {
-				heard = now()
-			} else if !l.waits(err, now().Sub(heard)) {
+				lastResponse = now()
+			} else if !l.shouldRetryRefresh(err, now().Sub(lastResponse)) {
 				return
 			} else {
-				again = time.After(reopenAfter / 4)
+				retry = time.After(reopenDelay / 4)
 			}
 		}
 	}
 }
 
-// waits says whether a session goes on although its orderer has not answered for a while: the
+// shouldRetryRefresh says whether a session goes on although its orderer has not answered for a while: the
 // node may be slow, or the connection was lost for a moment, and no other node orders the range.
-func (l *lane) waits(err error, silence time.Duration) bool {
+func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Duration) bool {
 	r := l.sub.gateway.router
 	rt, ok := r.Known(l.key(0))
-	return fault.KindOf(err) == fault.Unavailable && silence < unanswered && ok && r.Leader(rt) == l.orderer
+	return fault.KindOf(err) == fault.Unavailable && sinceResponse < refreshTimeout && ok && r.Leader(rt) == l.leader
 }
 
 // newSession begins a session, of which the orderer does not know yet.
-func (l *lane) newSession(at base.RangeID, orderer base.NodeID) {
-	sink := &laneSink{lane: l}
-	l.at, l.orderer = at, orderer
+func (l *rangeSubscription) newSession(at base.RangeID, leader base.NodeID) {
+	sink := &sessionSink{owner: l}
+	l.at, l.leader = at, leader
 	l.begin(sink, l.sub.gateway.store.Sessions().Open(sink))
 }
 
 // close closes the session, if there is one.
-func (l *lane) close() {
+func (l *rangeSubscription) close() {
 	if l.id == 0 {
 		return
 	}
 	m := l.end()
-	l.sub.gateway.peers.Call(l.orderer, wire.MethodSessionClose, l.at, m.Append(nil), time.Second,
+	l.sub.gateway.peers.Call(l.leader, wire.MethodSessionClose, l.at, m.Append(nil), time.Second,
 		func([]byte, error) {})
 	l.sub.gateway.store.Sessions().Close(m.Session)
 }
 
-func (l *lane) begin(sink *laneSink, id uint64) {
+func (l *rangeSubscription) begin(sink *sessionSink, id uint64) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
 	sink.id = id
-	l.laneSession = laneSession{id: id, granted: uint64(max(l.open, 0))}
+	l.sessionState = sessionState{id: id, granted: uint64(max(l.unusedCredit, 0))}
 }
 
 // end forgets the session, and returns what its orderer must know of it.
-func (l *lane) end() wire.SessionClose {
+func (l *rangeSubscription) end() wire.SessionClose {
 	s := l.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	keep := s.queue[:0]
 	for _, q := range s.queue {
-		if q.lane != l {
+		if q.from != l {
 			keep = append(keep, q)
 			continue
 		}
 		s.gateway.opts.Deliveries.Put(q.bytes)
 		l.held--
-		l.open++
+		l.unusedCredit++
 		l.giveBack(q.number, q.number+1)
 	}
 	clear(s.queue[len(keep):])
 	s.queue = keep
-	m := wire.SessionClose{Session: l.id, Returned: append(l.telling, l.returned...), Taken: l.taken}
+	m := wire.SessionClose{Session: l.id, Returned: append(l.returnsInFlight, l.returned...), Taken: l.taken}
 	m.Returned = append(m.Returned, wire.Numbers{From: l.received, To: math.MaxUint64})
 	if s.gateway.store.Level() < command.TakenLevel {
 		m.Taken = wire.AllTaken
 	}
-	l.laneSession = laneSession{}
+	l.sessionState = sessionState{}
 	return m
 }
 
-// tryRoom asks for one delivery, to see whether there is memory again.
-func (l *lane) tryRoom() {
+// probeMemory asks for one delivery, to see whether there is memory again.
+func (l *rangeSubscription) probeMemory() {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	if l.room == roomForNone {
-		l.room = roomToTry
+	if l.memory == memoryExhausted {
+		l.memory = memoryProbing
 	}
 }
 
-func (l *lane) look() (over, tell bool) {
+func (l *rangeSubscription) pendingWork() (over, needsRefresh bool) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	return l.over, l.allowed() > l.told || len(l.returned) > 0 || len(l.extended) > 0
+	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0
 }
 
-// tell opens or refreshes the session: it sends the credit granted so far, how far the
+// sendRefresh opens or refreshes the session: it sends the credit granted so far, how far the
 // application has taken deliveries, and those that go back to the group. done must not block.
-func (l *lane) tell(timeout time.Duration, done func(error)) {
+func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error)) {
 	l.sub.mu.Lock()
-	l.told = l.allowed()
-	l.telling = append(l.telling, l.returned...)
+	l.sentCredit = l.allowed()
+	l.returnsInFlight = append(l.returnsInFlight, l.returned...)
 	l.returned = nil
 	id := l.id
 	m := wire.SessionOpen{
 		Session: id, Topic: l.sub.topic.ID, Partitions: l.partitions, Group: l.sub.group.ID,
-		Granted: l.told, Refresh: l.answered, Taken: l.taken, Returned: l.telling,
+		Granted: l.sentCredit, Refresh: l.confirmed, Taken: l.taken, Returned: l.returnsInFlight,
 		Extended: l.extended,
 	}
-	if l.sub.silent {
+	if l.sub.assumeTaken {
 		m.Taken = l.passed
 	}
 	if l.sub.gateway.store.Level() >= command.TakenLevel {
-		m.Heartbeat = l.sub.pulse
+		m.Heartbeat = l.sub.heartbeat
 	}
 	l.extended = nil
 	body := m.Append(nil)
 	l.sub.mu.Unlock()
-	l.sub.gateway.peers.Call(l.orderer, wire.MethodSessionOpen, l.at, body, timeout, func(b []byte, err error) {
+	l.sub.gateway.peers.Call(l.leader, wire.MethodSessionOpen, l.at, body, timeout, func(b []byte, err error) {
 		var m wire.SessionOpened
 		if err == nil {
 			err = m.Decode(b)
 		}
 		if err == nil {
-			l.heard(id, &m)
+			l.handleOpened(id, &m)
 		}
 		done(err)
 	})
 }
 
-// heard takes the orderer's answer: it knows the session, the number of its next delivery, and why
+// handleOpened takes the orderer's answer: it knows the session, the number of its next delivery, and why
 // there are no more.
-func (l *lane) heard(session uint64, m *wire.SessionOpened) {
+func (l *rangeSubscription) handleOpened(session uint64, m *wire.SessionOpened) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
 	if l.id == session {
-		l.answered, l.telling = true, nil
+		l.confirmed, l.returnsInFlight = true, nil
 		l.missed(m.Next)
 		if l.pause != m.Pause {
 			l.pause = m.Pause

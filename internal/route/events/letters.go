@@ -28,7 +28,7 @@ type DeadLetterSelection struct {
 func (g Groups) DeadLetters(
 	ctx context.Context, s *DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error,
 ) error {
-	s, _, err := g.present(ctx, s)
+	s, _, err := g.boundToPresent(ctx, s)
 	if err != nil {
 		return err
 	}
@@ -37,10 +37,10 @@ func (g Groups) DeadLetters(
 	})
 }
 
-// present returns what s selects of the letters that there are, so that an end is in sight however
+// boundToPresent returns what s selects of the letters that there are, so that an end is in sight however
 // fast others come. The time of a letter is that of its range's clock, which may be ahead of the
 // oracle. after is how long to wait until later letters surely have a later time.
-func (g Groups) present(
+func (g Groups) boundToPresent(
 	ctx context.Context, s *DeadLetterSelection,
 ) (_ *DeadLetterSelection, after time.Duration, err error) {
 	now, err := g.router.FreshTimestamp(ctx)
@@ -84,13 +84,13 @@ func (g Groups) lettersOf(
 	ctx context.Context, s *DeadLetterSelection, p base.PartitionID, group base.GroupID, limit int,
 	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
 ) (n int, err error) {
-	ask := wire.DeadLetters{Group: group}
+	req := wire.DeadLetters{Group: group}
 	if s.Number != nil {
-		ask.From, ask.Limit = *s.Number, 1
+		req.From, req.Limit = *s.Number, 1
 	}
 	for {
 		reply, err := g.router.ReadEvents(ctx,
-			&wire.EventRead{Topic: p.Topic, From: p.Partition, To: p.Partition + 1, DeadLetters: &ask})
+			&wire.EventRead{Topic: p.Topic, From: p.Partition, To: p.Partition + 1, DeadLetters: &req})
 		if err != nil {
 			return n, err
 		}
@@ -112,7 +112,7 @@ func (g Groups) lettersOf(
 				return n, err
 			}
 		}
-		if ask.From = reply.DeadLetters.Next; ask.From == 0 || s.Number != nil || limit > 0 && n >= limit {
+		if req.From = reply.DeadLetters.Next; req.From == 0 || s.Number != nil || limit > 0 && n >= limit {
 			return n, nil
 		}
 	}
@@ -134,20 +134,20 @@ func (g Groups) Purge(ctx context.Context, s *DeadLetterSelection, progress func
 func (g Groups) changeLetters(
 	ctx context.Context, s *DeadLetterSelection, redrive bool, rate int, progress func(done uint64) error,
 ) error {
-	s, after, err := g.present(ctx, s)
+	s, after, err := g.boundToPresent(ctx, s)
 	if err == nil {
 		err = sleep(ctx, after)
 	}
 	if err != nil {
 		return err
 	}
-	o := letterer{Groups: g, rate: rate, told: progress}
+	o := deadLetterProposer{Groups: g, rate: rate, progress: progress}
 	return g.eachLetters(ctx, s, 0, func(p base.PartitionID, group base.GroupID, letters []timeline.DeadLetter) error {
 		l := timeline.DeadLetterOp{Partition: p, Group: group, Redrive: redrive}
 		for _, d := range letters {
 			l.Numbers = append(l.Numbers, d.Number)
 		}
-		return o.order(ctx, l)
+		return o.propose(ctx, l)
 	})
 }
 
@@ -179,12 +179,12 @@ func (g Groups) Describe(ctx context.Context, topic, name string) (group catalog
 func (g Groups) progress(ctx context.Context, t *catalogue.Topic, group base.GroupID) (parts []Progress, err error) {
 	var mu sync.Mutex
 	err = g.eachPart(ctx, t, wholeTopic(t), func(p part) error {
-		ask := &wire.EventRead{Topic: t.ID, From: p.from, To: p.to, Status: group}
-		reply, err := g.router.ReadEvents(ctx, ask)
+		req := &wire.EventRead{Topic: t.ID, From: p.from, To: p.to, Status: group}
+		reply, err := g.router.ReadEvents(ctx, req)
 		if err != nil {
 			return err
 		}
-		members, err := g.router.DeliveryStatuses(ctx, ask)
+		members, err := g.router.DeliveryStatuses(ctx, req)
 		if err != nil {
 			return err
 		}

@@ -15,7 +15,7 @@ import (
 
 // While the limits of a topic change, a range that is away holds up no publishes to the others. It
 // learns the limits later, although the one who changed them has given up.
-func TestPublishesGoOnWhileLimitsChange(t *testing.T) {
+func TestPublishesContinueWhileLimitsChange(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
 		one := w.at(1)

@@ -85,7 +85,7 @@ func (g *Gateway) BeginPublish(
 	}
 	part, until := chains[0].parts[0], g.store.Clock().Coarse().Add(timeout)
 	part.done = func(err error) {
-		part.tell(p.results, err)
+		part.storeResults(p.results, err)
 		if err == nil || !perhapsGone(err) {
 			done(p.results, nil)
 			return
@@ -111,10 +111,10 @@ type publication struct {
 	batch Batch
 	// the batch's, or one of this node; zero: it has seen no oracle time yet, so parts are tried
 	// once
-	id        base.RequestID
-	results   []Published
-	topic     catalogue.Topic
-	otherwise base.Partition // for events without key and id
+	id      base.RequestID
+	results []Published
+	topic   catalogue.Topic
+	keyless base.Partition // for events without key and id
 }
 
 // newPublication returns false if CheckRequest must come first.
@@ -141,7 +141,7 @@ func (p *publication) move(now *catalogue.Topic) {
 		return
 	}
 	p.topic = *now
-	p.otherwise = p.Gateway.otherwise(now, p.batch.Events, p.batch.Partition, p.batch.Request)
+	p.keyless = p.Gateway.keylessPartition(now, p.batch.Events, p.batch.Partition, p.batch.Request)
 }
 
 // publish publishes the events with these indexes; nil means all.
@@ -176,31 +176,31 @@ func (p *publication) publish(ctx context.Context, indexes []int) error {
 // republish publishes those events again that nothing was done for: to the present topic of the
 // name if theirs was deleted, and to other ranges if theirs was cut.
 func (p *publication) republish(ctx context.Context, indexes []int) {
-	var refused []int
+	var failed []int
 	for _, i := range p.all(indexes) {
 		if err := p.results[i].Err; err != nil && perhapsGone(err) {
-			refused = append(refused, i)
+			failed = append(failed, i)
 		}
 	}
-	if len(refused) == 0 || ctx.Err() != nil {
+	if len(failed) == 0 || ctx.Err() != nil {
 		return
 	}
-	why := p.results[refused[0]].Err
-	now, err := p.renew(ctx, &p.topic, why)
-	if err == why && fault.KindOf(why) == fault.WrongRange {
+	cause := p.results[failed[0]].Err
+	now, err := p.renew(ctx, &p.topic, cause)
+	if err == cause && fault.KindOf(cause) == fault.WrongRange {
 		now, err = p.topic, nil
 	}
-	if err == why {
+	if err == cause {
 		return // the topic stands, and each event keeps its own reason
 	}
 	if err == nil {
-		for _, i := range refused {
+		for _, i := range failed {
 			p.results[i].Err = nil
 		}
 		p.move(&now)
-		err = p.publish(ctx, refused)
+		err = p.publish(ctx, failed)
 	}
-	for _, i := range refused {
+	for _, i := range failed {
 		if err != nil {
 			p.results[i].Err = err
 		}
@@ -225,7 +225,7 @@ func (p *publication) all(indexes []int) []int {
 func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, error)) ([]publishChain, error) {
 	indexes = p.all(indexes)
 	for _, i := range indexes {
-		p.results[i].Partition = PartitionOf(&p.batch.Events[i], p.topic.Partitions, p.otherwise)
+		p.results[i].Partition = PartitionOf(&p.batch.Events[i], p.topic.Partitions, p.keyless)
 		if first := p.results[indexes[0]].Partition; p.batch.Atomic && p.results[i].Partition != first {
 			return nil, fault.New(fault.Invalid, "the request is atomic, and its events belong to partitions %d and %d",
 				first, p.results[i].Partition).
@@ -301,6 +301,6 @@ func (c *publishChain) publish(ctx context.Context, results []Published) {
 		if failed == nil {
 			failed = c.gateway.router.Do(ctx, &p.Request)
 		}
-		p.tell(results, failed)
+		p.storeResults(results, failed)
 	}
 }

@@ -100,13 +100,13 @@ func TestPublishOfNothing(t *testing.T) {
 
 // All tries of a client's request have one partition for events without key and id, at any node:
 // the one that the request names, or one that follows from its id.
-func TestTriesHaveOnePartition(t *testing.T) {
+func TestKeylessEventsKeepPartitionAcrossAttempts(t *testing.T) {
 	seen := make(map[base.Partition]bool)
 	partition := func(number uint64, named *uint32) base.Partition {
 		id := base.RequestID{Client: 1, Number: number}
 		p := publication{batch: Batch{Request: id, Partition: named}, id: id} // without a gateway: nothing else counts
 		p.move(&catalogue.Topic{ID: 1, Partitions: 8})
-		return p.otherwise
+		return p.keyless
 	}
 	for i := range 1000 {
 		seen[partition(base.RequestNumberAt(1e12+int64(i)), nil)] = true

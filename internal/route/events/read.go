@@ -129,7 +129,7 @@ func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, 
 		return err
 	}
 	var reads errgroup.Group
-	reads.SetLimit(readsAtOnce)
+	reads.SetLimit(maxParallelReads)
 	for _, p := range parts {
 		reads.Go(func() error {
 			err := read(p)
@@ -214,7 +214,7 @@ func (g *Gateway) list(
 			return err
 		}
 		s := listing{gateway: g, topic: t, list: l, at: at}
-		if s.lanes, err = s.plan(ctx, &listLane{part: whole, next: from.Place}); err != nil {
+		if s.ranges, err = s.plan(ctx, &rangeListing{part: whole, next: from.Place}); err != nil {
 			return err
 		}
 		for left := l.Events; ; {
@@ -239,37 +239,37 @@ type listing struct {
 	topic   *catalogue.Topic
 	list    timeline.List
 	at      base.Timestamp // see wire.EventRead
-	lanes   []*listLane
+	ranges  []*rangeListing
 }
 
-// listLane is the list of partitions that one range holds.
-type listLane struct {
+// rangeListing is the list of partitions that one range holds.
+type rangeListing struct {
 	part
 	events []timeline.Listed // that were read and not taken yet
 	next   timeline.Place    // where the next page begins
 	goneMS int64             // see Mark
 }
 
-func (l *listLane) empty() bool { return len(l.events) == 0 && l.next != timeline.EndOfList }
+func (l *rangeListing) empty() bool { return len(l.events) == 0 && l.next != timeline.EndOfList }
 
 // plan cuts a lane into one for each range.
-func (s *listing) plan(ctx context.Context, l *listLane) (lanes []*listLane, err error) {
+func (s *listing) plan(ctx context.Context, l *rangeListing) (ranges []*rangeListing, err error) {
 	parts, err := s.gateway.parts(ctx, s.topic, l.part)
 	for _, p := range parts {
-		lanes = append(lanes, &listLane{part: p, next: l.next})
+		ranges = append(ranges, &rangeListing{part: p, next: l.next})
 	}
-	return lanes, err
+	return ranges, err
 }
 
 // fill reads the next page of each lane that has no event left, until none is empty. If a range was
 // split, its lane is too.
 func (s *listing) fill(ctx context.Context) error {
-	for slices.ContainsFunc(s.lanes, (*listLane).empty) {
+	for slices.ContainsFunc(s.ranges, (*rangeListing).empty) {
 		var reads errgroup.Group
-		reads.SetLimit(readsAtOnce)
-		parts := make([][]*listLane, len(s.lanes))
-		for i, l := range s.lanes {
-			if parts[i] = []*listLane{l}; l.empty() {
+		reads.SetLimit(maxParallelReads)
+		parts := make([][]*rangeListing, len(s.ranges))
+		for i, l := range s.ranges {
+			if parts[i] = []*rangeListing{l}; l.empty() {
 				reads.Go(func() (err error) {
 					if err = s.read(ctx, l); fault.KindOf(err) == fault.WrongRange {
 						parts[i], err = s.plan(ctx, l)
@@ -281,23 +281,23 @@ func (s *listing) fill(ctx context.Context) error {
 		if err := reads.Wait(); err != nil {
 			return err
 		}
-		s.lanes = slices.Concat(parts...)
+		s.ranges = slices.Concat(parts...)
 	}
 	return nil
 }
 
-// readsAtOnce is how many ranges one list asks at the same time.
-const readsAtOnce = 8
+// maxParallelReads is how many ranges one list asks at the same time.
+const maxParallelReads = 8
 
-func (s *listing) read(ctx context.Context, l *listLane) error {
-	ask := s.list
-	ask.From = l.next
-	if ask.Events == 0 {
-		ask.Events = timeline.MaxPageEvents
+func (s *listing) read(ctx context.Context, l *rangeListing) error {
+	req := s.list
+	req.From = l.next
+	if req.Events == 0 {
+		req.Events = timeline.MaxPageEvents
 	}
-	ask.Bytes = timeline.MaxPageBytes / len(s.lanes)
+	req.Bytes = timeline.MaxPageBytes / len(s.ranges)
 	reply, err := s.gateway.router.ReadEvents(ctx,
-		&wire.EventRead{Topic: s.topic.ID, From: l.from, To: l.to, List: &ask, At: s.at})
+		&wire.EventRead{Topic: s.topic.ID, From: l.from, To: l.to, List: &req, At: s.at})
 	if err == nil {
 		l.events, l.next, l.goneMS = reply.Page.Events, reply.Page.Next, max(l.goneMS, reply.Page.GoneMS)
 	}
@@ -305,7 +305,7 @@ func (s *listing) read(ctx context.Context, l *listLane) error {
 }
 
 func (s *listing) goneMS() (ms int64) {
-	for _, l := range s.lanes {
+	for _, l := range s.ranges {
 		ms = max(ms, l.goneMS)
 	}
 	return ms
@@ -315,9 +315,9 @@ func (s *listing) goneMS() (ms int64) {
 // if that is above 0, and no more than fit into a page. next is the place behind them.
 func (s *listing) take(limit int) (events []timeline.Listed, next timeline.Place) {
 	for bytes := 0; ; {
-		var first *listLane
+		var first *rangeListing
 		next = timeline.EndOfList
-		for _, l := range s.lanes {
+		for _, l := range s.ranges {
 			head := l.next
 			if len(l.events) > 0 {
 				head = l.events[0].Place()

@@ -50,7 +50,7 @@ func (g Groups) Replay(
 	ctx context.Context, topic, name string, from Mark, r Replay, rate int, progress func(done uint64, next Mark) error,
 ) error {
 	r.bare = true
-	o := letterer{Groups: g, rate: rate, told: func(uint64) error { return nil }}
+	o := deadLetterProposer{Groups: g, rate: rate, progress: func(uint64) error { return nil }}
 	return g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		group, err := g.group(ctx, t, name)
 		if err != nil {
@@ -78,14 +78,14 @@ func (g Groups) Replay(
 }
 
 // replay has a group get events again.
-func (o *letterer) replay(ctx context.Context, topic base.TopicID, group base.GroupID, events []timeline.Listed) error {
+func (o *deadLetterProposer) replay(ctx context.Context, topic base.TopicID, group base.GroupID, events []timeline.Listed) error {
 	byPartition := make(map[base.Partition][]base.Position)
 	for i := range events {
 		p := events[i].Partition
 		byPartition[p] = append(byPartition[p], events[i].Position)
 	}
 	for _, p := range slices.Sorted(maps.Keys(byPartition)) {
-		if err := o.order(ctx, timeline.DeadLetterOp{
+		if err := o.propose(ctx, timeline.DeadLetterOp{
 			Partition: base.PartitionID{Topic: topic, Partition: p}, Group: group, Replay: byPartition[p],
 		}); err != nil {
 			return err

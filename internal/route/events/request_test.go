@@ -14,7 +14,7 @@ import (
 
 // A publish whose outcome is unknown is tried again, in the same parts, beside whatever else shares
 // the command (K10).
-func TestPublishesAreRepeated(t *testing.T) {
+func TestPublishRetriesUnknownOutcome(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		topic, _ := p.g.topics.get("t", p.now.Mono())
 		publish := func(number uint64, ids ...string) *outcome {

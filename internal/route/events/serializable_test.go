@@ -11,7 +11,7 @@ import (
 
 // A serializable transaction reads twice, what its compares look at and what they choose, at
 // one timestamp; etcd answers one without asking anybody, so that it works without a majority.
-func TestASecondLocalReadNeedsNobodyElse(t *testing.T) {
+func TestSerializableTxnReadsWithoutQuorum(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
 		ctx := t.Context()

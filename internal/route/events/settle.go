@@ -66,13 +66,13 @@ type ackPart struct {
 func (p *ackPart) request() *router.Request { return &p.Request }
 
 // Send implements router.Task.
-func (p *ackPart) Send(*router.Request) { share(&p.gateway.acks, p, orderAcks) }
+func (p *ackPart) Send(*router.Request) { share(&p.gateway.acks, p, proposeAcks) }
 
 // Done implements router.Task.
 func (p *ackPart) Done(error) {}
 
-// ackedEvents is about how many events one command acks.
-const ackedEvents = 20_000
+// maxAcksPerCommand is about how many events one command acks.
+const maxAcksPerCommand = 20_000
 
 func (p *ackPart) weight() (n int) {
 	for i := range p.batches {
@@ -81,10 +81,10 @@ func (p *ackPart) weight() (n int) {
 	return n
 }
 
-// orderAcks has one command with the acks of the parts ordered, and answers each part.
-func orderAcks(parts []*ackPart) {
+// proposeAcks has one command with the acks of the parts ordered, and answers each part.
+func proposeAcks(parts []*ackPart) {
 	body, order := joinAcks(parts)
-	res, err := orderShared(parts[0].gateway, parts, command.KindSettle, body)
+	res, err := proposeShared(parts[0].gateway, parts, command.KindSettle, body)
 	if err == nil && len(res.Outcomes) != len(order) {
 		err = fault.New(fault.UnknownOutcome, "%d acks got %d answers", len(order), len(res.Outcomes))
 	}
@@ -132,8 +132,8 @@ func locked(outcomes []timeline.Outcome) error {
 		WithRemedy("try again in a moment")
 }
 
-// ackedLane is a group in a partition.
-type ackedLane struct {
+// ackBatchKey is a group in a partition.
+type ackBatchKey struct {
 	partition  base.PartitionID
 	group      base.GroupID
 	generation uint64
@@ -146,15 +146,15 @@ type ackedLane struct {
 func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	body = &timeline.Settle{}
 	var from [][]int
-	lanes, n := make(map[ackedLane]int), 0
+	batchIndex, n := make(map[ackBatchKey]int), 0
 	for _, p := range parts {
 		for i := range p.batches {
 			b := &p.batches[i]
-			of := ackedLane{b.Partition, b.Group, b.Generation}
-			at, ok := lanes[of]
+			of := ackBatchKey{b.Partition, b.Group, b.Generation}
+			at, ok := batchIndex[of]
 			if !ok {
 				at = len(body.Batches)
-				lanes[of] = at
+				batchIndex[of] = at
 				body.Batches = append(body.Batches,
 					timeline.SettleBatch{Partition: b.Partition, Group: b.Group, Generation: b.Generation})
 				from = append(from, nil)

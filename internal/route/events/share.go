@@ -55,14 +55,14 @@ func newPublishPart(g *Gateway, id base.RequestID) *publishPart {
 
 // Send implements router.Task.
 func (p *publishPart) Send(*router.Request) {
-	share(&p.gateway.publishes, p, p.gateway.orderPublishes)
+	share(&p.gateway.publishes, p, p.gateway.proposePublishes)
 }
 
 // Done implements router.Task.
 func (p *publishPart) Done(err error) { p.done(err) }
 
-// tell gives the events of a part their results.
-func (p *publishPart) tell(results []Published, failed error) {
+// storeResults gives the events of a part their results.
+func (p *publishPart) storeResults(results []Published, failed error) {
 	for i := range p.events {
 		to := &results[p.events[i].index]
 		if failed != nil && !p.decided(i, failed) {
@@ -87,8 +87,8 @@ func (p *publishPart) decided(i int, failed error) bool {
 	case kind == fault.NotFound:
 		return false // the topic is gone with its events
 	}
-	refusal := p.results[i].Rejection
-	return refusal == nil || refusal.Kind != fault.Locked
+	rejection := p.results[i].Rejection
+	return rejection == nil || rejection.Kind != fault.Locked
 }
 
 // sharer is a request that shares commands with others.
@@ -126,8 +126,8 @@ func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.Rang
 	}
 }
 
-// orderShared has one command ordered for several requests, and waits for its result.
-func orderShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (res command.Result, err error) {
+// proposeShared has one command ordered for several requests, and waits for its result.
+func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (res command.Result, err error) {
 	newest, left := parts[0].request(), time.Duration(0)
 	for _, p := range parts {
 		q := p.request()
@@ -145,16 +145,16 @@ func orderShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (
 	return res, err
 }
 
-// orderPublishes has one command with the events of the parts ordered, and answers each part.
-func (g *Gateway) orderPublishes(parts []*publishPart) {
+// proposePublishes has one command with the events of the parts ordered, and answers each part.
+func (g *Gateway) proposePublishes(parts []*publishPart) {
 	c := compose(parts)
-	res, err := orderShared(g, parts, command.KindPublish, &c.body)
+	res, err := proposeShared(g, parts, command.KindPublish, &c.body)
 	if err == nil {
 		err = c.deliver(res.Published)
 	}
-	if len(parts) > 1 && (refuses(err) || res.Rejection != nil && res.Rejection.Kind == fault.UnknownOutcome) {
+	if len(parts) > 1 && (isContentRejection(err) || res.Rejection != nil && res.Rejection.Kind == fault.UnknownOutcome) {
 		for i := range parts { // the events of one must not cost the others theirs
-			g.orderPublishes(parts[i : i+1])
+			g.proposePublishes(parts[i : i+1])
 		}
 		return
 	}
@@ -178,8 +178,8 @@ func (p *publishPart) locked() error {
 	return nil
 }
 
-// refuses says that a command had no effect because of its contents.
-func refuses(err error) bool {
+// isContentRejection says that a command had no effect because of its contents.
+func isContentRejection(err error) bool {
 	switch fault.KindOf(err) {
 	case fault.Invalid, fault.TooLarge, fault.NotFound:
 		return true
@@ -225,22 +225,22 @@ func compose(parts []*publishPart) *sharedCommand {
 }
 
 // deliver gives each part the answers to its events.
-func (c *sharedCommand) deliver(answers []timeline.Published) error {
+func (c *sharedCommand) deliver(results []timeline.Published) error {
 	n := 0
 	for _, from := range c.from {
 		n += len(from)
 	}
-	if n != len(answers) {
-		return fault.New(fault.UnknownOutcome, "%d events got %d answers", n, len(answers))
+	if n != len(results) {
+		return fault.New(fault.UnknownOutcome, "%d events got %d answers", n, len(results))
 	}
 	for _, p := range c.parts {
 		p.results = make([]timeline.Published, len(p.events))
 	}
 	for _, from := range c.from {
 		for i, o := range from {
-			c.parts[o.part].results[o.event] = answers[i]
+			c.parts[o.part].results[o.event] = results[i]
 		}
-		answers = answers[len(from):]
+		results = results[len(from):]
 	}
 	return nil
 }

@@ -163,7 +163,7 @@ func bubble(t *testing.T, f func(t *testing.T, p *publishing)) {
 
 // What arrives while a command is under way shares the next one, in order, and each
 // caller gets the answers to its own events.
-func TestPublishesJoin(t *testing.T) {
+func TestPublishesShareCommands(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		ctx := t.Context()
 		first := p.publish(ctx, "a")
@@ -217,7 +217,7 @@ func TestJoinedPublishesAreBounded(t *testing.T) {
 }
 
 // An event that is refused costs its own caller alone.
-func TestRefusedPublishHurtsNobodyElse(t *testing.T) {
+func TestRejectedPublishDoesNotAffectOtherCallers(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		ctx := t.Context()
 		p.publish(ctx, "a")
@@ -237,7 +237,7 @@ func TestRefusedPublishHurtsNobodyElse(t *testing.T) {
 	})
 }
 
-func TestUnknownOutcomeIsToldToEach(t *testing.T) {
+func TestUnknownOutcomeIsReportedToEachCaller(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		ctx := t.Context()
 		p.publish(ctx, "a")
@@ -252,7 +252,7 @@ func TestUnknownOutcomeIsToldToEach(t *testing.T) {
 }
 
 // A caller that leaves learns whether its events may have been added. The others are not affected.
-func TestCallersLeaveAlone(t *testing.T) {
+func TestCancelledCallerDoesNotAffectOthers(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		first, leaveFirst := context.WithCancel(t.Context())
 		second, leaveSecond := context.WithCancel(t.Context())
@@ -283,7 +283,7 @@ func TestCallersLeaveAlone(t *testing.T) {
 
 // A command that is not answered holds the next one up for a bounded time, and those who
 // wait for it until their time is over.
-func TestLostCommandHoldsUpNobody(t *testing.T) {
+func TestLostCommandDelaysOthersForBoundedTime(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -315,7 +315,7 @@ func TestChoiceOfPartition(t *testing.T) {
 	byBytes, byTime := make(map[base.Partition]bool), make(map[base.Partition]bool)
 	for range 200 {
 		first := choose()
-		hand.Advance(choiceFor - 1)
+		hand.Advance(choiceTTL - 1)
 		for range 3 {
 			if got := choose(); got != first {
 				t.Fatalf("%d after %d", got, first)
@@ -325,7 +325,7 @@ func TestChoiceOfPartition(t *testing.T) {
 	}
 	events[0].Payload = nil
 	for range 200 {
-		hand.Advance(choiceFor)
+		hand.Advance(choiceTTL)
 		byTime[choose()] = true
 	}
 	if len(byBytes) != 8 || len(byTime) != 8 {
@@ -338,7 +338,7 @@ func TestChoiceOfPartition(t *testing.T) {
 	g.router.Remember(desc(6, at(4), at(8), 9, 2))
 	here := make(map[base.Partition]int)
 	for range 400 {
-		hand.Advance(choiceFor)
+		hand.Advance(choiceTTL)
 		here[choose()]++
 	}
 	if here[4]+here[5]+here[6]+here[7] < 390 || min(here[4], here[5], here[6], here[7]) < 50 {

@@ -72,7 +72,7 @@ func awaits(begin func(done func(error)) bool) (error, bool) {
 }
 
 // A route that has become wrong costs each kind of request another try, and no error (R5).
-func TestAWrongRouteCostsATry(t *testing.T) {
+func TestStaleRouteIsRetriedWithoutError(t *testing.T) {
 	key := func(k string) base.Span { return base.PointSpan(keys.User(base.DefaultKeyspace, []byte(k))) }
 	put := &mvcc.Txn{
 		Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key("a"), Value: []byte("1")}, {Kind: mvcc.OpPut, Span: key("z")}},
@@ -179,10 +179,10 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 			return nil
 		},
 	}
-	for name, ask := range map[string]wire.ReadRequest{"fresh": {}, "newest": {Newest: true}, "local": {Local: true}} {
+	for name, req := range map[string]wire.ReadRequest{"fresh": {}, "newest": {Newest: true}, "local": {Local: true}} {
 		requests["read "+name] = func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
-			ask.Reads = []wire.Read{{Span: key("a")}, {Span: key("z")}}
-			_, err := m.router.Read(ctx, ask)
+			req.Reads = []wire.Read{{Span: key("a")}, {Span: key("z")}}
+			_, err := m.router.Read(ctx, req)
 			return err
 		}
 	}
@@ -198,7 +198,7 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 			t.Fatal(err)
 		}
 		for what, wrong := range stale {
-			for name, ask := range requests {
+			for name, req := range requests {
 				all, err := m.router.Ranges(t.Context(), catalogue.RangesSpan(), 0)
 				if err != nil {
 					t.Fatal(err)
@@ -215,7 +215,7 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 					m.router.Remember(d)
 				}
 				began := time.Now()
-				if err := ask(t.Context(), m, topic.ID, fmt.Sprint(name, len(what))); err != nil {
+				if err := req(t.Context(), m, topic.ID, fmt.Sprint(name, len(what))); err != nil {
 					t.Errorf("%s with %s: %v", name, what, err)
 				}
 				if took := time.Since(began); took > time.Second {

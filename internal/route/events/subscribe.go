@@ -25,25 +25,25 @@ type Subscription struct {
 	cancel  context.CancelFunc
 	done    sync.WaitGroup // for the lanes to end
 
-	mu      sync.Mutex
-	lanes   []*lane       // more when a range is split
-	credit  int           // deliveries that the client has asked for and not got
-	owed    []*lane       // which get the next credits: as many as the client has used
-	turned  int           // the first of them had to turn an event away
-	queue   []queued      // arrived here, not yet passed to the client
-	passed  []run         // passed to the client, not yet taken by its application
-	sending int           // bytes that Next returned last, held until it is called again
-	average int           // bytes of a delivery, about, as of late
-	err     error         // the subscription is over
-	pause   wire.Pause    // as Next has told
-	silent  bool          // the client does not tell what its application takes
-	pulse   uint64        // rises when the application takes an event, or asks for more time
-	changed chan struct{} // capacity 1: something to look at
+	mu          sync.Mutex
+	ranges      []*rangeSubscription // more when a range is split
+	credit      int                  // deliveries that the client has asked for and not got
+	owed        []*rangeSubscription // which get the next credits: as many as the client has used
+	starved     int                  // the first of them had to turn an event away
+	queue       []queued             // arrived here, not yet passed to the client
+	passed      []run                // passed to the client, not yet taken by its application
+	sending     int                  // bytes that Next returned last, held until it is called again
+	average     int                  // bytes of a delivery, about, as of late
+	err         error                // the subscription is over
+	pause       wire.Pause           // as Next has told
+	assumeTaken bool                 // the client does not tell what its application takes
+	heartbeat   uint64               // rises when the application takes an event, or asks for more time
+	changed     chan struct{}        // capacity 1: something to look at
 }
 
 // queued is a delivery of its lane's present session.
 type queued struct {
-	lane     *lane
+	from     *rangeSubscription
 	number   uint64
 	delivery wire.Delivery
 	bytes    int // held for it
@@ -52,7 +52,7 @@ type queued struct {
 
 // run is a series of deliveries of one session.
 type run struct {
-	lane    *lane
+	from    *rangeSubscription
 	session uint64
 	numbers wire.Numbers
 }
@@ -62,9 +62,9 @@ const (
 	// prefetchHold limits how long an event waits here for a client without credit. Then it goes
 	// back to its group, where another member may have nothing to do.
 	prefetchHold = 20 * time.Millisecond
-	// unanswered limits how long a session goes on while its orderer does not answer. It is well
+	// refreshTimeout limits how long a session goes on while its orderer does not answer. It is well
 	// below the time after which the orderer ends the session.
-	unanswered = 3 * time.Second
+	refreshTimeout = 3 * time.Second
 	// firstAverage is the assumed weight of a delivery before the first one.
 	firstAverage = 4 << 10
 	// queuedOverhead is about the memory that a delivery in the queue needs beside its event.
@@ -113,14 +113,14 @@ func (g *Gateway) subscribe(t catalogue.Topic, group catalogue.Group, ranges [][
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, partitions := range ranges {
-		s.openLane(&lane{sub: s, partitions: partitions, wake: make(chan struct{}, 1)})
+		s.startRange(&rangeSubscription{sub: s, partitions: partitions, wake: make(chan struct{}, 1)})
 	}
 	return s
 }
 
-// openLane adds a lane. The caller holds mu.
-func (s *Subscription) openLane(l *lane) {
-	s.lanes = append(s.lanes, l)
+// startRange adds a lane. The caller holds mu.
+func (s *Subscription) startRange(l *rangeSubscription) {
+	s.ranges = append(s.ranges, l)
 	s.done.Go(func() { l.run(s.running) })
 }
 
@@ -135,22 +135,22 @@ func (s *Subscription) Grant(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.credit += n
-	turned := s.turned > 0
+	starved := s.starved > 0
 	// First replace the credit that each lane has used. The lanes share the rest evenly.
 	for n > 0 && len(s.owed) > 0 {
 		s.owed[0].grant(1)
 		s.owed = s.owed[1:]
-		s.turned = max(0, s.turned-1)
+		s.starved = max(0, s.starved-1)
 		n--
 	}
-	for i, l := range s.lanes {
-		share := n / len(s.lanes)
-		if i < n%len(s.lanes) {
+	for i, l := range s.ranges {
+		share := n / len(s.ranges)
+		if i < n%len(s.ranges) {
 			share++
 		}
 		l.grant(share)
 	}
-	if !turned {
+	if !starved {
 		s.offer()
 	} else { // a range whose event was turned away goes first, or nearer ones would always be quicker
 		time.AfterFunc(prefetchHold, func() {
@@ -169,9 +169,9 @@ func (s *Subscription) SetDemand(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.release()
-	s.credit, s.owed, s.turned = n, nil, 0
-	for _, l := range s.lanes {
-		l.grant((n+len(s.lanes)-1)/len(s.lanes) - l.open - l.held)
+	s.credit, s.owed, s.starved = n, nil, 0
+	for _, l := range s.ranges {
+		l.grant((n+len(s.ranges)-1)/len(s.ranges) - l.unusedCredit - l.held)
 	}
 	if n == 0 && len(s.queue) > 0 {
 		time.AfterFunc(prefetchHold, s.giveBack)
@@ -186,8 +186,8 @@ func (s *Subscription) offer() {
 	if s.credit <= len(s.queue) {
 		return // others can use the events
 	}
-	for _, l := range s.lanes {
-		l.grant(1 - l.open - l.held)
+	for _, l := range s.ranges {
+		l.grant(1 - l.unusedCredit - l.held)
 	}
 }
 
@@ -225,7 +225,7 @@ func (s *Subscription) pauseChanged() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := wire.NotPaused
-	for _, l := range s.lanes {
+	for _, l := range s.ranges {
 		now = max(now, l.pause)
 	}
 	changed := now != s.pause
@@ -245,12 +245,12 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 	for i := range out {
 		q := &s.queue[i]
 		out[i] = q.delivery
-		s.owed = append(s.owed, q.lane)
+		s.owed = append(s.owed, q.from)
 		s.sending += q.bytes
 		s.pass(q)
-		q.lane.passed = q.number + 1
-		if q.lane.held--; q.lane.allowed() > q.lane.told {
-			q.lane.poke()
+		q.from.passed = q.number + 1
+		if q.from.held--; q.from.allowed() > q.from.sentCredit {
+			q.from.poke()
 		}
 	}
 	clear(s.queue[:n])
@@ -263,12 +263,12 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 func (s *Subscription) pass(q *queued) {
 	if n := len(s.passed); n > 0 {
 		last := &s.passed[n-1]
-		if last.lane == q.lane && last.session == q.lane.id && last.numbers.To == q.number {
+		if last.from == q.from && last.session == q.from.id && last.numbers.To == q.number {
 			last.numbers.To++
 			return
 		}
 	}
-	s.passed = append(s.passed, run{q.lane, q.lane.id, wire.Numbers{From: q.number, To: q.number + 1}})
+	s.passed = append(s.passed, run{q.from, q.from.id, wire.Numbers{From: q.number, To: q.number + 1}})
 }
 
 // AssumeTaken says that the client does not tell what its application takes. So the time to ack
@@ -276,7 +276,7 @@ func (s *Subscription) pass(q *queued) {
 func (s *Subscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.silent = true
+	s.assumeTaken = true
 }
 
 // Taken says that the client's application has taken the next n deliveries that Next returned.
@@ -284,13 +284,13 @@ func (s *Subscription) AssumeTaken() {
 func (s *Subscription) Taken(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.pulse += uint64(n)
+	s.heartbeat += uint64(n)
 	for n > 0 && len(s.passed) > 0 {
 		first := &s.passed[0]
 		k := min(uint64(n), first.numbers.To-first.numbers.From)
 		first.numbers.From += k
 		n -= int(k)
-		if l := first.lane; l.id == first.session {
+		if l := first.from; l.id == first.session {
 			l.taken = first.numbers.From
 		}
 		if first.numbers.From == first.numbers.To {
@@ -303,8 +303,8 @@ func (s *Subscription) Taken(n int) {
 func (s *Subscription) Extend(p base.Partition, positions []base.Position, by time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.pulse++
-	for _, l := range s.lanes {
+	s.heartbeat++
+	for _, l := range s.ranges {
 		if !slices.Contains(l.partitions, p) {
 			continue
 		}
@@ -334,14 +334,14 @@ func (s *Subscription) giveBack() {
 		q := &s.queue[n]
 		n++
 		s.gateway.opts.Deliveries.Put(q.bytes)
-		q.lane.held--
-		q.lane.turnAway(q.number, q.number+1)
-		if s.turned < len(s.owed) {
-			s.owed[s.turned] = q.lane
-			s.turned++
+		q.from.held--
+		q.from.returnWithoutCredit(q.number, q.number+1)
+		if s.starved < len(s.owed) {
+			s.owed[s.starved] = q.from
+			s.starved++
 		}
 		if plant.On(plant.SessionOfOneEvent) {
-			q.lane.over = true
+			q.from.over = true
 		}
 	}
 	clear(s.queue[:n])

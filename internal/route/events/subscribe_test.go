@@ -16,14 +16,14 @@ import (
 )
 
 // subscription returns one over n ranges, whose sessions are open and driven by hand.
-func subscription(g *Gateway, n int) (*Subscription, []*laneSink) {
+func subscription(g *Gateway, n int) (*Subscription, []*sessionSink) {
 	s := &Subscription{gateway: g, changed: make(chan struct{}, 1), cancel: func() {}}
-	var sinks []*laneSink
+	var sinks []*sessionSink
 	for i := range n {
-		l := &lane{sub: s, wake: make(chan struct{}, 1), partitions: []base.Partition{base.Partition(i)}}
-		sink := &laneSink{lane: l}
+		l := &rangeSubscription{sub: s, wake: make(chan struct{}, 1), partitions: []base.Partition{base.Partition(i)}}
+		sink := &sessionSink{owner: l}
 		l.begin(sink, uint64(i+1))
-		s.lanes, sinks = append(s.lanes, l), append(sinks, sink)
+		s.ranges, sinks = append(s.ranges, l), append(sinks, sink)
 	}
 	return s, sinks
 }
@@ -43,7 +43,7 @@ func TestCreditReachesEveryRange(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 3)
 	s.Grant(1)
-	for i, l := range s.lanes {
+	for i, l := range s.ranges {
 		if l.granted != 1 {
 			t.Fatalf("range %d may hand out %d", i, l.granted)
 		}
@@ -69,44 +69,44 @@ func TestCreditReachesEveryRange(t *testing.T) {
 func TestCreditIsNeverExceeded(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 4)
-	got, granted, most := 0, 0, 0
+	got, granted, maxGroups := 0, 0, 0
 	for round := range 5000 {
 		s.Grant(round % 7)
 		granted += round % 7
-		for i, l := range s.lanes {
+		for i, l := range s.ranges {
 			n := int(l.granted - l.received) // as greedy as an orderer may be
 			sinks[i].Deliver(l.received, deliveries(n))
 		}
 		if got += next(t, s); got > granted {
 			t.Fatalf("%d deliveries for %d credits", got, granted)
 		}
-		most = max(most, len(s.queue))
+		maxGroups = max(maxGroups, len(s.queue))
 	}
 	if got != granted {
 		t.Errorf("%d deliveries for %d credits, with events without end", got, granted)
 	}
-	if most > 16 {
-		t.Errorf("%d waited here for a client without credit", most)
+	if maxGroups > 16 {
+		t.Errorf("%d waited here for a client without credit", maxGroups)
 	}
 }
 
 // told is what the orderer hears next of a lane, and that it answers.
-func told(l *lane, next uint64) (granted uint64, returned []wire.Numbers) {
-	if over, tell := l.look(); over || !tell {
+func told(l *rangeSubscription, next uint64) (granted uint64, returned []wire.Numbers) {
+	if over, tell := l.pendingWork(); over || !tell {
 		return 0, nil
 	}
-	l.told = l.allowed()
+	l.sentCredit = l.allowed()
 	returned, l.returned = l.returned, nil
 	l.missed(next)
-	return l.told, returned
+	return l.sentCredit, returned
 }
 
 // What was lost on the way goes back by name, and other deliveries come for its credit.
-func TestGapGoesBack(t *testing.T) {
+func TestLostDeliveriesAreReturnedToGroup(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 1)
 	s.Grant(10)
-	l := s.lanes[0]
+	l := s.ranges[0]
 	told(l, 0)
 	sinks[0].Deliver(0, deliveries(2))
 	sinks[0].Deliver(4, deliveries(1)) // two are missing
@@ -126,36 +126,36 @@ func TestGapGoesBack(t *testing.T) {
 }
 
 // A session that ends gives back what the client has not got, as such.
-func TestEndedSessionGivesBackWhatWaits(t *testing.T) {
+func TestEndedSessionReturnsQueuedDeliveries(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 1)
 	s.Grant(1)
-	s.lanes[0].grant(9)
+	s.ranges[0].grant(9)
 	sinks[0].Deliver(0, deliveries(4))
 	next(t, s)
 	sinks[0].End(nil)
 	sinks[0].Deliver(4, deliveries(1)) // not looked at any more
-	if over, _ := s.lanes[0].look(); !over {
+	if over, _ := s.ranges[0].pendingWork(); !over {
 		t.Fatal("the end went unseen")
 	}
-	back := s.lanes[0].end().Returned
-	if len(s.queue) != 0 || s.lanes[0].open != 9 || s.lanes[0].held != 0 {
-		t.Errorf("%d queued, %d open, %d held after the end", len(s.queue), s.lanes[0].open, s.lanes[0].held)
+	back := s.ranges[0].end().Returned
+	if len(s.queue) != 0 || s.ranges[0].unusedCredit != 9 || s.ranges[0].held != 0 {
+		t.Errorf("%d queued, %d open, %d held after the end", len(s.queue), s.ranges[0].unusedCredit, s.ranges[0].held)
 	}
 	if !slices.Equal(back, []wire.Numbers{{From: 1, To: 4}, {From: 4, To: math.MaxUint64}}) {
 		t.Errorf("gave back %v", back)
 	}
 	// The next session has the credit again, and the old one's deliveries are not its.
-	s.lanes[0].begin(&laneSink{lane: s.lanes[0]}, 2)
+	s.ranges[0].begin(&sessionSink{owner: s.ranges[0]}, 2)
 	sinks[0].Deliver(0, deliveries(1))
 	sinks[0].End(nil)
 	s.Taken(1) // of the old one
-	if l := s.lanes[0]; l.granted != 9 || len(s.queue) != 0 || l.over || l.taken != 0 {
+	if l := s.ranges[0]; l.granted != 9 || len(s.queue) != 0 || l.over || l.taken != 0 {
 		t.Errorf("granted %d, queued %d, over %v, taken %d", l.granted, len(s.queue), l.over, l.taken)
 	}
 }
 
-func TestHeldTooLongGoesBack(t *testing.T) {
+func TestDeliveryWithoutCreditIsReturnedAfterHold(t *testing.T) {
 	g, _, hand := newGateway(t)
 	s, sinks := subscription(g, 2)
 	s.Grant(1)
@@ -164,22 +164,22 @@ func TestHeldTooLongGoesBack(t *testing.T) {
 	next(t, s)
 	hand.Advance(prefetchHold - 1)
 	s.giveBack()
-	if s.lanes[1].returned != nil {
+	if s.ranges[1].returned != nil {
 		t.Fatal("given back early")
 	}
 	hand.Advance(1)
 	s.giveBack()
-	if _, returned := told(s.lanes[1], 0); !slices.Equal(returned, []wire.Numbers{{From: 0, To: 1}}) {
+	if _, returned := told(s.ranges[1], 0); !slices.Equal(returned, []wire.Numbers{{From: 0, To: 1}}) {
 		t.Fatalf("gave back %v", returned)
 	}
-	if l := s.lanes[0]; l.over || l.returned != nil || s.lanes[1].over {
+	if l := s.ranges[0]; l.over || l.returned != nil || s.ranges[1].over {
 		t.Fatal("the client's own was given back, or a session is to end")
 	}
 }
 
 // A client that has no credit attracts no more events, so that others get them. When it has some,
 // the range goes first whose event it had to turn away.
-func TestABusyClientAttractsNothing(t *testing.T) {
+func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 	g, _, hand := newGateway(t)
 	s, sinks := subscription(g, 2)
 	s.Grant(1)
@@ -189,7 +189,7 @@ func TestABusyClientAttractsNothing(t *testing.T) {
 	hand.Advance(prefetchHold)
 	s.giveBack()
 	s.mu.Lock() // timers may grant more at any time
-	for i, l := range s.lanes {
+	for i, l := range s.ranges {
 		if l.granted != l.received {
 			t.Errorf("range %d may hand out %d more to a client without credit", i, l.granted-l.received)
 		}
@@ -200,7 +200,7 @@ func TestABusyClientAttractsNothing(t *testing.T) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	soon := time.Since(began) < prefetchHold // the others follow after that
-	if near, far := s.lanes[0], s.lanes[1]; far.granted != far.received+1 || soon && near.granted != near.received {
+	if near, far := s.ranges[0], s.ranges[1]; far.granted != far.received+1 || soon && near.granted != near.received {
 		t.Errorf("the ranges may hand out %d and %d", near.granted-near.received, far.granted-far.received)
 	}
 }
@@ -217,7 +217,7 @@ func TestTaken(t *testing.T) {
 	next(t, s)
 	for i, want := range [][2]uint64{{1, 0}, {2, 0}, {3, 0}, {3, 1}, {3, 2}, {4, 2}, {5, 2}, {5, 2}} {
 		s.Taken(1)
-		if got := [2]uint64{s.lanes[0].taken, s.lanes[1].taken}; got != want {
+		if got := [2]uint64{s.ranges[0].taken, s.ranges[1].taken}; got != want {
 			t.Fatalf("after %d taken: %v, want %v", i+1, got, want)
 		}
 	}
@@ -228,14 +228,14 @@ func TestTaken(t *testing.T) {
 
 // Every range hears that the application works, be it on events of others. Nodes of a released
 // version would refuse that.
-func TestPulse(t *testing.T) {
+func TestHeartbeatReachesEveryRange(t *testing.T) {
 	g, tap, _ := newGateway(t)
 	s, sinks := subscription(g, 2)
 	s.Grant(20)
 	sinks[0].Deliver(0, deliveries(3))
 	next(t, s)
 	pulse := func() uint64 {
-		s.lanes[1].tell(time.Second, func(error) {})
+		s.ranges[1].sendRefresh(time.Second, func(error) {})
 		var m wire.SessionOpen
 		if err := m.Decode(tap.calls[len(tap.calls)-1].Body); err != nil {
 			t.Fatal(err)
@@ -256,7 +256,7 @@ func TestPulse(t *testing.T) {
 
 // A lane that finds no room asks for nothing before its next refresh, then for one
 // delivery; what came goes back.
-func TestNoRoom(t *testing.T) {
+func TestSubscriptionBacksOffWhenMemoryIsFull(t *testing.T) {
 	g, _, _ := newGateway(t)
 	g.opts.Deliveries = admission.NewPool(1000)
 	others := 900
@@ -264,20 +264,20 @@ func TestNoRoom(t *testing.T) {
 	s, sinks := subscription(g, 1)
 	s.average = firstAverage
 	s.Grant(100)
-	l := s.lanes[0]
+	l := s.ranges[0]
 	first, _ := told(l, 0)
 	sinks[0].Deliver(0, deliveries(3))
-	if _, returned := told(l, 3); !slices.Equal(returned, []wire.Numbers{{From: 0, To: 3}}) || l.told != first {
-		t.Fatalf("returned %v and granted %d after %d", returned, l.told, first)
+	if _, returned := told(l, 3); !slices.Equal(returned, []wire.Numbers{{From: 0, To: 3}}) || l.sentCredit != first {
+		t.Fatalf("returned %v and granted %d after %d", returned, l.sentCredit, first)
 	}
-	if over, tell := l.look(); over || tell {
+	if over, tell := l.pendingWork(); over || tell {
 		t.Fatal("it goes on asking, or opens a new session")
 	}
-	l.tryRoom()
+	l.probeMemory()
 	sinks[0].Deliver(3, deliveries(int(first)-3)) // for the credit that the orderer still had
 	told(l, 0)
 	for try := range uint64(3) {
-		l.tryRoom()
+		l.probeMemory()
 		if granted, _ := told(l, 0); granted != first+try+1 {
 			t.Fatalf("granted %d at try %d", granted, try)
 		}
@@ -285,7 +285,7 @@ func TestNoRoom(t *testing.T) {
 		told(l, 0)
 	}
 	g.opts.Deliveries.Put(others)
-	l.tryRoom()
+	l.probeMemory()
 	told(l, 0)
 	sinks[0].Deliver(first+3, deliveries(1))
 	if granted, _ := told(l, 0); granted < first+10 || next(t, s) != 1 {

@@ -31,7 +31,7 @@ type cachedTopic struct {
 	until clock.Mono
 }
 
-const topicCacheFor = 10 * time.Second
+const topicCacheTTL = 10 * time.Second
 
 func (c *topicCache) get(name string, now clock.Mono) (catalogue.Topic, bool) {
 	c.mu.Lock()
@@ -69,7 +69,7 @@ func (c *topicCache) set(t cachedTopic, now clock.Mono) {
 	if len(c.byName) > 10_000 {
 		clear(c.byName)
 	}
-	t.until = now.Add(topicCacheFor)
+	t.until = now.Add(topicCacheTTL)
 	c.byName[t.topic.Name] = t
 }
 
@@ -122,9 +122,9 @@ func (g *Gateway) forget(t catalogue.Topic) {
 
 // renew is for a request to topic t that failed. If t was deleted, renew returns the present topic
 // of the same name, or UnknownTopic if there is none. If t still exists, it returns why.
-func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, why error) (catalogue.Topic, error) {
-	if !perhapsGone(why) {
-		return *t, why
+func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (catalogue.Topic, error) {
+	if !perhapsGone(cause) {
+		return *t, cause
 	}
 	now, err := g.Topic(ctx, t.Name)
 	if plant.On(plant.TopicsUncorrected) && err == nil && now.ID != t.ID {
@@ -134,10 +134,10 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, why error) (cat
 	case fault.KindOf(err) == fault.NotFound:
 		g.forget(*t)
 		return now, catalogue.UnknownTopic(t.Name)
-	case err != nil && fault.KindOf(why) == fault.NotFound: // t is gone, but is there another?
+	case err != nil && fault.KindOf(cause) == fault.NotFound: // t is gone, but is there another?
 		return *t, err
 	case err != nil || now.ID <= t.ID:
-		return *t, why
+		return *t, cause
 	}
 	g.forget(*t)
 	return now, nil

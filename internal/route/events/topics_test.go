@@ -11,13 +11,13 @@ func TestTopicCacheForgets(t *testing.T) {
 	_, _, hand := newGateway(t)
 	c := topicCache{byName: make(map[string]cachedTopic)}
 	c.put(catalogue.Topic{ID: 1, Name: "t", Partitions: 4}, hand.Mono())
-	if _, ok := c.get("t", hand.Mono().Add(topicCacheFor-1)); !ok {
+	if _, ok := c.get("t", hand.Mono().Add(topicCacheTTL-1)); !ok {
 		t.Error("forgotten early")
 	}
 	if known, other := c.byID(1), c.byID(2); known.Name != "t" || other.ID != 0 {
 		t.Errorf("by id: %v and %v", known, other)
 	}
-	if _, ok := c.get("t", hand.Mono().Add(topicCacheFor)); ok {
+	if _, ok := c.get("t", hand.Mono().Add(topicCacheTTL)); ok {
 		t.Error("remembered too long")
 	}
 	c.drop(catalogue.Topic{ID: 1, Name: "t"}, hand.Mono())
@@ -28,7 +28,7 @@ func TestTopicCacheForgets(t *testing.T) {
 
 // A look-up that began before a topic was deleted, or made again, may end after it: what it
 // found does not come back.
-func TestLateLookUpBringsNoDeletedTopicBack(t *testing.T) {
+func TestLateLookupDoesNotRestoreDeletedTopic(t *testing.T) {
 	_, _, hand := newGateway(t)
 	c := topicCache{byName: make(map[string]cachedTopic)}
 	topic := func(id base.TopicID) catalogue.Topic { return catalogue.Topic{ID: id, Name: "t"} }
@@ -48,7 +48,7 @@ func TestLateLookUpBringsNoDeletedTopicBack(t *testing.T) {
 	wants("of the one before it", 5)
 	c.drop(topic(5), hand.Mono())
 	wants("deleted again", 0)
-	hand.Advance(topicCacheFor)
+	hand.Advance(topicCacheTTL)
 	c.put(topic(5), hand.Mono())
 	wants("long afterwards", 0)
 }

@@ -45,11 +45,11 @@ type Acked struct {
 // WithTxnItems calls commit with what some acts are to partitions, in their order, and again if
 // another topic took the name of one meanwhile. by names the transaction.
 func (g *Gateway) WithTxnItems(
-	ctx context.Context, by base.RequestID, acts []Op, commit func([]timeline.Item) error,
+	ctx context.Context, by base.RequestID, ops []Op, commit func([]timeline.Item) error,
 ) error {
 	topics := make(map[string]*catalogue.Topic)
-	for i := range acts {
-		if name := acts[i].Topic; topics[name] == nil {
+	for i := range ops {
+		if name := ops[i].Topic; topics[name] == nil {
 			t, err := g.topic(ctx, name)
 			if err != nil {
 				return err
@@ -58,7 +58,7 @@ func (g *Gateway) WithTxnItems(
 		}
 	}
 	for {
-		items, err := g.items(ctx, by, topics, acts)
+		items, err := g.items(ctx, by, topics, ops)
 		if err == nil {
 			err = g.commitDistinct(items, func(items []timeline.Item) error {
 				return g.explainQuota(items, commit(items))
@@ -83,10 +83,10 @@ func (g *Gateway) WithTxnItems(
 
 // items returns what acts are to partitions.
 func (g *Gateway) items(
-	ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, acts []Op,
+	ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, ops []Op,
 ) (items []timeline.Item, err error) {
-	for i := range acts {
-		a := &acts[i]
+	for i := range ops {
+		a := &ops[i]
 		t := topics[a.Topic]
 		in := func(p base.Partition) base.PartitionID { return base.PartitionID{Topic: t.ID, Partition: p} }
 		switch {
@@ -96,10 +96,10 @@ func (g *Gateway) items(
 					return nil, err
 				}
 			}
-			otherwise := g.otherwise(t, a.Publish, a.Partition, by)
+			keyless := g.keylessPartition(t, a.Publish, a.Partition, by)
 			for i := range a.Publish {
 				e := &a.Publish[i]
-				items = append(items, timeline.Item{Partition: in(PartitionOf(e, t.Partitions, otherwise)), Publish: e})
+				items = append(items, timeline.Item{Partition: in(PartitionOf(e, t.Partitions, keyless)), Publish: e})
 			}
 		case a.Move != nil:
 			p, err := a.Move.partition(t)

@@ -27,7 +27,7 @@ func TestTransact(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		acts := []events.Op{
+		ops := []events.Op{
 			{Topic: "t", Publish: published},
 			{Topic: "t", Cancel: []events.Ref{{Ref: timeline.Ref{MessageID: "b"}, OrderingKey: []byte("k")}}},
 			{Topic: "t", Move: &events.Ref{Ref: timeline.Ref{Position: base.Position{DueMS: 5}}, Partition: 3},
@@ -37,7 +37,7 @@ func TestTransact(t *testing.T) {
 		by := base.RequestID{Client: 1, Number: 99}
 		var first []timeline.Item
 		for _, m := range []*member{one, two} {
-			if err := m.events.WithTxnItems(t.Context(), by, acts, func(items []timeline.Item) error {
+			if err := m.events.WithTxnItems(t.Context(), by, ops, func(items []timeline.Item) error {
 				if first == nil {
 					first = items
 				}
@@ -63,7 +63,7 @@ func TestTransact(t *testing.T) {
 			t.Fatal(err)
 		}
 		now, calls := two.create(t, wire.CreateTopic{Name: "t", Partitions: 2}).Topic, 0
-		if err := one.events.WithTxnItems(t.Context(), by, acts[:1], func(items []timeline.Item) error {
+		if err := one.events.WithTxnItems(t.Context(), by, ops[:1], func(items []timeline.Item) error {
 			if calls++; items[0].Partition.Topic != now.ID {
 				return fault.New(fault.NotFound, "the range is gone")
 			}

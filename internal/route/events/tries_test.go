@@ -10,7 +10,7 @@ import (
 
 // A request that its client tries again through other nodes publishes once, and each try gets the
 // first one's answer (K10).
-func TestTriesThroughOtherNodesPublishOnce(t *testing.T) {
+func TestRetriesThroughOtherNodesPublishOnce(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 8})

@@ -349,13 +349,13 @@ func (m *member) heartbeat(ctx context.Context, r *liveness.Reporter) {
 // aims at, which are where it says and nowhere else.
 func (w *world) well() {
 	w.t.Helper()
-	why := ""
+	cause := ""
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); <-time.After(50 * time.Millisecond) {
-		if why = w.unwell(); why == "" {
+		if cause = w.unwell(); cause == "" {
 			return
 		}
 	}
-	w.t.Fatalf("after a minute of peace %s", why)
+	w.t.Fatalf("after a minute of peace %s", cause)
 }
 
 func (w *world) unwell() string {
