@@ -11,24 +11,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A cluster may have a million ranges, so no look sees all of them. View counts the replicas of
-// each node when a record or a report changes. It opens a range that may have something to do. A
-// look sees the open ranges, and goes through the others in turn. Once it has seen all since the
-// last change, it takes its time.
+// A cluster may have a million ranges, so a planning pass cannot visit all of them. View updates
+// per-node replica counts incrementally when a record or report changes, and marks ranges that may
+// need work as dirty. Each pass visits all dirty ranges and a round-robin batch of the others. Once
+// every range has been visited since the last change, the batches get smaller.
 
 const (
-	// maxScanPerPass is how many ranges a look sees besides the open ones, at most.
+	// maxScanPerPass is the maximum number of ranges that a pass scans in addition to the dirty
+	// ones.
 	maxScanPerPass = 8 << 10
-	// A look sees minIdleScan of them while nothing changes, or more, so that it has seen all after
-	// idleScanPasses looks.
+	// While nothing changes, a pass scans just enough ranges to cover all of them in idleScanPasses
+	// passes, but at least minIdleScan and at most maxScanPerPass.
 	minIdleScan    = 1 << 7
 	idleScanPasses = 1 << 4
 )
 
-// tally counts the members that ranges have on a node, as the catalogue says.
+// tally counts the replicas that the catalogue assigns to one node.
 type tally struct{ replicas, learners, heads, tails int }
 
-// NewView returns the view at the beginning of a term, when placement knows nothing yet.
+// NewView returns an empty view for a placement term that began at since. A node counts as dead if
+// it has not reported for deadAfter.
 func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v := &View{
 		Catalogue: catalogue.NewMemory(),
@@ -60,8 +62,8 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	return v
 }
 
-// tally counts the members of a range that comes or goes. Their nodes may have to create or remove
-// replicas.
+// tally adds by (1 or -1) to the counts of the nodes that hold the replicas of d. It also marks the
+// range for Review on those nodes, because they may have to create or remove a replica.
 func (v *View) tally(d *base.RangeDescriptor, by int) {
 	if d == nil {
 		return
@@ -85,15 +87,15 @@ func (v *View) tally(d *base.RangeDescriptor, by int) {
 	}
 }
 
-// report is what a node reports of its replica.
+// report is the state of one replica, together with the node that reported it.
 type report struct {
 	node base.NodeID
 	Replica
 }
 
-// reports are what nodes report of each range. Ranges whose keys are side by side often have
-// successive ids, so a look, which goes by keys, finds their reports faster on pages than in a map
-// of all ranges.
+// reports holds the replica reports of each range, in pages indexed by range ID. A pass visits
+// ranges in key order, and adjacent ranges often have consecutive IDs, so lookups in pages are
+// faster than in one map of all ranges.
 type reports map[base.RangeID]*[pageSize][]report
 
 const pageSize = 256
@@ -112,7 +114,7 @@ func (all reports) set(id base.RangeID, list []report) {
 	all[id/pageSize][id%pageSize] = list
 }
 
-// find returns the index of a node's report; -1 if there is none.
+// find returns the index of a node's report in list, or -1 if there is none.
 func find(list []report, of base.NodeID) int {
 	for i := range list {
 		if list[i].node == of {
@@ -122,8 +124,9 @@ func find(list []report, of base.NodeID) int {
 	return -1
 }
 
-// Report takes the replicas that a node reports, and the ranges of which it has none any more. A
-// full report lists all replicas, others those that changed.
+// Report records a node's heartbeat and returns the node's entry in the view. A full report lists
+// all of the node's replicas, and an incremental one only those that changed. gone lists the ranges
+// of which the node no longer has a replica.
 func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []base.RangeID) *Node {
 	n := v.Nodes[from]
 	if full || n == nil {
@@ -154,7 +157,7 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 	return n
 }
 
-// Forget drops all that a node has reported.
+// Forget drops everything that a node has reported.
 func (v *View) Forget(id base.NodeID) {
 	if n := v.Nodes[id]; n != nil {
 		for r := range n.holds {
@@ -174,7 +177,7 @@ func (v *View) drop(n *Node, from base.NodeID, id base.RangeID) {
 	v.dirty[id] = true
 }
 
-// markNodeDirty opens the ranges of a node.
+// markNodeDirty marks every range that has a replica on the node as dirty.
 func (v *View) markNodeDirty(of base.NodeID) {
 	if n := v.Nodes[of]; n != nil {
 		for id := range n.holds {
@@ -183,7 +186,8 @@ func (v *View) markNodeDirty(of base.NodeID) {
 	}
 }
 
-// applyChange notes how a replica has changed.
+// applyChange updates the node's counters after one of its replicas changed from was to is, and
+// marks the range for Review if the change may matter there.
 func (n *Node) applyChange(was, is Replica) {
 	if was.IsLeader {
 		n.leaders--
@@ -204,7 +208,8 @@ func (n *Node) applyChange(was, is Replica) {
 	}
 }
 
-// replica returns what a node reports of its replica of a range. Its id is 0 if there is none.
+// replica returns the reported state of a range's replica on a node, or the zero Replica if the
+// node has reported none.
 func (v *View) replica(on base.NodeID, id base.RangeID) Replica {
 	list := v.reports.of(id)
 	if i := find(list, on); i >= 0 {
@@ -213,7 +218,7 @@ func (v *View) replica(on base.NodeID, id base.RangeID) Replica {
 	return Replica{}
 }
 
-// Replicas returns the replicas of ranges, by node.
+// Replicas returns the reported replicas of the given ranges, grouped by node.
 func (v *View) Replicas(of iter.Seq[*base.RangeDescriptor]) map[base.NodeID][]Replica {
 	all := make(map[base.NodeID][]Replica)
 	for d := range of {
@@ -224,9 +229,10 @@ func (v *View) Replicas(of iter.Seq[*base.RangeDescriptor]) map[base.NodeID][]Re
 	return all
 }
 
-// rangesToVisit returns the ranges that the next look sees: the open ones, by id, and then others, by key.
+// rangesToVisit returns the ranges for the next pass: the dirty ones in ID order, followed by the
+// next round-robin batch of the others in key order.
 func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
-	v.dirty[base.SystemRange] = true // nothing works without it
+	v.dirty[base.SystemRange] = true // always visited, because the whole cluster depends on it
 	for _, m := range v.Catalogue.Moves.All() {
 		v.dirty[m.Range] = true
 	}
@@ -262,8 +268,8 @@ func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
 	return list
 }
 
-// visit returns a range with what its orderer reports. If a member reports no replica, Review will
-// look why.
+// visit pairs a range with its leader's report. If a node has not reported a replica that the
+// catalogue assigns to it, visit marks the range for that node's next Review.
 func (v *View) visit(d *base.RangeDescriptor, now clock.Mono) visitedRange {
 	list := v.reports.of(d.Range)
 	for _, r := range d.Replicas {
@@ -274,11 +280,11 @@ func (v *View) visit(d *base.RangeDescriptor, now clock.Mono) visitedRange {
 	return visitedRange{d, v.leaderReport(list, now)}
 }
 
-// noLeader stands for the orderer of a range that has none.
+// noLeader is the empty report that represents the leader of a leaderless range.
 var noLeader report
 
-// leaderReport returns the report of the replica that orders its range. If two nodes say for a moment
-// that they do, the one with the higher term is right.
+// leaderReport returns the report of the range's leader, or noLeader if no live node reports one.
+// If two nodes briefly both claim leadership, the higher term wins.
 func (v *View) leaderReport(of []report, now clock.Mono) *report {
 	best := &noLeader
 	for i := range of {
@@ -289,7 +295,8 @@ func (v *View) leaderReport(of []report, now clock.Mono) *report {
 	return best
 }
 
-// Leader returns the node that orders a range, as far as the reports say; 0 if none does.
+// Leader returns the node that leads a range according to the latest reports, or 0 if there is
+// none.
 func (v *View) Leader(id base.RangeID, now clock.Mono) base.NodeID {
 	return v.leaderReport(v.reports.of(id), now).node
 }

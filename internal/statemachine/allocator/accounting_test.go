@@ -76,8 +76,8 @@ func (v *View) summary(now clock.Mono) (s string) {
 	return s + fmt.Sprintf("busy %v, status %+v", busy, v.Status(now))
 }
 
-// Records, reports and nodes change at random. What the view has counted and found meanwhile is
-// what it counts and finds if it learns all at once.
+// Records, reports and nodes change at random. The incrementally maintained view must match a view
+// that is rebuilt from the final state.
 func TestIncrementalCountsMatchRebuiltView(t *testing.T) {
 	const nodes, ranges = 6, 12
 	for seed := range uint64(60) {
@@ -134,7 +134,7 @@ func TestIncrementalCountsMatchRebuiltView(t *testing.T) {
 	}
 }
 
-// A look sees at once what has changed, wherever it stands among the other ranges.
+// A pass visits a changed range immediately, regardless of its position in the round-robin scan.
 func TestPassVisitsChangedRangesImmediately(t *testing.T) {
 	for _, x := range []struct {
 		what   string
@@ -171,8 +171,8 @@ func TestPassVisitsChangedRangesImmediately(t *testing.T) {
 	}
 }
 
-// A look at a cluster at rest costs little, and the next ones see all ranges again once something
-// has changed.
+// Passes over an idle cluster visit few ranges. After a change, the following passes visit all
+// ranges again.
 func TestIdlePassesVisitFewRanges(t *testing.T) {
 	const ranges = 10 * minIdleScan
 	v := view(t, 3)

@@ -1,6 +1,10 @@
-// Package allocator decides where replicas and leaders go. Its functions depend only on what
-// placement knows of the cluster and on the time. The package does not know how placement learns
-// that, and how nodes carry out what it decides.
+// Package allocator decides on which nodes replicas and leaders are placed. Its decisions depend
+// only on a View of the cluster and on the time passed in. Package placement fills the view from
+// heartbeats and the catalogue, and has the nodes carry out the decisions.
+//
+// Ranges replicated by Raft change their members through learners and joint consensus. Ranges
+// replicated by a chain (CRAQ) have no elections: the allocator acts as their configuration master,
+// and decides each new configuration record.
 package allocator
 
 import (
@@ -13,52 +17,53 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// View is what placement knows of the cluster in a term. NewView makes it.
+// View is placement's picture of the cluster during one term of the system range's leader. Create
+// it with NewView.
 type View struct {
 	Settings
 	Catalogue *catalogue.Memory
 	Since     clock.Mono            // when the term began
-	DeadAfter time.Duration         // how long a living node may be silent
-	Nodes     map[base.NodeID]*Node // that have reported in this term
+	DeadAfter time.Duration         // a node counts as dead after this long without a report
+	Nodes     map[base.NodeID]*Node // the nodes that have reported in this term
 	Moved     map[base.RangeID]Moved
-	// Told has what orderers told of ranges that the catalogue does not know or knows with lower
-	// epochs.
+	// Told holds descriptors that range leaders have reported, and that the catalogue lacks or has
+	// with lower epochs.
 	Told map[base.RangeID]*base.RangeDescriptor
-	// Leases are those of this term. While a node holds one, its replicas of chains answer reads by
-	// themselves.
+	// Leases tracks the node leases granted in this term. While a node holds a lease, its chain
+	// replicas may serve reads locally.
 	Leases *Leases
 	Pasts  ChainPasts
-	// Passing are the ranges that change their protocols.
+	// Passing holds the ranges that are changing their replication protocol.
 	Passing map[base.RangeID]ProtocolChange
 
 	reports          reports
 	tallies          map[base.NodeID]tally
-	dirty            map[base.RangeID]bool // ranges that have something to do, or may have
-	lastHosts        map[base.NodeID]*host // of the last look
-	scanCursor       []byte                // the record at which the next look goes on; nil: the first
-	scanLimit        int                   // how many ranges a look sees besides the open ones, at most
-	nodesChanged     bool                  // nodes or leaders have changed since the last look
-	fastScanLeft     int                   // so many ranges are still to be seen that fast, because something has changed
-	catalogueChanges uint64                // of the catalogue, as of the last look
+	dirty            map[base.RangeID]bool // ranges that may need work; every pass visits them
+	lastHosts        map[base.NodeID]*host // the nodes as the previous pass saw them
+	scanCursor       []byte                // catalogue key at which the scan resumes; nil to start at the beginning
+	scanLimit        int                   // maximum number of ranges that a pass scans besides the dirty ones
+	nodesChanged     bool                  // nodes or leaders have changed since the last pass
+	fastScanLeft     int                   // number of ranges still to scan at full speed after the last change
+	catalogueChanges uint64                // the catalogue's change counter at the last pass
 }
 
-// Node is what a node last reported.
+// Node holds the contents of a node's latest heartbeat.
 type Node struct {
 	LastHeard clock.Mono
-	Knows     base.Timestamp // as of when the node knows the catalogue
+	Knows     base.Timestamp // the catalogue version (a timestamp) that the node has received
 	Process   base.Incarnation
-	Number    uint64 // of the process's report
+	Number    uint64 // sequence number of the process's latest report
 	Capacity  Capacity
-	Stopping  bool // its process ends soon
+	Stopping  bool // the node is shutting down
 
-	holds       map[base.RangeID]bool // ranges of which it has a replica
-	leaders     int                   // replicas that order their ranges
-	active      int                   // replicas that take part in chains
-	bytes       uint64                // of its replicas
-	needsReview map[base.RangeID]bool // ranges of which the node may have another state than the catalogue
+	holds       map[base.RangeID]bool // ranges of which the node has a replica
+	leaders     int                   // number of its replicas that lead their ranges
+	active      int                   // number of its replicas that are active in chains
+	bytes       uint64                // total size of its replicas
+	needsReview map[base.RangeID]bool // ranges whose state on the node may differ from the catalogue
 }
 
-// Capacity is the size of a node's disk and memory, and the free space on the disk, in bytes.
+// Capacity describes a node's hardware resources. Disk and memory sizes are in bytes.
 type Capacity struct {
 	DiskTotal   uint64
 	DiskFree    uint64
@@ -66,57 +71,60 @@ type Capacity struct {
 	CPUs        uint32
 }
 
-// Reserve returns the part of the disk that a node keeps free, in bytes. A node that takes no
-// new data still writes there: flushes, compactions, and the logs of ranges that others order.
+// Reserve returns the number of bytes that a node keeps free on its disk. A node that accepts no
+// new data still needs this space for flushes, compactions, and the logs of ranges that other nodes
+// lead.
 func (c Capacity) Reserve() uint64 {
 	const minReserve, maxReserve = 64 << 20, 1 << 30
 	return min(max(c.DiskTotal/20, minReserve), maxReserve, c.DiskTotal/4)
 }
 
-// Scarce says that only the reserve is left of the disk, or less.
+// Scarce reports whether the node is low on disk space, meaning that less than Reserve is free.
 func (c Capacity) Scarce() bool { return c.DiskFree < c.Reserve() }
 
 // Replica is the state of a replica, as its node reports it.
 type Replica struct {
 	Range       base.RangeID
 	Replica     base.ReplicaID
-	IsLeader    bool           // this replica orders the range's commands
-	Leader      base.ReplicaID // the orderer, as far as this replica knows; 0: unknown
+	IsLeader    bool           // this replica is the Raft leader or the head of the chain
+	Leader      base.ReplicaID // the leader known to this replica; 0 if unknown
 	Term        uint64
 	Applied     uint64
 	Commit      uint64
 	Last        uint64 // last log index
-	Bytes       uint64 // of the range's state on disk
-	Live        uint64 // of its keys and their newest values, or of its events; 0 if unknown
-	ConfigEpoch uint64 // under a chain: of the installed record
+	Bytes       uint64 // size of the range's state on disk
+	Live        uint64 // bytes of the keys and their newest values, or of the events; 0 if unknown
+	ConfigEpoch uint64 // for a chain, the epoch of the installed configuration record
 	SpanEpoch   uint64
 	NextDueMS   int64 // when the range's next event falls due; 0 if none is pending
-	// Next is the protocol by which the range goes on. The replica has reached the end of the log,
-	// and a crash does not undo that. 0: there is no end.
+	// Next is the replication protocol that the range is switching to. It is set once the replica
+	// has durably reached the seal that ends the old protocol's log, and is 0 if the log is not
+	// sealed.
 	Next base.Protocol
-	// Old is the bytes of versions that newer ones have replaced, and Horizon is where the range's
-	// history begins. Both are 0 if unknown, and below command.HistoryLevel.
+	// Old is the size in bytes of superseded MVCC versions, and GCThreshold is the oldest timestamp
+	// that can still be read. Both are 0 if unknown, or if the feature level is below
+	// command.HistoryLevel.
 	Old         uint64
 	GCThreshold base.Timestamp
 
-	// What follows is zero but for replicas of chains.
+	// The remaining fields are set only for chain replicas.
 
-	Active    bool           // it takes part in the installed record; else it is fenced
-	Effective bool           // it has applied the configuration entry of that record
+	Active    bool           // the replica participates in the installed configuration; otherwise it is fenced
+	Effective bool           // the replica has applied the log entry of that configuration
 	Saved     uint64         // the log is durable up to this index
-	EntrySize uint64         // the average of the log's entries, in bytes
-	WaitsFor  base.ReplicaID // the replica that keeps it from going on; itself if its disk saves nothing
-	WaitedMS  uint64         // for how long it has waited
-	Writes    base.Shares    // of the head
+	EntrySize uint64         // mean size of the log entries, in bytes
+	WaitsFor  base.ReplicaID // the replica that blocks this one; its own ID if its disk is stalled
+	WaitedMS  uint64         // how long it has been blocked, in milliseconds
+	Writes    base.Shares    // at the head, the percentage of writes that entered through each member's node
 }
 
-// Alive says whether a node reported lately.
+// Alive reports whether a node has sent a heartbeat within DeadAfter.
 func (v *View) Alive(id base.NodeID, now clock.Mono) bool {
 	n := v.Nodes[id]
 	return n != nil && now.Sub(n.LastHeard) <= v.DeadAfter
 }
 
-// LastHeard says whether all living nodes have reported since then.
+// LastHeard reports whether every live node has sent a heartbeat at or after since.
 func (v *View) LastHeard(since, now clock.Mono) bool {
 	for id, n := range v.Nodes {
 		if n.LastHeard < since && v.Alive(id, now) {
@@ -126,11 +134,10 @@ func (v *View) LastHeard(since, now clock.Mono) bool {
 	return true
 }
 
-// Chained says whether the node has replicas that take part in chains. Only then a lease is of use
-// to it.
+// Chained reports whether the node has active chain replicas. Only such a node needs a lease.
 func (n *Node) Chained() bool { return n.active > 0 }
 
-// alive returns the nodes that reported lately, by id.
+// alive returns the IDs of the live nodes in ascending order.
 func (v *View) alive(now clock.Mono) []base.NodeID {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(v.Nodes)), func(id base.NodeID) bool { return !v.Alive(id, now) })
 }

@@ -14,91 +14,100 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Chain is a chain as its record has it, with what placement knows of its replicas. Next says what
-// record should follow, and Allows what record may follow.
+// Chain is the input for decisions about one replication chain: its current configuration record in
+// the catalogue, combined with the reported state of its replicas. Next chooses the next record,
+// and Allows checks whether a proposed record is safe.
+//
+// The write path consists of the serving and joining replicas, from head to tail. A replica that is
+// evicted from the write path returns through the roles out, syncing, joining and serving.
 type Chain struct {
 	Epoch, Term uint64
-	Members     []Member       // in the chain's order
-	Orphans     []Member       // whose data was given up; they stay in the record until a user names them
-	Unused      base.ReplicaID // no replica ever had this id or a higher one
-	Wanted      int            // replicas that the chain should have
-	// Spare returns a node that can take a new replica; false if there is none.
+	Members     []Member       // in chain order, head first
+	Orphans     []Member       // replicas abandoned by a recovery; kept until a user recovers from or discards them
+	Unused      base.ReplicaID // the lowest replica ID that has never been used
+	Wanted      int            // the target number of replicas
+	// Spare picks a node for a new replica. It returns false if no node is available.
 	Spare func() (base.NodeID, base.InstanceID, bool)
-	Head  base.NodeID    // where the head should be; 0: where it is
-	Tail  base.NodeID    // where the tail should be when the head changes; 0: anywhere
-	Still bool           // the order changed lately, so it stays for a while
-	Move  catalogue.Move // what a user has ordered about a replica; zero if nothing
+	Head  base.NodeID    // the node that should become the head; 0 to keep the current head
+	Tail  base.NodeID    // the node that should become the tail when the head changes; 0 for any
+	Still bool           // the chain was reordered recently, so optional reordering is suspended
+	Move  catalogue.Move // the replica move that a user has requested; zero if none
 }
 
-// Member is a replica of a chain, with what placement knows of it.
+// Member is a replica of a chain, together with its reported state and placement's assessment of
+// it.
 type Member struct {
 	base.ReplicaDescriptor
-	Is        Replica    // as its node reported it last; zero if it did not in this term
-	LastHeard clock.Mono // when its node reported last; 0: not in this term
-	Alive     bool       // its node reports
-	Lapsed    bool       // its node surely holds no lease
-	Lost      string     // why it never comes back, or is not waited for any more; else empty
-	Fails     string     // why it should leave the write path at once; else empty
-	Stops     bool       // it fails because its node ends soon; until then it does all that it should
-	Scarce    bool       // its node has no space to spare on its disk, so it should not be the head
-	Leaves    string     // why others should take its place; else empty
-	Fenced    bool       // it has answered that it takes no part in the chain's epoch, nor in earlier ones
-	// it was put out often lately, so it does not join for a while, unless it would be the second
-	// copy
+	Is        Replica    // the latest reported state; zero if not reported in this term
+	LastHeard clock.Mono // time of its node's latest heartbeat; 0 if none in this term
+	Alive     bool       // its node is sending heartbeats
+	Lapsed    bool       // its node's lease has certainly expired
+	Lost      string     // if not empty, why the replica is considered permanently lost
+	Fails     string     // if not empty, why it must leave the write path immediately
+	Stops     bool       // Fails is set because its node is shutting down; the replica still works until then
+	Scarce    bool       // its node is low on disk space, so it should not be the head
+	Leaves    string     // if not empty, why it should be replaced by a replica on another node
+	Fenced    bool       // it has confirmed that it is inactive in the chain's epoch and all earlier ones
+	// Quiescent is set if the replica was evicted several times recently. It then waits before it
+	// rejoins the write path, unless the chain would otherwise have only one copy of new writes.
 	Quiescent bool
 }
 
-// Decision is the next step of a chain. Without a record it says what the chain waits for, if
-// anything.
+// Decision is the next step for a chain: write a new configuration record, fence a replica, or wait
+// for a node. The zero value means that there is nothing to do.
 type Decision struct {
-	Record *replication.Configuration // to be written; nil: none now
-	// Protocol is that of the record, if the range changes it; else 0.
+	Record *replication.Configuration // the record to write; nil if none should be written yet
+	// Protocol is the replication protocol of the new record if the range is switching protocols,
+	// and 0 otherwise.
 	Protocol base.Protocol
-	// Lapsed are replicas that leave the write path because their nodes hold no leases. They get
-	// none until the outcome of the write is known.
+	// Lapsed lists the replicas that may leave the write path only because their nodes' leases have
+	// expired. Those nodes must not get a new lease until the outcome of writing Record is known.
 	Lapsed []base.ReplicaDescriptor
-	Fence  base.ReplicaDescriptor // to be fenced at the chain's epoch; its id is 0 if there is none
-	Waits  base.NodeID            // for which node the chain waits; 0: none
+	Fence  base.ReplicaDescriptor // the replica to fence at the chain's epoch; zero if none
+	Waits  base.NodeID            // the node that the chain is waiting for; 0 if none
 	Reason string
-	Cause  observe.Cause // the kind of reason that Why gives
+	Cause  observe.Cause // the category of Reason
 }
 
 const (
-	// stallTimeout is how long a replica may keep its neighbour from going on.
+	// stallTimeout is how long a replica may block its neighbour before it is evicted.
 	stallTimeout = time.Second
-	// diskStallTimeout is how long a replica's disk may save nothing while entries wait.
+	// diskStallTimeout is how long a replica's disk may leave entries unsaved before the replica is
+	// evicted.
 	diskStallTimeout = 3 * time.Second
-	// maxJoinLag is how many entries a replica may lack when it joins the write path. Writes wait
-	// until it has them.
+	// maxJoinLag is the number of entries by which a replica may lag when it joins the write path.
+	// Writes block until it has caught up.
 	maxJoinLag = 1024
 )
 
-// change is a kind of change of a chain's members. Each takes what the record should have, and why;
-// nil if nothing is to change.
+// change is one kind of membership change. propose returns the members of the next record and a
+// reason for operators, or nil if this change is not needed.
 type change struct {
 	cause   observe.Cause
 	propose func(*Chain) ([]base.ReplicaDescriptor, string)
 }
 
-// changes are tried in their order.
+// changes is a list of membership changes in priority order.
 type changes []change
 
 var (
-	// repairs keep the writes flowing through replicas that the chain has.
+	// repairs keep writes flowing, using only the replicas that the chain already has.
 	repairs = changes{
 		{observe.Unresponsive, (*Chain).withoutUnresponsive}, {observe.Leaving, (*Chain).handedOver},
 		{observe.Failing, (*Chain).withoutFailing},
 		{observe.Restarted, (*Chain).resumed},
 	}
-	// improvements bring the chain closer to what its policy wants.
+	// improvements bring the chain closer to its replication policy.
 	improvements = changes{
-		{observe.Repaired, (*Chain).promoted}, {observe.Replaced, (*Chain).replaced}, {observe.Unfed, (*Chain).withNewTail},
-		{observe.Command, (*Chain).moved}, {observe.Balance, (*Chain).withPreferredEnds}, {observe.Unresponsive, (*Chain).withoutLostOrphans},
+		{observe.Repaired, (*Chain).promoted}, {observe.Replaced, (*Chain).replaced},
+		{observe.Unfed, (*Chain).withNewTail},
+		{observe.Command, (*Chain).moved}, {observe.Balance, (*Chain).withPreferredEnds},
+		{observe.Unresponsive, (*Chain).withoutLostOrphans},
 	}
 )
 
-// Next returns the next step of a chain. It depends on the record and on reports alone, so a new
-// placement goes on where an earlier one stopped.
+// Next returns the next step for the chain. The step depends only on the record and the reports, so
+// a new placement leader resumes where the previous one stopped.
 func (c *Chain) Next() Decision {
 	if d := repairs.first(c); d.Reason != "" {
 		return d
@@ -106,13 +115,14 @@ func (c *Chain) Next() Decision {
 	return improvements.first(c)
 }
 
-// first returns the first of the changes that a chain needs, unless that waits for its last replica
-// with all data.
+// first returns the decision for the first change in the list that the chain needs. If no serving
+// replica is reachable, no change is safe, and the decision is to wait for one.
 func (list changes) first(c *Chain) Decision {
 	if m := c.awaitedReplica(); m != nil {
 		return Decision{
 			Waits: m.Node,
-			Reason: fmt.Sprintf("node %d has all its data and does not answer; others may lack acknowledged writes",
+			Reason: fmt.Sprintf("node %d has all of the chain's data but is unreachable; the other replicas may lack "+
+				"acknowledged writes",
 				m.Node),
 		}
 	}
@@ -126,8 +136,8 @@ func (list changes) first(c *Chain) Decision {
 	return Decision{}
 }
 
-// decide has a record of these members written. The first of them that has all data becomes the
-// head.
+// decide builds the next record from the members in to. The first member that is serving in both
+// the old and the new record becomes the head.
 func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	head := to[slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
 		m := c.member(r.Replica)
@@ -136,7 +146,7 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	rank := func(r base.ReplicaDescriptor) int {
 		switch {
 		case r.Replica == head.Replica:
-			return 0 // it has all data
+			return 0
 		case r.Role.Writes():
 			return 1
 		}
@@ -151,7 +161,8 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	return c.afterRelease(next, cause)
 }
 
-// nextRecord returns the record that has these members next, in a new term.
+// nextRecord returns a record for the next epoch, in a new term, with the given members and those
+// orphans that are not lost.
 func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *replication.Configuration {
 	for _, m := range orphans {
 		if m.Lost == "" {
@@ -162,13 +173,17 @@ func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *repli
 	return &replication.Configuration{Epoch: c.Epoch + 1, Term: c.Epoch + 1, Members: to}
 }
 
-// afterRelease has a record written once those that leave the write path answer no more reads.
+// afterRelease returns the decision to write next, provided that no replica leaving the write path
+// can still serve reads. Otherwise it returns a decision to fence that replica, or to wait for its
+// lease to expire.
 func (c *Chain) afterRelease(next *replication.Configuration, cause string) Decision {
 	d := Decision{Record: next, Reason: cause}
 	if m := c.blockingReader(next); m != nil && m.Alive && m.Lost == "" {
 		return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Reason: cause}
 	} else if m != nil {
-		return Decision{Waits: m.Node, Reason: cause + ", and may still serve reads for some seconds"}
+		return Decision{
+			Waits: m.Node, Reason: cause + ", and may still serve reads until its lease expires in a few seconds",
+		}
 	}
 	for _, m := range c.leaving(next) {
 		if !m.fenced(c.Epoch) {
@@ -178,8 +193,9 @@ func (c *Chain) afterRelease(next *replication.Configuration, cause string) Deci
 	return d
 }
 
-// awaitedReplica returns the replica that the chain must wait for: one that serves, if none of these
-// reports. Of several it is the one that reported last.
+// awaitedReplica returns the serving replica that the chain must wait for because none of its
+// serving replicas is reporting. Of several, it picks the one that reported most recently. It
+// returns nil if a serving replica is reporting.
 func (c *Chain) awaitedReplica() (last *Member) {
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -196,20 +212,21 @@ func (c *Chain) awaitedReplica() (last *Member) {
 	return last
 }
 
-// withoutUnresponsive puts out the replicas in the write path whose nodes do not report.
+// withoutUnresponsive evicts the replicas in the write path that are lost or whose nodes have
+// stopped reporting.
 func (c *Chain) withoutUnresponsive() ([]base.ReplicaDescriptor, string) {
 	return c.without(func(m *Member) string {
 		switch {
 		case m.Lost != "":
 			return m.Lost
 		case !m.Alive:
-			return fmt.Sprintf("node %d does not answer", m.Node)
+			return fmt.Sprintf("node %d is unreachable", m.Node)
 		}
 		return ""
 	})
 }
 
-// without puts out all replicas in the write path for which there is a reason.
+// without evicts every replica in the write path for which reason returns a non-empty string.
 func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	for i := range c.Members {
@@ -223,15 +240,17 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 	return to, cause
 }
 
-// handedOver makes another replica the head before the present one leaves. In the write path, that
-// one still learns what becomes of the writes that it took.
+// handedOver moves the head role to another replica before the current head leaves. The old head
+// stays in the write path for this step, so that it learns the outcome of the writes that it
+// accepted.
 func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 	head := c.head()
 	if !head.Stops && head.Leaves == "" && (!head.Scarce || head.Fails != "") || !head.effective(c.Epoch) {
 		return nil, ""
 	}
 	i := slices.IndexFunc(c.Members, func(m Member) bool {
-		return m.Role == base.RoleServing && m.effective(c.Epoch) && m.Fails+m.Leaves == "" && !m.Scarce && !m.diskStalled()
+		return m.Role == base.RoleServing && m.effective(c.Epoch) && m.Fails+m.Leaves == "" &&
+			!m.Scarce && !m.diskStalled()
 	})
 	if i < 0 {
 		return nil, ""
@@ -241,8 +260,8 @@ func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 		noSpace(head.Node))
 }
 
-// withoutFailing puts out a replica that holds up the others, or that should serve no more. If the
-// others cannot do without it, the neighbour that it does not reach goes instead.
+// withoutFailing evicts one replica that blocks the others or should stop serving. If the chain
+// cannot spare that replica, the neighbour that cannot reach it is evicted instead.
 func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	for i := len(c.Members) - 1; i >= 0; i-- {
 		m := &c.Members[i]
@@ -265,22 +284,24 @@ func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// canSpare says whether another replica that has all data goes on without this one.
+// canSpare reports whether the chain has a healthy serving replica other than m.
 func (c *Chain) canSpare(m *Member) bool {
 	return slices.ContainsFunc(c.Members, func(o Member) bool {
-		return o.Role == base.RoleServing && o.reporting() && o.Fails == "" && !o.diskStalled() && o.Replica != m.Replica
+		return o.Role == base.RoleServing && o.reporting() && o.Fails == "" && !o.diskStalled() &&
+			o.Replica != m.Replica
 	})
 }
 
-// failure says why a replica should leave the write path at once, and which neighbour says so, if
-// any; empty if it should not. A neighbour's word counts only if the replica's own node has
-// reported since: else that is dead or restarts.
+// failure returns the reason why m must leave the write path immediately, or "" if it need not. If
+// the reason is that m blocks a neighbour, failure also returns that neighbour. A neighbour's
+// complaint counts only if m's node was still reporting after the stall began. Otherwise that node
+// is dead or restarting, which other changes handle.
 func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	switch {
 	case m.Fails != "":
 		return m.Fails, nil
 	case m.diskStalled():
-		return fmt.Sprintf("the disk of node %d saves nothing", m.Node), nil
+		return fmt.Sprintf("the disk of node %d is stalled", m.Node), nil
 	case !m.Is.Active || m.Is.ConfigEpoch != c.Epoch:
 		return "", nil
 	}
@@ -289,16 +310,18 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 		switch waited := o.waited(); {
 		case !o.Role.Writes() || !o.reporting() || !o.Is.Active || o.Is.ConfigEpoch != c.Epoch ||
 			o.Is.WaitsFor != m.Replica:
-		case m.Is.WaitsFor != 0 && m.Is.WaitsFor != o.Replica && m.Is.WaitsFor != m.Replica: // it cannot help it
+		case m.Is.WaitsFor != 0 && m.Is.WaitsFor != o.Replica && m.Is.WaitsFor != m.Replica:
+			// m is itself blocked by a third replica
 		case o.Replica != m.Replica && waited >= stallTimeout && m.LastHeard.Sub(o.LastHeard)+waited >= stallTimeout:
-			return fmt.Sprintf("node %d does not reach node %d", o.Node, m.Node), o
+			return fmt.Sprintf("node %d cannot reach node %d", o.Node, m.Node), o
 		}
 	}
 	return "", nil
 }
 
-// resumed returns the same members if one of them has started: only a new record makes it active.
-// The replicas of a new chain become active together.
+// resumed returns an unchanged member list if a member has restarted, because a restarted replica
+// stays inactive until it receives a new record. It waits until the whole write path is reporting,
+// so the replicas of a new chain become active together.
 func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	if slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role.Writes() && !m.reporting() }) {
 		return nil, ""
@@ -311,7 +334,8 @@ func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// promoted gives replicas the next role, for which they have the data by now.
+// promoted advances each replica that has caught up far enough to its next role: from out to
+// syncing, from syncing to joining, or from joining to serving.
 func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	commit := c.commit()
@@ -326,9 +350,9 @@ func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 			r.Role, cause = base.RoleSyncing, fmt.Sprintf("node %d is back", m.Node)
 		case m.Role == base.RoleSyncing && active && !c.inBackoff(m) && m.Is.WaitsFor == 0 && m.Is.Commit > 0 &&
 			m.Is.Commit+maxJoinLag >= commit:
-			r.Role, cause = base.RoleJoining, fmt.Sprintf("node %d has almost all data", m.Node)
+			r.Role, cause = base.RoleJoining, fmt.Sprintf("node %d has almost caught up", m.Node)
 		case m.Role == base.RoleJoining && m.effective(c.Epoch):
-			r.Role, cause = base.RoleServing, fmt.Sprintf("node %d has all data", m.Node)
+			r.Role, cause = base.RoleServing, fmt.Sprintf("node %d has caught up", m.Node)
 		}
 	}
 	if cause == "" {
@@ -337,8 +361,9 @@ func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 	return to, cause
 }
 
-// inBackoff says whether a replica that was put out often waits before it joins. That keeps the others
-// fast, but never leaves all writes on one disk.
+// inBackoff reports whether a frequently evicted replica must wait before it rejoins. The delay
+// keeps a flapping replica from slowing the others down. It does not apply if new writes would be
+// stored on only one disk.
 func (c *Chain) inBackoff(m *Member) bool {
 	copies := 0
 	for i := range c.Members {
@@ -349,7 +374,8 @@ func (c *Chain) inBackoff(m *Member) bool {
 	return m.Quiescent && (copies > 1 || plant.On(plant.RestsAsSecond))
 }
 
-// replaced takes out a replica that others do without, or adds one that is missing.
+// replaced removes a replica that is lost or no longer needed. If there is none and the chain is
+// below its target, it adds a syncing replica on a spare node.
 func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 	stay, serve := c.staying(), 0
 	for i := range c.Members {
@@ -373,11 +399,11 @@ func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 	return append(c.replicas(), base.ReplicaDescriptor{
 			Node: node, Instance: instance, Replica: c.Unused, Role: base.RoleSyncing,
 		}),
-		fmt.Sprintf("it has %d replicas of %d", stay, c.Wanted)
+		fmt.Sprintf("it has %d of %d replicas", stay, c.Wanted)
 }
 
-// withNewTail makes another replica the tail if the present one does not reach a replica that it should
-// feed.
+// withNewTail makes another replica the tail if the current tail cannot reach a syncing replica,
+// which receives its data from the tail.
 func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 	tail := c.Members[0]
 	for _, m := range c.Members {
@@ -393,14 +419,15 @@ func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 		for i := len(c.Members) - 1; i >= 0; i-- {
 			if o := &c.Members[i]; o.Role == base.RoleServing && o.reporting() && o.Replica != tail.Replica {
 				return append(slices.Delete(c.replicas(), i, i+1),
-					o.ReplicaDescriptor), fmt.Sprintf("node %d does not reach node %d", tail.Node, m.Node)
+					o.ReplicaDescriptor), fmt.Sprintf("node %d cannot reach node %d", tail.Node, m.Node)
 			}
 		}
 	}
 	return nil, ""
 }
 
-// withPreferredEnds makes another replica the head once all others are whole.
+// withPreferredEnds reorders the chain so that c.Head becomes the head and c.Tail the tail. It does
+// so only while every member is serving and reporting.
 func (c *Chain) withPreferredEnds() ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == c.Head })
 	if i <= 0 || c.Still || slices.ContainsFunc(c.Members, func(m Member) bool {
@@ -416,7 +443,8 @@ func (c *Chain) withPreferredEnds() ([]base.ReplicaDescriptor, string) {
 	return to, fmt.Sprintf("node %d should be the head", c.Head)
 }
 
-// withoutLostOrphans strikes off orphans that have lost their data.
+// withoutLostOrphans requests a new record if an orphan has lost its data. nextRecord then omits
+// that orphan.
 func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	for _, m := range c.Orphans {
 		if m.Lost != "" {
@@ -426,8 +454,8 @@ func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// commit returns up to which index the log is committed, as far as placement knows. The tail is the
-// first to know.
+// commit returns the highest commit index reported by a replica in the write path. The tail is the
+// first to advance it.
 func (c *Chain) commit() (commit uint64) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role.Writes() {
@@ -437,7 +465,7 @@ func (c *Chain) commit() (commit uint64) {
 	return commit
 }
 
-// replicas returns the chain's replicas as its record has them.
+// replicas returns a copy of the members in the chain's current record, without orphans.
 func (c *Chain) replicas() []base.ReplicaDescriptor {
 	list := make([]base.ReplicaDescriptor, len(c.Members), len(c.Members)+1)
 	for i := range c.Members {
@@ -451,7 +479,7 @@ func (c *Chain) head() *Member {
 	return &c.Members[slices.IndexFunc(c.Members, func(m Member) bool { return m.Role.Writes() })]
 }
 
-// member returns a replica of the chain; nil if it is none.
+// member returns the member with the given ID, or nil if there is none.
 func (c *Chain) member(id base.ReplicaID) *Member {
 	for i := range c.Members {
 		if c.Members[i].Replica == id {
@@ -461,24 +489,26 @@ func (c *Chain) member(id base.ReplicaID) *Member {
 	return nil
 }
 
-// reporting says whether placement hears of a replica.
+// reporting reports whether the replica is not lost and appears in the heartbeats of a live node.
 func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Is.Replica == m.Replica }
 
-// waited returns for how long a replica had waited for Is.WaitsFor when it reported.
+// waited returns how long the replica had been blocked by Is.WaitsFor at the time of its report.
 func (m *Member) waited() time.Duration { return time.Duration(m.Is.WaitedMS) * time.Millisecond }
 
-// diskStalled says whether a replica's disk saves nothing, by its own word.
+// diskStalled reports whether the replica has reported that its own disk has been stalled for at
+// least diskStallTimeout.
 func (m *Member) diskStalled() bool {
 	return m.Is.WaitsFor == m.Replica && m.waited() >= diskStallTimeout
 }
 
-// fenced says whether a replica takes no part in an epoch, nor in earlier ones, by its own word.
+// fenced reports whether the replica has confirmed that it is inactive in epoch and all earlier
+// epochs.
 func (m *Member) fenced(epoch uint64) bool {
 	return m.Fenced || m.Is.Replica == m.Replica && !m.Is.Active && m.Is.ConfigEpoch >= epoch
 }
 
-// effective says whether a replica has applied everything up to the configuration entry of an
-// epoch.
+// effective reports whether the replica is active in epoch and has applied the log up to that
+// epoch's configuration entry.
 func (m *Member) effective(epoch uint64) bool {
 	return m.reporting() && m.Is.Active && m.Is.Effective && m.Is.ConfigEpoch == epoch
 }

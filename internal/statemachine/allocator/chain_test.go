@@ -66,7 +66,7 @@ func (c *Chain) silence(ids ...base.ReplicaID) {
 func (c *Chain) stop(ids ...base.ReplicaID) {
 	for _, id := range ids {
 		m := c.member(id)
-		m.Stops, m.Fails = true, fmt.Sprintf("node %d stops", m.Node)
+		m.Stops, m.Fails = true, fmt.Sprintf("node %d is shutting down", m.Node)
 	}
 }
 
@@ -98,13 +98,14 @@ func TestChainSteps(t *testing.T) {
 	}{
 		{"all is well", "1 2 3", func(*Chain) {}, ""},
 
-		{"the tail is silent", "1 2 3", func(c *Chain) { c.silence(3) }, "1 2 3- in term 5: node 13 does not answer"},
-		{"the head is silent", "1 2+ 3", func(c *Chain) { c.silence(1) }, "3 2+ 1- in term 8: node 11 does not answer"},
+		{"the tail is silent", "1 2 3", func(c *Chain) { c.silence(3) }, "1 2 3- in term 5: node 13 is unreachable"},
+		{"the head is silent", "1 2+ 3", func(c *Chain) { c.silence(1) }, "3 2+ 1- in term 8: node 11 is unreachable"},
 		{"it may hold a lease", "1 2 3", func(c *Chain) { c.silence(3); c.member(3).Lapsed = false },
-			"wait for 13: node 13 does not answer, and may still serve reads for some seconds"},
-		{"two are silent", "1 2 3", func(c *Chain) { c.silence(1, 2) }, "3 1- 2- in term 8: node 12 does not answer"},
+			"wait for 13: node 13 is unreachable, and may still serve reads until its lease expires in a few seconds"},
+		{"two are silent", "1 2 3", func(c *Chain) { c.silence(1, 2) }, "3 1- 2- in term 8: node 12 is unreachable"},
 		{"the last one with all data is silent", "1 2+ 3-", func(c *Chain) { c.silence(1) },
-			"wait for 11: node 11 has all its data and does not answer; others may lack acknowledged writes"},
+			"wait for 11: node 11 has all of the chain's data but is unreachable; " +
+				"the other replicas may lack acknowledged writes"},
 		{"one has lost its stores", "1 2", func(c *Chain) {
 			c.member(2).Lost, c.member(2).Lapsed = "node 12 has lost its stores", true
 		}, "1 2- in term 5: node 12 has lost its stores"},
@@ -122,7 +123,7 @@ func TestChainSteps(t *testing.T) {
 
 		{"a neighbour does not reach one", "1 2 3", func(c *Chain) {
 			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1000
-		}, "fence 2: node 11 does not reach node 12"},
+		}, "fence 2: node 11 cannot reach node 12"},
 		{"one waits for a neighbour that waits itself", "1 2 3", func(c *Chain) {
 			c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 2, 2000
 			c.member(2).Is.WaitsFor, c.member(2).Is.WaitedMS = 1, 500
@@ -131,17 +132,17 @@ func TestChainSteps(t *testing.T) {
 		{"neighbours blame each other", "1 2 3", func(c *Chain) {
 			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1000
 			c.member(2).Is.WaitsFor, c.member(2).Is.WaitedMS = 1, 1000
-		}, "fence 2: node 11 does not reach node 12"},
+		}, "fence 2: node 11 cannot reach node 12"},
 		{"it died before it could say more", "1 2 3", func(c *Chain) {
 			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1500
 			c.member(2).LastHeard = minute.Add(-time.Second)
 		}, ""},
 		{"a disk saves nothing", "1 2 3", func(c *Chain) {
 			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 1, 3000
-		}, "fence 1: the disk of node 11 saves nothing"},
+		}, "fence 1: the disk of node 11 is stalled"},
 		{"one saves nothing since before the record", "1 2 3", func(c *Chain) {
 			c.member(2).Is = Replica{Replica: 2, ConfigEpoch: 6, WaitsFor: 2, WaitedMS: 3000}
-		}, "fence 2: the disk of node 12 saves nothing"},
+		}, "fence 2: the disk of node 12 is stalled"},
 		{"all disks save nothing", "1 2", func(c *Chain) {
 			for i := range c.Members {
 				c.Members[i].Is.WaitsFor, c.Members[i].Is.WaitedMS = c.Members[i].Replica, 3000
@@ -151,19 +152,19 @@ func TestChainSteps(t *testing.T) {
 			c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 3, 3000
 		}, ""},
 		{"it has answered", "1 2 3", func(c *Chain) {
-			c.member(1).Fails, c.member(1).Fenced = "the disk of node 11 saves nothing", true
-		}, "2 3 1- in term 8: the disk of node 11 saves nothing"},
+			c.member(1).Fails, c.member(1).Fenced = "the disk of node 11 is stalled", true
+		}, "2 3 1- in term 8: the disk of node 11 is stalled"},
 		{"the last one with all data fails", "1 2+", func(c *Chain) {
-			c.member(1).Fails = "node 11 stops"
-		}, "1 2 in term 5: node 12 has all data"},
+			c.member(1).Fails = "node 11 is shutting down"
+		}, "1 2 in term 5: node 12 has caught up"},
 
 		{"one has little space", "1 2 3", func(c *Chain) { c.fill(3) },
-			"fence 3: node 13 has no space to spare on its disk"},
+			"fence 3: node 13 is low on disk space"},
 		{"all have little space", "1 2 3", func(c *Chain) { c.fill(1, 2, 3) },
-			"fence 1: node 11 has no space to spare on its disk"},
+			"fence 1: node 11 is low on disk space"},
 		{"the second copy has little space", "1 2 3-", func(c *Chain) { c.silence(3); c.fill(2) }, ""},
 		{"the head has little space, and is one of two", "1 2", func(c *Chain) { c.fill(1) },
-			"2 1 in term 8: node 11 has no space to spare on its disk"},
+			"2 1 in term 8: node 11 is low on disk space"},
 		{"one with little space is back", "1 2 3-", func(c *Chain) { c.fill(3) }, ""},
 		{"it would be the second copy", "1 3-", func(c *Chain) { c.fill(3) }, "1 3~ in term 5: node 13 is back"},
 
@@ -172,22 +173,22 @@ func TestChainSteps(t *testing.T) {
 			"1 in term 5: node 12 is drained"},
 		{"one has almost all data", "1 2+ 3~", func(c *Chain) {
 			c.member(3).Is.Commit, c.member(2).Is.Effective = 3976, false
-		}, "1 2+ 3+ in term 5: node 13 has almost all data"},
+		}, "1 2+ 3+ in term 5: node 13 has almost caught up"},
 		{"one lacks much", "1 2~", func(c *Chain) { c.member(2).Is.Commit = 3975 }, ""},
 		{"one was put out often", "1 2 3~", func(c *Chain) { c.member(3).Quiescent = true }, ""},
 		{"it would be the second copy", "1 2~", func(c *Chain) { c.member(2).Quiescent = true },
-			"1 2+ in term 5: node 12 has almost all data"},
+			"1 2+ in term 5: node 12 has almost caught up"},
 		{"it would be the second copy that answers", "1 2- 3~", func(c *Chain) {
 			c.silence(2)
 			c.member(3).Quiescent = true
-		}, "1 3+ 2- in term 5: node 13 has almost all data"},
-		{"one has all data", "1 2+", func(*Chain) {}, "1 2 in term 5: node 12 has all data"},
+		}, "1 3+ 2- in term 5: node 13 has almost caught up"},
+		{"one has all data", "1 2+", func(*Chain) {}, "1 2 in term 5: node 12 has caught up"},
 		{"it had, in an earlier record", "1 2+", func(c *Chain) { c.member(2).Is.ConfigEpoch = 6 }, ""},
 
 		{"one is missing, and no node is free", "1 2", func(c *Chain) { c.Wanted = 3 }, ""},
 		{"one is missing", "1 2", func(c *Chain) {
 			c.Wanted, c.Spare = 3, func() (base.NodeID, base.InstanceID, bool) { return 14, 1, true }
-		}, "1 2 9~ in term 5: it has 2 replicas of 3"},
+		}, "1 2 9~ in term 5: it has 2 of 3 replicas"},
 		{"one is gone", "1 2-", func(c *Chain) {
 			c.silence(2)
 			c.member(2).Lost = "node 12 is gone"
@@ -199,21 +200,21 @@ func TestChainSteps(t *testing.T) {
 		{"the head is to leave", "1 2 3", func(c *Chain) { c.member(1).Leaves = "node 11 is drained" },
 			"2 1 3 in term 8: node 11 is drained"},
 
-		{"one stops", "1 2 3", func(c *Chain) { c.stop(3) }, "fence 3: node 13 stops"},
+		{"one stops", "1 2 3", func(c *Chain) { c.stop(3) }, "fence 3: node 13 is shutting down"},
 		{"it has answered", "1 2 3", func(c *Chain) { c.stop(3); c.member(3).Fenced = true },
-			"1 2 3- in term 5: node 13 stops"},
+			"1 2 3- in term 5: node 13 is shutting down"},
 		{"it is out, and has not ended yet", "1 2 3-", func(c *Chain) { c.stop(3) }, ""},
-		{"the head stops", "1 2+ 3", func(c *Chain) { c.stop(1) }, "3 1 2+ in term 8: node 11 stops"},
+		{"the head stops", "1 2+ 3", func(c *Chain) { c.stop(1) }, "3 1 2+ in term 8: node 11 is shutting down"},
 		{"the head stops and has not got the record yet", "1 2 3", func(c *Chain) {
 			c.stop(1)
 			c.member(1).Is.Active, c.member(1).Is.ConfigEpoch = false, 6
-		}, "fence 1: node 11 stops"},
+		}, "fence 1: node 11 is shutting down"},
 		{"the last one with all data stops", "1 2~", func(c *Chain) { c.stop(1); c.member(2).Is.Commit = 1 }, ""},
 		{"all stop", "1 2", func(c *Chain) { c.stop(1, 2) }, ""},
 
 		{"the tail does not reach one that it feeds", "1 2 3~", func(c *Chain) {
 			c.member(3).Is.Commit, c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 0, 2, 1000
-		}, "2 1 3~ in term 8: node 12 does not reach node 13"},
+		}, "2 1 3~ in term 8: node 12 cannot reach node 13"},
 		{"the head should be elsewhere", "1 2 3", func(c *Chain) { c.Head = 12 },
 			"2 1 3 in term 8: node 12 should be the head"},
 		{"it moved a moment ago", "1 2 3", func(c *Chain) { c.Head, c.Still = 12, true }, ""},
@@ -226,7 +227,7 @@ func TestChainSteps(t *testing.T) {
 			t.Errorf("%s: %q, want %q", x.what, d, x.want)
 		}
 		if n := Unavailable([]ChainStep{{Chain: c}}); n == 1 != strings.HasSuffix(x.want,
-			"others may lack acknowledged writes") {
+			"the other replicas may lack acknowledged writes") {
 			t.Errorf("%s: %d chains count as unavailable", x.what, n)
 		}
 		if d.Record != nil {
@@ -247,13 +248,13 @@ func TestChainRules(t *testing.T) {
 		{"not the next one", "1 2", "1 2", func(_ *Chain, next *replication.Configuration) {
 			next.Epoch++
 		}, "cannot follow"},
-		{"A: no head", "1 2", "1- 2-", nil, "no replica left"},
+		{"A: no head", "1 2", "1- 2-", nil, "without a serving replica"},
 		{"A: a head that may lack data", "1 2+", "2 1", func(_ *Chain, next *replication.Configuration) {
 			next.Term = 8
 		}, "may lack data"},
 		{"A: nobody with all data answers", "1 2", "1 2", func(c *Chain, _ *replication.Configuration) {
 			c.silence(1, 2)
-		}, "answers now"},
+		}, "no reachable replica"},
 		{"A: the last one with all data goes", "1 2+", "2 1-", func(_ *Chain, next *replication.Configuration) {
 			next.Term = 8
 		}, "may lack data"},
@@ -266,20 +267,20 @@ func TestChainRules(t *testing.T) {
 			c.member(2).Is.Active, c.member(2).Is.ConfigEpoch = false, 6
 		}, "may still serve reads"},
 		{"C: one joins", "1 2~", "1 2+", nil, ""},
-		{"C: one serves at once", "1 2~", "1 2", nil, "has not got all data"},
+		{"C: one serves at once", "1 2~", "1 2", nil, "has not caught up"},
 		{"C: one serves", "1 2+", "1 2", nil, ""},
 		{"C: one serves too early", "1 2+", "1 2", func(c *Chain, _ *replication.Configuration) {
 			c.member(2).Is.Effective = false
-		}, "has not got all data"},
-		{"C: one joins with old data", "1 2-", "1 2+", nil, "has not got all data"},
+		}, "has not caught up"},
+		{"C: one joins with old data", "1 2-", "1 2+", nil, "has not caught up"},
 		{"C: a new one", "1", "1 9~", nil, ""},
-		{"C: a new one serves", "1", "1 9", nil, "begins without data"},
-		{"C: a former one returns", "1", "1 8~", nil, "begins without data"},
+		{"C: a new one serves", "1", "1 9", nil, "start in the role syncing"},
+		{"C: a former one returns", "1", "1 8~", nil, "start in the role syncing"},
 		{"two on a node", "1 2", "1 2 2", nil, "twice"},
 		{"one moves", "1 2", "1 2", func(_ *Chain, next *replication.Configuration) {
 			next.Members[1].Node = 20
 		}, "another node"},
-		{"D: another head in the old term", "1 2", "2 1", nil, "cannot order in term 5"},
+		{"D: another head in the old term", "1 2", "2 1", nil, "cannot lead in term 5"},
 		{"D: another head", "1 2", "2 1", func(_ *Chain, next *replication.Configuration) { next.Term = 8 }, ""},
 	} {
 		c, next := chained(x.chain), recorded(x.next)
@@ -296,7 +297,7 @@ func TestChainRules(t *testing.T) {
 	}
 }
 
-// Steps that were taken lately have their say in the next ones.
+// A chain's recent steps influence its next ones.
 func TestChainPast(t *testing.T) {
 	var p ChainPast
 	c := chained("1 2")
@@ -310,7 +311,7 @@ func TestChainPast(t *testing.T) {
 	}
 	p.Fenced(2, 7)
 	p.Recall(c, minute)
-	if d := c.Next(); d.String() != "1 2- in term 5: node 11 does not reach node 12" || len(d.Lapsed) != 0 {
+	if d := c.Next(); d.String() != "1 2- in term 5: node 11 cannot reach node 12" || len(d.Lapsed) != 0 {
 		t.Errorf("once it is fenced: %v", d)
 	}
 	for i := range flapEvictions {

@@ -10,39 +10,42 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// position returns the move by which a new replica takes its position once it has all data; nil if
-// it stays the last.
+// position returns the move that puts the new replica at the requested position once it has caught
+// up, or nil if the replica should stay at the tail. moves is true if the range already has a move
+// in progress.
 func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.Move, error) {
 	last := len(writePath(new(replication.ConfigurationOf(d)))) + 1
 	switch {
 	case o.At == 0:
 		return nil, nil
 	case int(o.At) > last:
-		return nil, fault.New(fault.Invalid, "the chain has no position %d", o.At).WithRemedy("use 1 to %d", last)
+		return nil, fault.New(fault.Invalid, "the chain has no position %d",
+			o.At).WithRemedy("use a position from 1 to %d", last)
 	case moves:
 		return nil, fault.New(fault.Unavailable, "another replica of range %d is moving",
-			d.Range).WithRemedy("wait until it has its place: see almanac cluster operators")
+			d.Range).WithRemedy("wait until that move finishes: see almanac cluster operators")
 	}
 	return &catalogue.Move{Range: d.Range, To: o.Nodes[0], Position: o.At}, nil
 }
 
-// extended adds a replica on a node. If the chain has as many as it should, it should have one more
-// from then on.
+// extended adds a replica on a node. If the chain is already at its target number of replicas, the
+// target rises by one.
 func (c *Chain) extended(on *host) (next Decision, err error) {
 	if len(c.Members) >= base.MaxChain {
-		return next, fault.New(fault.Invalid, "the chain has %d replicas, and more are not allowed",
-			len(c.Members)).WithRemedy("remove one first")
+		return next, fault.New(fault.Invalid, "the chain already has %d replicas, which is the maximum",
+			len(c.Members)).WithRemedy("remove a replica first")
 	}
 	c.Wanted = max(c.Wanted, c.staying()+1)
 	to := append(c.replicas(), base.ReplicaDescriptor{
 		Node: on.id, Instance: on.instance, Replica: c.Unused, Role: base.RoleSyncing,
 	})
-	next = c.decide(to, fmt.Sprintf("a user wants a replica on node %d", on.id))
+	next = c.decide(to, fmt.Sprintf("a user requested a replica on node %d", on.id))
 	return next, c.Allows(next.Record)
 }
 
-// positioned returns the replicas of a chain with one at the position where a user wants it; nil if
-// it does not serve yet, or stands there. A chain that has become shorter has it last.
+// positioned returns the members with the replica on m.To moved to the requested position. It
+// returns nil if that replica is not serving yet or is already in place. If the write path has
+// become shorter than the position, the replica goes to its end.
 func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaDescriptor {
 	i := slices.IndexFunc(list, func(r base.ReplicaDescriptor) bool {
 		return r.Node == m.To && r.Role == base.RoleServing
@@ -60,24 +63,25 @@ func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaD
 	return slices.Insert(slices.Delete(slices.Clone(list), i, i+1), at, list[i])
 }
 
-// shortened takes out the replica on a node, and the chain should have one less from then on. A
-// head hands over first.
+// shortened removes the replica on a node and lowers the chain's target by one. If that replica is
+// the head, the returned step only moves the head role, and a further step removes it.
 func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decision, err error) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == on })
 	if _, there := d.ReplicaOn(on); !there {
 		return next, notOn(d, on)
 	} else if i < 0 {
 		return next, fault.New(fault.Invalid, "the replica of range %d on node %d is an orphan",
-			d.Range, on).WithRemedy("almanac cluster chain discard destroys it")
+			d.Range, on).WithRemedy("destroy it with almanac cluster chain discard")
 	}
 	m := &c.Members[i]
 	if !slices.ContainsFunc(c.Members, func(o Member) bool {
 		return o.Role == base.RoleServing && o.reporting() && o.Node != on
 	}) {
-		return next, fault.New(fault.Invalid, "no other node surely has all data of range %d and answers", d.Range).
-			WithRemedy("wait until another one serves: see almanac cluster chains")
+		return next, fault.New(fault.Invalid,
+			"cannot remove the replica: no other reachable node is known to have all data of range %d", d.Range).
+			WithRemedy("wait until another replica is serving: see almanac cluster chains")
 	}
-	cause := fmt.Sprintf("a user wants no replica on node %d", on)
+	cause := fmt.Sprintf("a user requested the removal of the replica on node %d", on)
 	if m.Lost+m.Leaves == "" {
 		m.Leaves = cause
 		if to, _ := c.handedOver(); m == c.head() && to != nil {
@@ -88,7 +92,7 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 	return c.decide(slices.Delete(c.replicas(), i, i+1), cause), nil
 }
 
-// moved gives a replica the position that a user wants.
+// moved puts a replica at the chain position that a user has requested.
 func (c *Chain) moved() ([]base.ReplicaDescriptor, string) {
 	return positioned(c.replicas(), c.Move), moveReason(c.Move)
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A chain keeps the number of replicas that a user gave it, until that is what its policy says.
+// A chain keeps the replica count that a user set, until that count equals its policy's.
 func TestChainKeepsRequestedLength(t *testing.T) {
 	v := view(t, 5, 1, 2, 3, 4)
 	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3})
@@ -111,10 +111,10 @@ func TestChainKeepsRequestedLength(t *testing.T) {
 		on   base.NodeID
 		want string
 	}{
-		{ExtendChain, d.Replicas[0].Node, "already"}, {ExtendChain, 5, "does not answer"},
+		{ExtendChain, d.Replicas[0].Node, "already"}, {ExtendChain, 5, "is unreachable"},
 		{ExtendChain, 9, "no node 9"},
 		{ShortenChain, 1, "no replica on node 1"},
-		{ShortenChain, d.Replicas[0].Node, "no other node surely has all data"},
+		{ShortenChain, d.Replicas[0].Node, "no other reachable node is known to have all data"},
 	} {
 		_, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: x.do, Nodes: []base.NodeID{x.on}})
 		if !slices.Contains([]fault.Kind{fault.Invalid, fault.NotFound}, fault.KindOf(err)) ||

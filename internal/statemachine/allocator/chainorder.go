@@ -8,31 +8,34 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// ChainOrder is a change of a chain that a user wants.
+// ChainOrder is a user's request to change a chain.
 type ChainOrder struct {
 	Range base.RangeID
 	Do    ChainVerb
-	Nodes []base.NodeID // to reorder: all of the write path, the new head first; else the one that the change is about
-	// to extend: the position that the new replica gets once it has all data, 1 for the head; 0:
-	// the last
+	// Nodes lists the whole write path, new head first, for ReorderChain. For the other verbs it
+	// holds the one node that the change applies to.
+	Nodes []base.NodeID
+	// At is, for ExtendChain, the position that the new replica takes once it has caught up: 1 for
+	// the head, or 0 for the tail.
 	At    uint8
-	Loses bool // acknowledged writes may be lost
-	Dry   bool // only say what would happen
+	Loses bool // the user accepts that acknowledged writes may be lost
+	Dry   bool // dry run: only report what would happen
 }
 
-// ChainVerb says what becomes of a chain. On the wire; never renumber.
+// ChainVerb is the kind of change that a ChainOrder requests. The values are sent on the wire;
+// never renumber them.
 type ChainVerb uint8
 
 const (
-	ReorderChain ChainVerb = iota + 1 // its write path gets another order
-	RecoverChain                      // it goes on with the data of one replica alone
-	DiscardChain                      // an orphan of it is destroyed
-	ExtendChain                       // another node gets a replica
-	ShortenChain                      // a node has no replica any more
+	ReorderChain ChainVerb = iota + 1 // change the order of the write path
+	RecoverChain                      // continue from the data of a single replica
+	DiscardChain                      // destroy an orphaned replica
+	ExtendChain                       // add a replica on a node
+	ShortenChain                      // remove the replica on a node
 )
 
-// Order returns the next step towards what a user wants of a chain, and what the chain loses by it,
-// in words. The step has no reason if nothing is left to do.
+// Order returns the next step for a user's request to change a chain. If the step can lose data,
+// loses describes the loss for the user. The step's Reason is empty if nothing is left to do.
 func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	d, err := chainRange(p.View, o.Range)
 	if err != nil {
@@ -40,7 +43,7 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	}
 	if p.reports.next(d) != 0 && o.Do != RecoverChain && o.Do != DiscardChain {
 		return s, "", fault.New(fault.Unavailable, "range %d is changing its protocol",
-			o.Range).OnRange(o.Range).WithRemedy("try again in a moment")
+			o.Range).OnRange(o.Range).WithRemedy("retry in a moment")
 	}
 	s = ChainStep{Range: o.Range, Chain: p.chain(p.visit(d, p.now)), Target: d.Target}
 	switch o.Do {
@@ -83,17 +86,18 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	return s, loses, nil
 }
 
-// reordered gives the write path another order.
+// reordered returns the step that puts the write path in the order given by nodes.
 func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	to, err := c.inOrder(nodes)
 	if err != nil || slices.Equal(to, c.replicas()) {
 		return next, err
 	}
-	next = c.decide(to, "a user wants this order")
+	next = c.decide(to, "a user requested this chain order")
 	return next, c.Allows(next.Record)
 }
 
-// inOrder returns the chain's replicas with its write path in another order.
+// inOrder returns the chain's members with the write path in the order given by nodes, followed by
+// the other members.
 func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err error) {
 	var path []base.NodeID
 	rest := c.replicas()
@@ -104,26 +108,26 @@ func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err e
 	}
 	reject := func(format string, v ...any) error {
 		return fault.New(fault.Invalid, format, v...).
-			WithRemedy("name each node of the write path once, the new head first; now it is %v", path)
+			WithRemedy("list each node of the write path once, the new head first; the current order is %v", path)
 	}
 	for i, n := range nodes {
 		at := slices.IndexFunc(rest, func(r base.ReplicaDescriptor) bool { return r.Node == n })
 		switch {
 		case slices.Contains(nodes[:i], n):
-			return nil, reject("node %d is named twice", n)
+			return nil, reject("node %d is listed twice", n)
 		case at < 0 || !rest[at].Role.Writes():
-			return nil, reject("the chain's writes do not pass through node %d", n)
+			return nil, reject("node %d is not in the chain's write path", n)
 		case i == 0 && rest[at].Role != base.RoleServing:
 			return nil, reject("node %d may lack data, so it cannot be the head yet", n)
 		case i == 0 && !c.member(rest[at].Replica).reporting():
-			return nil, reject("node %d does not answer, so it cannot be the head", n)
+			return nil, reject("node %d is unreachable, so it cannot be the head", n)
 		}
 		to = append(to, rest[at])
 		rest = slices.Delete(rest, at, at+1)
 	}
 	for _, r := range rest {
 		if r.Role.Writes() {
-			return nil, reject("node %d is missing", r.Node)
+			return nil, reject("node %d is in the write path but missing from the list", r.Node)
 		}
 	}
 	return append(to, rest...), nil

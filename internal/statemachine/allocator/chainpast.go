@@ -9,21 +9,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ChainPast is what placement remembers of a chain's steps in its term. If it forgets that, the
-// chain only takes more steps.
+// ChainPast is placement's in-memory history of one chain during the current term. It only avoids
+// repeated steps, so losing it costs time but not safety.
 type ChainPast struct {
-	Reason         string // the reason of the last step, or of the wait since
-	fences         map[base.ReplicaID]fence
-	evictions      map[base.ReplicaID][]clock.Mono // when a replica was put out, the last few times
-	followedWriter base.NodeID                     // where the head went because most writes came from there; 0: it did not
-	lastReorder    clock.Mono                      // when the order of the write path last changed; 0: never
-	missingSince   map[base.ReplicaID]clock.Mono   // since when nodes that should have these replicas report none
+	Reason    string // the reason for the last step, or for the current wait
+	fences    map[base.ReplicaID]fence
+	evictions map[base.ReplicaID][]clock.Mono // the most recent eviction times of each replica
+	// the node chosen as head because most writes entered there; 0 if none
+	followedWriter base.NodeID
+	lastReorder    clock.Mono // when the write path was last reordered; 0 if never
+	// since when each expected replica has been missing from its node's reports
+	missingSince map[base.ReplicaID]clock.Mono
 }
 
-// ChainPasts are those of the chains that placement has looked at in its term.
+// ChainPasts holds the history of each chain that placement has visited in this term.
 type ChainPasts map[base.RangeID]*ChainPast
 
-// Of returns what placement remembers of a chain.
+// Of returns the history of a chain, creating it if necessary.
 func (p ChainPasts) Of(id base.RangeID) *ChainPast {
 	if p[id] == nil {
 		p[id] = &ChainPast{}
@@ -31,27 +33,28 @@ func (p ChainPasts) Of(id base.RangeID) *ChainPast {
 	return p[id]
 }
 
-// fence is a request that a replica take no part in an epoch.
+// fence records a request that a replica stop participating in an epoch.
 type fence struct {
 	epoch  uint64
 	reason string
-	done   bool // the replica has answered that it does not
+	done   bool // the replica has confirmed that it is fenced
 }
 
 const (
-	// A replica that was put out flapEvictions times within flapWindow joins only after it has
-	// rested.
+	// A replica that was evicted flapEvictions times within flapWindow waits rejoinDelay before it
+	// rejoins the write path.
 	flapEvictions = 3
 	flapWindow    = 10 * time.Minute
 	rejoinDelay   = time.Minute
-	// reorderInterval is the time between two changes of a chain's order that no replica needs.
+	// reorderInterval is the minimum time between two optional reorderings of a chain.
 	reorderInterval = time.Minute
-	// missingReplicaTimeout is how long a node may take to apply the split that makes its replica.
+	// missingReplicaTimeout is how long a node may take to apply the split that creates its
+	// replica.
 	missingReplicaTimeout = 3 * time.Second
 )
 
-// missingTooLong notes whether a node has no replica although it should, and says whether it surely makes
-// none any more.
+// missingTooLong tracks whether an expected replica is missing from its node. It reports whether
+// the replica has been missing for so long that the node is no longer expected to create it.
 func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mono) bool {
 	if !missing {
 		delete(p.missingSince, id)
@@ -66,7 +69,7 @@ func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mo
 	return now.Sub(p.missingSince[id]) >= missingReplicaTimeout
 }
 
-// Recall adds to what is known of a chain what its steps were.
+// Recall adds the history to c: recent reordering, pending fences and rejoin delays.
 func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	c.Still = p.lastReorder != 0 && now.Sub(p.lastReorder) < reorderInterval
 	for i := range c.Members {
@@ -83,7 +86,8 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	}
 }
 
-// Decided remembers a step of a chain. A record counts once it is written.
+// Decided records a decision in the history. A decision with a record is treated as if the record
+// has been written.
 func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	if p.fences == nil {
 		p.fences, p.evictions = make(map[base.ReplicaID]fence), make(map[base.ReplicaID][]clock.Mono)
@@ -98,7 +102,7 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	clear(p.fences)
 	for _, m := range c.leaving(d.Record) {
 		if m.Stops {
-			continue // somebody wants that
+			continue // a planned shutdown does not count as flapping
 		}
 		outs := append(p.evictions[m.Replica], now)
 		p.evictions[m.Replica] = slices.Clone(outs[max(0, len(outs)-flapEvictions):])
@@ -111,7 +115,7 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	}
 }
 
-// Fenced remembers a replica's answer that it takes no part in an epoch.
+// Fenced records that a replica has confirmed the request to fence it at epoch.
 func (p *ChainPast) Fenced(id base.ReplicaID, epoch uint64) {
 	if f, requested := p.fences[id]; requested && f.epoch == epoch {
 		f.done = true

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// recovered has a chain go on with the data of one replica alone, once nobody else answers reads
-// any more. The others of all its replicas become orphans. It also says what else they had.
+// recovered returns the step that restarts the chain from the data of the replica on one node, once
+// no other replica can serve reads. The other replicas in all become orphans. loses describes for
+// the user which log entries may be lost.
 func (c *Chain) recovered(
 	d *base.RangeDescriptor, on base.NodeID, all []Member,
 ) (next Decision, loses string, err error) {
@@ -20,50 +21,53 @@ func (c *Chain) recovered(
 	if whole := slices.IndexFunc(c.Members, func(m Member) bool {
 		return m.Role == base.RoleServing && m.reporting()
 	}); whole >= 0 {
-		return next, "", fault.New(fault.Invalid, "node %d has all data of range %d and answers",
+		return next, "", fault.New(fault.Invalid,
+			"recovery is not needed: node %d is reachable and has all data of range %d",
 			c.Members[whole].Node, d.Range).
-			WithRemedy("nothing is to be recovered: see almanac cluster chains")
+			WithRemedy("check the chain's state with almanac cluster chains")
 	}
 	from := all[i]
 	if !from.reporting() {
-		return next, "", fault.New(fault.Invalid, "node %d does not report a replica of range %d now", on, d.Range).
-			WithRemedy("start it again, or name another node of almanac cluster chains")
+		return next, "", fault.New(fault.Invalid, "node %d is not currently reporting a replica of range %d",
+			on, d.Range).
+			WithRemedy("restart the node, or choose another node listed by almanac cluster chains")
 	}
 	if from.Is.Commit == 0 {
 		return next, "", fault.New(fault.Invalid, "the replica of range %d on node %d has no data yet", d.Range, on).
-			WithRemedy("name another node of almanac cluster chains")
+			WithRemedy("choose another node listed by almanac cluster chains")
 	}
 	loses = fmt.Sprintf("its log ends at entry %d", from.Is.Last)
 	switch awaited := c.awaitedReplica(); {
 	case awaited.Is.Replica != awaited.Replica:
-		loses += fmt.Sprintf(", and nobody knows how many more node %d has", awaited.Node)
+		loses += fmt.Sprintf(", and it is unknown how many more entries node %d has", awaited.Node)
 	case awaited.Is.Last > from.Is.Last:
-		loses += fmt.Sprintf(", and node %d also had those from %d to %d", awaited.Node, from.Is.Last+1, awaited.Is.Last)
+		loses += fmt.Sprintf(", and node %d also had entries %d to %d", awaited.Node, from.Is.Last+1, awaited.Is.Last)
 	default:
-		loses += fmt.Sprintf(", and node %d had no later ones when it reported last", awaited.Node)
+		loses += fmt.Sprintf(", and node %d had no later entries at its last report", awaited.Node)
 	}
 	alone := from.ReplicaDescriptor
 	alone.Role = base.RoleServing
 	record := c.nextRecord([]base.ReplicaDescriptor{alone}, slices.Delete(all, i, i+1))
-	return c.afterRelease(record, fmt.Sprintf("a user has it go on with the data of node %d", on)), loses, nil
+	return c.afterRelease(record, fmt.Sprintf("a user requested recovery from the data of node %d", on)), loses, nil
 }
 
-// discarded strikes off an orphan, whose node then destroys its data.
+// discarded returns the step that removes an orphan from the record. The orphan's node then
+// destroys its data.
 func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decision, loses string, err error) {
 	i := slices.IndexFunc(c.Orphans, func(m Member) bool { return m.Node == on })
 	if r, there := d.ReplicaOn(on); !there {
 		return next, "", notOn(d, on)
 	} else if i < 0 {
-		return next, "", fault.New(fault.Invalid, "range %d uses its replica on node %d, which is %v",
+		return next, "", fault.New(fault.Invalid, "the replica of range %d on node %d is not an orphan: its role is %v",
 			d.Range, on, r.Role).
-			WithRemedy("discard orphans only; almanac cluster move takes another replica to another node")
+			WithRemedy("discard only orphans; to relocate any other replica, use almanac cluster move")
 	}
 	loses = fmt.Sprintf("its log ends at entry %d", c.Orphans[i].Is.Last)
 	if !c.Orphans[i].reporting() {
-		loses = "it does not answer, so nobody knows what it has"
+		loses = "the node is unreachable, so the contents of its replica are unknown"
 	}
 	c.Orphans = slices.Delete(c.Orphans, i, i+1)
-	next = c.decide(c.replicas(), fmt.Sprintf("a user discards what node %d kept", on))
+	next = c.decide(c.replicas(), fmt.Sprintf("a user discarded the orphaned replica on node %d", on))
 	return next, loses, c.Allows(next.Record)
 }
 
@@ -73,5 +77,5 @@ func notOn(d *base.RangeDescriptor, n base.NodeID) error {
 		on = append(on, r.Node)
 	}
 	return fault.New(fault.Invalid, "range %d has no replica on node %d",
-		d.Range, n).WithRemedy("it is on nodes %v", on)
+		d.Range, n).WithRemedy("choose one of the range's nodes: %v", on)
 }

@@ -48,8 +48,8 @@ func take(t *testing.T, v *View, d *base.RangeDescriptor, s ChainStep) {
 	}
 }
 
-// A chain goes on with what one replica has, once the others surely answer no reads. These keep
-// their data and take no part, until a user discards them.
+// A chain recovers from one replica's data once the others can no longer serve reads. The others
+// become orphans, which keep their data until a user discards them.
 func TestRecover(t *testing.T) {
 	v, d := lossy(t)
 	recover := &ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{2}}
@@ -60,17 +60,17 @@ func TestRecover(t *testing.T) {
 	}
 	v.Leases.last = make(map[holder]clock.Mono)
 	s, loses, err := v.Pass(minute).Order(recover)
-	if want := "2 1? 3? in term 8: a user has it go on with the data of node 2"; err != nil ||
+	if want := "2 1? 3? in term 8: a user requested recovery from the data of node 2"; err != nil ||
 		s.String() != want || len(s.Lapsed) != 1 {
 		t.Fatalf("%v, %v, want %s", s, err, want)
 	}
-	if want := "its log ends at entry 40, and node 1 also had those from 41 to 50"; loses != want {
+	if want := "its log ends at entry 40, and node 1 also had entries 41 to 50"; loses != want {
 		t.Errorf("it loses %q, want %q", loses, want)
 	}
 	take(t, v, &d, s)
 	v.Nodes[1].LastHeard = minute // it is back
 	if steps := v.Pass(minute).Chains(); len(steps) != 1 ||
-		steps[0].String() != "2 4~ 1? 3? in term 8: it has 1 replicas of 3" {
+		steps[0].String() != "2 4~ 1? 3? in term 8: it has 1 of 3 replicas" {
 		t.Errorf("then %v", steps)
 	}
 	if v.Former(Replica{Range: 10, Replica: 1, ConfigEpoch: 7}, minute) {
@@ -84,7 +84,7 @@ func TestRecover(t *testing.T) {
 		}
 	}
 	s, loses, err = v.Pass(minute).Order(&ChainOrder{Range: 10, Do: DiscardChain, Nodes: []base.NodeID{1}})
-	if err != nil || s.String() != "2 3? in term 8: a user discards what node 1 kept" || loses == "" {
+	if err != nil || s.String() != "2 3? in term 8: a user discarded the orphaned replica on node 1" || loses == "" {
 		t.Fatalf("%v, %q, %v", s, loses, err)
 	}
 	take(t, v, &d, s)
@@ -93,7 +93,7 @@ func TestRecover(t *testing.T) {
 	}
 }
 
-// A chain is recovered only if it must be, and only from a replica that is there.
+// Recovery is allowed only if it is necessary, and only from a reachable replica.
 func TestRecoverRejectsInvalidRequests(t *testing.T) {
 	for _, x := range []struct {
 		what   string
@@ -101,15 +101,16 @@ func TestRecoverRejectsInvalidRequests(t *testing.T) {
 		change func(v *View)
 		want   string
 	}{
-		{"one that has all data answers", 2, func(v *View) { v.Nodes[1].LastHeard = minute }, "node 1 has all data"},
+		{"one that has all data answers", 2, func(v *View) { v.Nodes[1].LastHeard = minute },
+			"node 1 is reachable and has all data"},
 		{"a node without a replica", 4, func(*View) {}, "no replica on node 4"},
-		{"a silent node", 1, func(*View) {}, "node 1 does not report"},
+		{"a silent node", 1, func(*View) {}, "node 1 is not currently reporting"},
 		{"a replica without data", 2, func(v *View) {
 			v.Report(2, true, []Replica{{Range: 10, Replica: 2, ConfigEpoch: 7}}, nil).LastHeard = minute
 		}, "has no data yet"},
 		{"a node that has lost its replica", 2, func(v *View) {
 			v.Report(2, true, nil, nil).LastHeard = minute
-		}, "node 2 does not report"},
+		}, "node 2 is not currently reporting"},
 	} {
 		v, _ := lossy(t)
 		x.change(v)
@@ -121,11 +122,11 @@ func TestRecoverRejectsInvalidRequests(t *testing.T) {
 	}
 }
 
-// A silent node leaves the cluster only if the chains surely have all data without it.
+// An unreachable node can be removed only if every chain is known to have all data without it.
 func TestRemoveNodeOfAChain(t *testing.T) {
 	v, d := lossy(t)
 	if err := v.MayRemove(1, minute); fault.KindOf(err) != fault.Invalid ||
-		!strings.Contains(err.Error(), "only node 1") {
+		!strings.Contains(err.Error(), "cannot remove node 1: no other live node") {
 		t.Errorf("the only one with all data: %v", err)
 	}
 	d.Replicas[2].Role = base.RoleServing
@@ -135,7 +136,7 @@ func TestRemoveNodeOfAChain(t *testing.T) {
 	}
 }
 
-// Users see which nodes have heads and tails, and which chains need them.
+// Status and survey show which nodes hold heads and tails, and which chains are waiting for a node.
 func TestSurveyOfChains(t *testing.T) {
 	v, d := lossy(t)
 	if s := v.Survey(catalogue.RangesSpan(), minute); s.Waiting.Count != 1 || s.Waiting.First[0] != 10 ||
@@ -162,7 +163,7 @@ func TestSurveyOfChains(t *testing.T) {
 	}
 }
 
-// An orphan whose node has lost its stores, or was removed, leaves the record.
+// An orphan is dropped from the record if its node has lost its stores or was removed.
 func TestLostOrphan(t *testing.T) {
 	v, d := lossy(t)
 	s, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{2}})

@@ -9,12 +9,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Allows says why a record cannot follow that of the chain now; nil if it can. Whoever writes the
-// record must bar the leases of those that Lapsed returns, from before this check until the outcome
-// is known.
+// Allows returns nil if next may safely follow the chain's current record, and otherwise an error
+// that explains why not. The caller must withhold leases (Leases.Bar) from the replicas in
+// Decision.Lapsed, from before this check until the outcome of writing the record is known.
 func (c *Chain) Allows(next *replication.Configuration) error {
 	if next.Epoch != c.Epoch+1 {
-		return fault.New(fault.Invalid, "record %d cannot follow record %d", next.Epoch, c.Epoch)
+		return fault.New(fault.Invalid, "chain epoch %d cannot follow epoch %d: epochs must be consecutive",
+			next.Epoch, c.Epoch)
 	}
 	if err := c.checkData(next); err != nil {
 		return err
@@ -34,26 +35,28 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 	}
 	if m := c.blockingReader(next); m != nil {
 		return fault.New(fault.Unavailable, "the replica on node %d may still serve reads", m.Node).
-			WithRemedy("try again in some seconds")
+			WithRemedy("retry in a few seconds, when its lease has expired")
 	}
 	return nil
 }
 
-// checkData checks that the head has every committed entry, and that the chain keeps a replica that
-// has them and is not lost. A head that did not lead in its term begins another one.
+// checkData verifies that next loses no committed entry: its head must already be serving, and at
+// least one serving replica must remain and be reporting. It also verifies that a new head starts a
+// new term.
 func (c *Chain) checkData(next *replication.Configuration) error {
 	path := writePath(next)
 	if len(path) == 0 {
-		return fault.New(fault.Invalid, "the chain would have no replica left that serves")
+		return fault.New(fault.Invalid, "the change would leave the chain without a serving replica")
 	}
 	head := path[0]
 	if was := c.member(head.Replica); (was == nil || was.Role != base.RoleServing || head.Role != base.RoleServing) &&
 		!plant.On(plant.JoinAsHead) {
 		return fault.New(fault.Invalid, "the replica on node %d may lack data, so it cannot be the head", head.Node).
-			WithRemedy("wait until it serves")
+			WithRemedy("wait until the replica is serving")
 	}
 	if next.Term != next.Epoch && (next.Term != c.Term || head.Replica != c.head().Replica) {
-		return fault.New(fault.Invalid, "the head of record %d cannot order in term %d", next.Epoch, next.Term)
+		return fault.New(fault.Invalid, "the head of chain epoch %d cannot lead in term %d: it must start a new term",
+			next.Epoch, next.Term)
 	}
 	for _, r := range path {
 		if was := c.member(r.Replica); r.Role == base.RoleServing && was != nil && was.Role == base.RoleServing &&
@@ -61,17 +64,19 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 			return nil
 		}
 	}
-	return fault.New(fault.Unavailable, "no replica that surely has all data would stay and answers now")
+	return fault.New(fault.Unavailable, "the change would leave no reachable replica that is known to have all data")
 }
 
-// checkRole checks that a replica gets no role before it has the data for it.
+// checkRole verifies that r advances by at most one role, and only when it has the data that the
+// new role requires.
 func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	was := c.member(r.Replica)
 	switch {
 	case was == nil && r.Role == base.RoleSyncing && r.Replica >= c.Unused:
 		return nil
 	case was == nil:
-		return fault.New(fault.Invalid, "replica %d is new, so it begins without data", r.Replica)
+		return fault.New(fault.Invalid, "replica %d is new, so it must have an unused ID and start in the role syncing",
+			r.Replica)
 	case was.Node != r.Node || was.Instance != r.Instance:
 		return fault.New(fault.Invalid, "replica %d cannot move to another node", r.Replica)
 	case r.Role == was.Role, r.Role == base.RoleOut:
@@ -83,12 +88,12 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 		(was.Role == base.RoleJoining && was.effective(c.Epoch) || plant.On(plant.JoinedServes)):
 		return nil
 	}
-	return fault.New(fault.Invalid, "the replica on node %d has not got all data yet", r.Node)
+	return fault.New(fault.Invalid, "the replica on node %d has not caught up yet", r.Node)
 }
 
-// blockingReader returns a replica that would leave the write path although it may still answer reads
-// without asking anybody; nil if there is none. One that is not active at an older epoch is no
-// exception: a late record may make it active.
+// blockingReader returns a replica that next would remove from the write path although it may still
+// serve local reads, or nil if there is none. A replica that is inactive at an older epoch still
+// counts, because a delayed record could activate it.
 func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	if plant.On(plant.LeaseNotWaited) {
 		return nil
@@ -101,7 +106,7 @@ func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	return nil
 }
 
-// leaving returns the members that would leave the write path.
+// leaving returns the members that next removes from the write path.
 func (c *Chain) leaving(next *replication.Configuration) (list []*Member) {
 	for i := range c.Members {
 		m := &c.Members[i]

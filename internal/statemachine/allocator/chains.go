@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Replicating returns new ranges that replicate by a protocol. In a chain, all replicas serve at
-// once.
+// Replicating sets up newly created ranges for protocol p, in place, and returns them. All replicas
+// of a new chain start in the role serving.
 func Replicating(p base.Protocol, ranges []base.RangeDescriptor) []base.RangeDescriptor {
 	if p != base.ProtocolChain {
 		return ranges
@@ -26,19 +26,19 @@ func Replicating(p base.Protocol, ranges []base.RangeDescriptor) []base.RangeDes
 	return ranges
 }
 
-// ChainStep is the next step of a range that is a chain.
+// ChainStep is a Decision together with the range and chain that it applies to.
 type ChainStep struct {
 	Range  base.RangeID
 	Chain  *Chain
-	Target uint8 // how many replicas a user wants, from this step on
-	More   bool  // what the user wants needs another step
-	// Then is what placement does once the new replica has all data, and is written with the
-	// record; nil: nothing.
+	Target uint8 // the replica count requested by a user, stored with the record; 0 to follow the policy
+	More   bool  // the user's request needs a further step
+	// Then is a move to carry out once the new replica has caught up. It is written together with
+	// the record, and is nil if there is none.
 	Then *catalogue.Move
 	Decision
 }
 
-// Chains returns the next steps of chains, and what the others wait for.
+// Chains returns a step for each visited chain that needs a change or is waiting for a node.
 func (p *Pass) Chains() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
@@ -57,7 +57,7 @@ func (p *Pass) Chains() (steps []ChainStep) {
 	return steps
 }
 
-// Unavailable returns how many chains wait for a node that surely has all their data.
+// Unavailable returns the number of chains in steps that have no reachable serving replica.
 func Unavailable(steps []ChainStep) (n int) {
 	for i := range steps {
 		if steps[i].Chain.awaitedReplica() != nil {
@@ -67,7 +67,7 @@ func Unavailable(steps []ChainStep) (n int) {
 	return n
 }
 
-// chain returns what placement knows of a chain.
+// chain builds the Chain for a range from its record, the reports and the chain's history.
 func (p *Pass) chain(s visitedRange) *Chain {
 	d := s.RangeDescriptor
 	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, Unused: d.NextReplica,
@@ -91,7 +91,7 @@ func (p *Pass) chain(s visitedRange) *Chain {
 	}
 	c.failLowDisk()
 	if i := len(c.Members) - 1; c.staying() > c.Wanted && c.Members[i].Lost == "" {
-		c.Members[i].Leaves = fmt.Sprintf("it needs %d replicas only", c.Wanted)
+		c.Members[i].Leaves = fmt.Sprintf("it needs only %d replicas", c.Wanted)
 	}
 	p.Pasts.Of(s.Range).Recall(c, p.now)
 	if from := p.hosts[s.leader.node]; from != nil && p.reports.next(d) == 0 && p.now.Sub(p.Since) >= transferDelay {
@@ -100,10 +100,15 @@ func (p *Pass) chain(s visitedRange) *Chain {
 	return c
 }
 
-// placeEnds says where the ends of a chain should be. The head belongs where a user wants it, else
-// where most writes come from, else on a node that leads few ranges. A head that followed the
-// writes stays with them: clients that look for the head would make every head seem to be in the
-// right place. The tail, which others ask, belongs on the node that leads the fewest ranges.
+// placeEnds chooses the preferred head and tail of a chain. The head goes to the node that a user
+// requested, otherwise to the node through which most writes enter, otherwise to a node that leads
+// few ranges.
+//
+// A head that was moved toward the writes stays there. The write shares alone cannot justify the
+// current head, because clients that send directly to the head make every head look well placed.
+//
+// The tail serves version queries from the other replicas, so it goes to the node that leads the
+// fewest ranges.
 func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	past := p.Pasts.Of(s.Range)
 	if c.head().Is.Writes != (base.Shares{}) && c.dominantWriter() != past.followedWriter {
@@ -133,10 +138,12 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	}
 }
 
-// dominantWritePercent is the percentage of a chain's writes that draws its head to a node.
+// dominantWritePercent is the share of a chain's writes that must enter through one node for the
+// head to move there.
 const dominantWritePercent = 60
 
-// dominantWriter returns the node through which most writes come, if its replica can be the head; else 0.
+// dominantWriter returns the node through which more than dominantWritePercent of the writes enter,
+// if its replica is serving. Otherwise it returns 0.
 func (c *Chain) dominantWriter() base.NodeID {
 	for i, m := range c.Members {
 		if m.Role == base.RoleServing && c.share(i) > dominantWritePercent {
@@ -146,7 +153,7 @@ func (c *Chain) dominantWriter() base.NodeID {
 	return 0
 }
 
-// share returns the percentage of writes that came through the node of a member lately.
+// share returns the percentage of recent writes that entered through the node of member i.
 func (c *Chain) share(i int) uint8 {
 	if head := c.head(); i < base.MaxChain && head.effective(c.Epoch) {
 		return head.Is.Writes[i]
@@ -154,13 +161,14 @@ func (c *Chain) share(i int) uint8 {
 	return 0
 }
 
-// member returns what placement knows of a replica that belongs to a chain.
+// member builds the Member for a chain replica, and determines whether it is lost, is failing or
+// should be replaced.
 func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if n := p.Nodes[r.Node]; n != nil {
 		m.Scarce = n.Capacity.Scarce()
 		if m.Stops = n.Stopping; m.Stops {
-			m.Fails = fmt.Sprintf("node %d stops", r.Node)
+			m.Fails = fmt.Sprintf("node %d is shutting down", r.Node)
 		}
 	}
 	if r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch &&
@@ -175,13 +183,13 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	} else if move := p.moves[d.Range]; move.From == r.Node {
 		m.Leaves = moveReason(move)
 	} else if m.diskStalled() && m.waited() > p.DownAfter {
-		m.Leaves = fmt.Sprintf("the disk of node %d has saved nothing for %v", r.Node, m.waited().Round(time.Second))
+		m.Leaves = fmt.Sprintf("the disk of node %d has been stalled for %v", r.Node, m.waited().Round(time.Second))
 	}
 	return m
 }
 
-// failLowDisk has replicas leave the write path whose nodes have no space to spare, as long as two
-// others serve.
+// failLowDisk marks replicas on nodes that are low on disk space for eviction, as long as two other
+// healthy replicas are serving.
 func (c *Chain) failLowDisk() {
 	for i := range c.Members {
 		others := 0
@@ -197,11 +205,11 @@ func (c *Chain) failLowDisk() {
 }
 
 func noSpace(on base.NodeID) string {
-	return fmt.Sprintf("node %d has no space to spare on its disk", on)
+	return fmt.Sprintf("node %d is low on disk space", on)
 }
 
-// orphan returns what placement knows of a replica whose data was given up. It waits for its node
-// for ever.
+// orphan builds the Member for a replica that was abandoned by a recovery. Unlike other members, an
+// orphan is not considered lost just because its node has been unreachable for a long time.
 func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if !p.mayReturn(r) {
@@ -212,7 +220,7 @@ func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	return m
 }
 
-// reported returns what a node reports of its replica of a chain.
+// reported returns a Member that holds only the reported state of a chain replica and its node.
 func reported(v *View, d *base.RangeDescriptor, r base.ReplicaDescriptor, now clock.Mono) Member {
 	m := Member{
 		ReplicaDescriptor: r,
@@ -227,10 +235,10 @@ func reported(v *View, d *base.RangeDescriptor, r base.ReplicaDescriptor, now cl
 }
 
 func noReplica(on base.NodeID) string {
-	return fmt.Sprintf("node %d has no replica of it any more", on)
+	return fmt.Sprintf("node %d no longer has its replica", on)
 }
 
-// staying returns the number of replicas for which no others should come.
+// staying returns the number of members that are neither lost nor due to be replaced.
 func (c *Chain) staying() (n int) {
 	for i := range c.Members {
 		if c.Members[i].Lost+c.Members[i].Leaves == "" {
@@ -240,7 +248,7 @@ func (c *Chain) staying() (n int) {
 	return n
 }
 
-// healthy says whether all replicas serve as the record says.
+// healthy reports whether every member is serving and has applied the current configuration.
 func (c *Chain) healthy() bool {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role != base.RoleServing || !m.effective(c.Epoch) {

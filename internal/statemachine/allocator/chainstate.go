@@ -12,32 +12,32 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// ChainState is what users see of a chain.
+// ChainState describes a chain for display to operators.
 type ChainState struct {
 	Range       base.RangeID
 	Keyspace    base.KeyspaceID
 	Topic       base.TopicID
-	Epoch, Term uint64 // of its record
-	State       string // one of those below
-	Waits       string // for what the chain waits, and what helps, in a sentence; empty if it waits for nothing
-	Wanted      int    // replicas that it should have
+	Epoch, Term uint64 // from the chain's configuration record
+	State       string // one of the Chain constants, such as ChainServing
+	Waits       string // a sentence on what the chain is waiting for and what to do; empty if it is not waiting
+	Wanted      int    // the target number of replicas
 	Members     []MemberState
 }
 
-// MemberState is what users see of a chain's replica. The members of a ChainState stand in the
-// chain's order.
+// MemberState describes a chain replica for display to operators. ChainState lists its members in
+// chain order.
 type MemberState struct {
 	Node    base.NodeID
 	Replica base.ReplicaID
 	Role    base.Role
-	Is      Replica       // as its node reported it last; zero if it did not
-	Lease   time.Duration // until its node surely holds no lease; 0: it holds none
-	Writes  uint8         // the percentage of writes that came through its node lately
-	Reason  string        // why it does not serve with all data; empty if it does
+	Is      Replica       // the latest reported state; zero if not reported
+	Lease   time.Duration // upper bound on the remaining time of its node's lease; 0 if it has none
+	Writes  uint8         // percentage of recent writes that entered through its node
+	Reason  string        // why the replica is not fully serving; empty if it is
 }
 
-// Lag returns about how many bytes of the head's log a member lacks, or of all data if it has none
-// yet.
+// Lag estimates how many bytes of the head's log a member lacks. For a member that has no data yet,
+// it returns the size of the range.
 func (s *ChainState) Lag(m *MemberState) uint64 {
 	i := slices.IndexFunc(s.Members, func(m MemberState) bool { return m.Role.Writes() })
 	if i < 0 {
@@ -52,16 +52,16 @@ func (s *ChainState) Lag(m *MemberState) uint64 {
 
 // The states of chains.
 const (
-	ChainServing     = "serving"     // all replicas serve
-	ChainRepairing   = "repairing"   // replicas come, leave, or get data that they lack
-	ChainSwitching   = "switching"   // it changes to another protocol
-	ChainShort       = "short"       // it has too few replicas, and no node can take another one
-	ChainUnavailable = "unavailable" // no replica that surely has all data answers
-	ChainLost        = "lost"        // no replica that surely had all data ever comes back
+	ChainServing     = "serving"     // all replicas are serving
+	ChainRepairing   = "repairing"   // replicas are being added or removed, or are catching up
+	ChainSwitching   = "switching"   // the range is changing to another replication protocol
+	ChainShort       = "short"       // there are too few replicas, and no node can host another
+	ChainUnavailable = "unavailable" // no replica known to have all data is reachable
+	ChainLost        = "lost"        // every replica known to have all data is permanently lost
 )
 
-// ChainStates returns the states of the chains whose records are in a span. If there are too many
-// ranges to look at once, next is the record at which the others begin.
+// ChainStates returns one page of the states of the chains whose catalogue records lie in a span.
+// If more ranges remain, next is the catalogue key at which the next page starts.
 func (p *Pass) ChainStates(of base.Span) (list []ChainState, next []byte) {
 	scanned := 0
 	for d := range p.Catalogue.Ranges.In(of) {
@@ -75,10 +75,11 @@ func (p *Pass) ChainStates(of base.Span) (list []ChainState, next []byte) {
 	return list, nil
 }
 
-// maxChainsPerPage is how many chains ChainStates returns at once.
+// maxChainsPerPage is the maximum number of chains that one call of ChainStates returns.
 const maxChainsPerPage = 1 << 10
 
-// ChainState returns the state of a range that is a chain.
+// ChainState returns the state of one range. It fails if the range does not exist or is not a
+// chain.
 func (p *Pass) ChainState(id base.RangeID) (s ChainState, err error) {
 	d, err := chainRange(p.View, id)
 	if err != nil {
@@ -87,14 +88,15 @@ func (p *Pass) ChainState(id base.RangeID) (s ChainState, err error) {
 	return p.chainState(d), nil
 }
 
-// chainRange returns a range that is a chain.
+// chainRange returns the descriptor of a range, or an error if the range does not exist or is not a
+// chain.
 func chainRange(v *View, id base.RangeID) (*base.RangeDescriptor, error) {
 	d := v.Catalogue.Range(id)
 	if d == nil {
 		return nil, fault.New(fault.NotFound, "there is no range %d", id).WithRemedy("see almanac cluster ranges")
 	}
 	if d.Protocol != base.ProtocolChain {
-		return nil, fault.New(fault.Invalid, "range %d is no chain: it replicates by %v",
+		return nil, fault.New(fault.Invalid, "range %d is not a chain: its replication protocol is %v",
 			id, d.Protocol).OnRange(id).WithRemedy("see almanac cluster ranges")
 	}
 	return d, nil
@@ -118,7 +120,7 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 	}
 	if !p.Complete(p.now) {
 		s.State, s.Waits = ChainRepairing,
-			"the cluster has a new leader, which waits for the reports of all nodes; it goes on within seconds"
+			"the cluster has a new leader, which is waiting for all nodes to report; this takes a few seconds"
 		return s
 	}
 	if to := p.reports.next(d); to != 0 {
@@ -129,46 +131,49 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 	return s
 }
 
-// chainHealth says how a chain is, and for what it waits.
+// chainHealth returns the state of a chain, and a sentence that tells the operator what it is
+// waiting for.
 func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 	if m := c.awaitedReplica(); m != nil {
 		recover := ""
 		if next := c.longestLog(); next != nil {
-			recover = fmt.Sprintf(", or go on with what node %d has: almanac cluster chain recover %d --from %d",
+			recover = fmt.Sprintf(", or recover from the data on node %d: almanac cluster chain recover %d --from %d",
 				next.Node, id, next.Node)
 		}
 		if !slices.ContainsFunc(c.Members, func(m Member) bool {
 			return m.Role == base.RoleServing && p.mayReturn(m.ReplicaDescriptor)
 		}) {
-			return ChainLost, m.Lost + ", and no other replica surely has all data; restore its keys from a copy" +
+			return ChainLost, m.Lost +
+				", and no other replica is known to have all data; restore the range's keys from a backup" +
 				recover
 		}
 		return ChainUnavailable, m.describe(p.now) +
-			" has all data, and others may lack acknowledged writes; start it again" + recover
+			" has all data, and the other replicas may lack acknowledged writes; restart that node" + recover
 	}
 	if next := c.Next(); next.Reason != "" {
-		return ChainRepairing, next.Reason + "; the chain goes on by itself"
+		return ChainRepairing, next.Reason + "; no action is needed"
 	}
 	for i := range c.Members {
 		switch m := &c.Members[i]; {
-		case m.reporting() && m.waited() >= stallTimeout && m.Is.WaitsFor != m.Replica && c.member(m.Is.WaitsFor) != nil:
+		case m.reporting() && m.waited() >= stallTimeout && m.Is.WaitsFor != m.Replica &&
+			c.member(m.Is.WaitsFor) != nil:
 			return ChainRepairing, fmt.Sprintf(
-				"node %d has waited %v for %s; the chain goes on by itself, without that node if need be",
+				"node %d has waited %v for %s; the chain will continue automatically, without that node if necessary",
 				m.Node, m.waited().Round(time.Second/10), c.member(m.Is.WaitsFor).describe(p.now))
 		case m.Role == base.RoleServing && m.effective(c.Epoch):
 		case !m.Alive:
 			return ChainRepairing, fmt.Sprintf(
-				"%s; start it again, or another node takes its place %v after it fell silent",
+				"%s; restart it, or it will be replaced %v after its last heartbeat",
 				m.describe(p.now), p.DownAfter)
 		default:
-			return ChainRepairing, fmt.Sprintf("%s: %s; the chain goes on by itself", m.describe(p.now), c.notServingReason(m))
+			return ChainRepairing, fmt.Sprintf("%s: %s; no action is needed", m.describe(p.now), c.notServingReason(m))
 		}
 	}
 	if n := c.staying(); n < c.Wanted {
-		waits = fmt.Sprintf("it has %d replicas of %d, and no node can take another one; start one with --join",
+		waits = fmt.Sprintf("it has %d of %d replicas, and no node can host another; start a new node with --join",
 			n, c.Wanted)
 		if len(c.Orphans) > 0 {
-			waits += fmt.Sprintf(", or have node %d destroy what it kept: almanac cluster chain discard %d %d",
+			waits += fmt.Sprintf(", or discard the orphaned replica on node %d: almanac cluster chain discard %d %d",
 				c.Orphans[0].Node, id, c.Orphans[0].Node)
 		}
 		return ChainShort, waits
@@ -176,7 +181,7 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 	return ChainServing, ""
 }
 
-// longestLog returns the replica that reports most of the log; nil if none has data.
+// longestLog returns the reporting replica with the longest log, or nil if none has data.
 func (c *Chain) longestLog() (best *Member) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.reporting() && m.Is.Commit > 0 && (best == nil || m.Is.Last > best.Is.Last) {
@@ -186,38 +191,42 @@ func (c *Chain) longestLog() (best *Member) {
 	return best
 }
 
-// describe names the node of a replica, with its role and since when it is silent.
+// describe names the replica's node and role for a message, and how long the node has been
+// unreachable if it is.
 func (m *Member) describe(now clock.Mono) string {
 	if m.Alive || m.LastHeard == 0 {
 		return fmt.Sprintf("node %d (%v)", m.Node, m.Role)
 	}
-	return fmt.Sprintf("node %d (%v, silent for %v)", m.Node, m.Role, now.Sub(m.LastHeard).Round(time.Second))
+	return fmt.Sprintf("node %d (%v, unreachable for %v)", m.Node, m.Role, now.Sub(m.LastHeard).Round(time.Second))
 }
 
-// mayReturn says whether a replica may come back with its data.
+// mayReturn reports whether a replica can still come back with its data: its node has not been
+// removed and has not lost its stores.
 func (p *Pass) mayReturn(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
 
-// notServingReason says why a replica does not serve with all data; empty if it does.
+// notServingReason explains to the operator why a replica is not fully serving. It returns "" if
+// the replica is.
 func (c *Chain) notServingReason(m *Member) string {
 	switch {
 	case m.Role == base.RoleOrphan:
-		return cmp.Or(m.Lost, "its data was given up, and it keeps them until a user recovers or discards it")
+		return cmp.Or(m.Lost,
+			"it was orphaned by a recovery, and keeps its data until a user recovers from it or discards it")
 	case m.Lost+m.Fails != "":
 		return cmp.Or(m.Lost, m.Fails)
 	case !m.Alive:
-		return fmt.Sprintf("node %d does not answer", m.Node)
+		return fmt.Sprintf("node %d is unreachable", m.Node)
 	case m.diskStalled() && m.Role != base.RoleServing:
-		return "its disk saves nothing"
+		return "its disk is stalled"
 	case m.Leaves != "":
 		return m.Leaves
 	case m.Role == base.RoleSyncing && c.inBackoff(m):
-		return "it was put out often lately, so it waits a minute before it joins"
+		return "it was evicted several times recently, so it waits a minute before it rejoins"
 	case m.Role == base.RoleSyncing:
-		return fmt.Sprintf("it gets the data that it lacks, and has %d log entries of %d", m.Is.Commit, c.commit())
+		return fmt.Sprintf("it is catching up, and has %d of %d log entries", m.Is.Commit, c.commit())
 	case m.Role == base.RoleOut:
-		return "it was put out, and is about to get the data that it lacks"
+		return "it was evicted, and is about to catch up"
 	case !m.effective(c.Epoch):
-		return "it does not know everything yet that was committed before the chain last changed"
+		return "it has not yet applied all entries committed before the chain's last change"
 	case m.Role == base.RoleJoining:
 		return "it has all data, and is about to serve"
 	}

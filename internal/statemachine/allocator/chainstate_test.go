@@ -20,7 +20,7 @@ func (v *View) hang(on base.NodeID, id base.RangeID, d time.Duration) {
 	v.Report(on, false, []Replica{r}, nil)
 }
 
-// A chain's state says for which node it waits, and what helps.
+// A chain's state names the node that it is waiting for, and the remedy.
 func TestChainStates(t *testing.T) {
 	const id = 10
 	node := func(id base.NodeID, instance base.InstanceID, v *View) {
@@ -38,11 +38,11 @@ func TestChainStates(t *testing.T) {
 		{"all is well", "1 2 3", func(*View) {}, ChainServing, ""},
 		{"one is away", "1 2 3-", func(v *View) {
 			v.Nodes[13].LastHeard -= clock.Mono(20 * time.Second)
-		}, ChainRepairing, "node 13 (out, silent for 20s)|start it again|5m0s after"},
+		}, ChainRepairing, "node 13 (out, unreachable for 20s)|restart it|5m0s after"},
 		{"one may hold a lease", "1 2 3", func(v *View) {
 			v.Nodes[13].LastHeard -= clock.Mono(4 * time.Second)
 			v.Leases.Grant(13, 0, minute)
-		}, ChainRepairing, "node 13 does not answer|by itself"},
+		}, ChainRepairing, "node 13 is unreachable|no action is needed"},
 		{"one has been silent for a moment, and holds up its neighbour", "1 2 3", func(v *View) {
 			v.Nodes[13].LastHeard -= clock.Mono(2 * time.Second)
 			r := v.replica(12, id)
@@ -53,27 +53,27 @@ func TestChainStates(t *testing.T) {
 			r := v.replica(13, id)
 			r.Commit = 100
 			v.Report(13, false, []Replica{r}, nil)
-		}, ChainRepairing, "node 13 (syncing)|100 log entries of 5000"},
+		}, ChainRepairing, "node 13 (syncing)|100 of 5000 log entries"},
 		{"a disk hangs", "1 2 3", func(v *View) { v.hang(13, id, 4*time.Second) }, ChainRepairing,
-			"the disk of node 13 saves nothing|by itself"},
+			"the disk of node 13 is stalled|no action is needed"},
 		{"a disk has hung since its replica was put out", "1 2 3-", func(v *View) {
 			v.hang(13, id, time.Minute)
-		}, ChainRepairing, "node 13 (out): its disk saves nothing"},
+		}, ChainRepairing, "node 13 (out): its disk is stalled"},
 		{"a disk has hung for long", "1 2 3-", func(v *View) { v.hang(13, id, 6*time.Minute) }, ChainRepairing,
-			"the disk of node 13 has saved nothing for 6m0s"},
+			"the disk of node 13 has been stalled for 6m0s"},
 		{"it changes its protocol", "1 2 3", func(v *View) {
 			r := v.replica(12, id)
 			r.Next = base.ProtocolRaft
 			v.Report(12, false, []Replica{r}, nil)
-		}, ChainSwitching, "node 11 has not reached the end of its log"},
-		{"one is missing, and no node is free", "1 2", func(*View) {}, ChainShort, "2 replicas of 3|--join"},
+		}, ChainSwitching, "node 11 has not yet applied the last entry of the old protocol's log"},
+		{"one is missing, and no node is free", "1 2", func(*View) {}, ChainShort, "2 of 3 replicas|--join"},
 		{"the last one with all data is silent", "1 2+ 3-", func(v *View) {
 			v.Nodes[11].LastHeard -= clock.Mono(50 * time.Second)
 		},
-			ChainUnavailable, "node 11 (serving, silent for 50s) has all data|start it again|recover 10 --from 12"},
+			ChainUnavailable, "node 11 (serving, unreachable for 50s) has all data|restart that node|recover 10 --from 12"},
 		{"the last one with all data has lost them", "1 2+ 3-", func(v *View) {
 			node(11, 5, v)
-		}, ChainLost, "node 11 has lost its stores|from a copy"},
+		}, ChainLost, "node 11 has lost its stores|from a backup"},
 		{"nobody has reported yet", "1 2 3", func(v *View) {
 			v.Since = minute
 			v.Forget(12)
@@ -126,7 +126,7 @@ func TestChainStates(t *testing.T) {
 	}
 }
 
-// Large clusters have more chains than one answer has room for.
+// A large cluster has more chains than fit in one response.
 func TestChainStatesArePaginated(t *testing.T) {
 	v := view(t, 1, 1)
 	const many = maxChainsPerPage + 7
@@ -158,7 +158,7 @@ func TestChainState(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	v.hold(t, catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3}))
 	if _, err := v.Pass(minute).ChainState(10); fault.KindOf(err) != fault.Invalid ||
-		!strings.Contains(err.Error(), "no chain") {
+		!strings.Contains(err.Error(), "not a chain") {
 		t.Errorf("of a range with raft: %v", err)
 	}
 	if _, err := v.Pass(minute).ChainState(11); fault.KindOf(err) != fault.NotFound {
@@ -166,23 +166,23 @@ func TestChainState(t *testing.T) {
 	}
 }
 
-// Users choose the order of the write path. Others stay behind it.
+// Users can reorder the write path. The other members stay after it.
 func TestReorder(t *testing.T) {
 	for _, x := range []struct {
 		what, chain string
 		nodes       []base.NodeID
 		want        string // the record, or part of the error
 	}{
-		{"another head", "1 2 3", []base.NodeID{13, 11, 12}, "3 1 2 in term 8: a user wants this order"},
-		{"another tail", "1 2 3", []base.NodeID{11, 13, 12}, "1 3 2 in term 5: a user wants this order"},
+		{"another head", "1 2 3", []base.NodeID{13, 11, 12}, "3 1 2 in term 8: a user requested this chain order"},
+		{"another tail", "1 2 3", []base.NodeID{11, 13, 12}, "1 3 2 in term 5: a user requested this chain order"},
 		{"one that joins moves, one that is out does not", "1 2+ 3 4-", []base.NodeID{11, 13, 12},
-			"1 3 2+ 4- in term 5: a user wants this order"},
+			"1 3 2+ 4- in term 5: a user requested this chain order"},
 		{"as it is", "1 2+ 3-", []base.NodeID{11, 12}, ""},
-		{"nobody", "1 2", nil, "node 11 is missing"},
-		{"one is missing", "1 2", []base.NodeID{12}, "node 11 is missing"},
-		{"one twice", "1 2", []base.NodeID{12, 12}, "node 12 is named twice"},
-		{"a stranger", "1 2", []base.NodeID{12, 11, 14}, "do not pass through node 14"},
-		{"one that is out", "1 2-", []base.NodeID{11, 12}, "do not pass through node 12"},
+		{"nobody", "1 2", nil, "node 11 is in the write path but missing"},
+		{"one is missing", "1 2", []base.NodeID{12}, "node 11 is in the write path but missing"},
+		{"one twice", "1 2", []base.NodeID{12, 12}, "node 12 is listed twice"},
+		{"a stranger", "1 2", []base.NodeID{12, 11, 14}, "node 14 is not in the chain's write path"},
+		{"one that is out", "1 2-", []base.NodeID{11, 12}, "node 12 is not in the chain's write path"},
 		{"a head that may lack data", "1 2+", []base.NodeID{12, 11}, "node 12 may lack data"},
 	} {
 		c := chained(x.chain)
@@ -197,20 +197,20 @@ func TestReorder(t *testing.T) {
 				t.Errorf("%s: nothing changes, want %q", x.what, x.want)
 			}
 		default:
-			if d := c.decide(to, "a user wants this order"); d.String() != x.want || c.Allows(d.Record) != nil {
+			if d := c.decide(to, "a user requested this chain order"); d.String() != x.want || c.Allows(d.Record) != nil {
 				t.Errorf("%s: %q, want %q; %v", x.what, d, x.want, c.Allows(d.Record))
 			}
 		}
 	}
 	c := chained("1 2")
 	c.silence(2)
-	if _, err := c.inOrder([]base.NodeID{12, 11}); err == nil || !strings.Contains(err.Error(), "does not answer") {
+	if _, err := c.inOrder([]base.NodeID{12, 11}); err == nil || !strings.Contains(err.Error(), "is unreachable") {
 		t.Errorf("a silent head: %v", err)
 	}
 }
 
-// A user moves a chain's head to another node. That gets all data first, and then the order is
-// done.
+// A user moves a chain's head to another node. The move completes after the new replica has caught
+// up.
 func TestMoveInAChain(t *testing.T) {
 	v := view(t, 4, 1, 2, 3, 4)
 	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3})
@@ -248,10 +248,10 @@ func TestMoveInAChain(t *testing.T) {
 			v.hold(t, d)
 		}
 	}
-	const cause = ": a user moves it from node 1 to node 4"
+	const cause = ": a user requested a move from node 1 to node 4"
 	want := []string{
-		"2 1 3 in term 8" + cause, "2 1 3 4~ in term 8: it has 2 replicas of 3",
-		"2 1 3 4+ in term 8: node 4 has almost all data", "2 1 3 4 in term 8: node 4 has all data",
+		"2 1 3 in term 8" + cause, "2 1 3 4~ in term 8: it has 2 of 3 replicas",
+		"2 1 3 4+ in term 8: node 4 has almost caught up", "2 1 3 4 in term 8: node 4 has caught up",
 		"2 3 4 in term 8" + cause,
 	}
 	if !slices.Equal(steps, want) {
@@ -262,8 +262,8 @@ func TestMoveInAChain(t *testing.T) {
 	}
 }
 
-// A node may be about to apply the split that makes its replica. If it never does, another replica
-// takes the place of that one.
+// A node may be about to apply the split that creates its replica. If it never does, the replica is
+// replaced.
 func TestChainWaitsForReplicaCreatedBySplit(t *testing.T) {
 	v := view(t, 13)
 	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, nil)
@@ -289,13 +289,13 @@ func TestChainWaitsForReplicaCreatedBySplit(t *testing.T) {
 	if cause := at(minute) + at(minute.Add(missingReplicaTimeout-1)); cause != "" {
 		t.Errorf("after a moment: %s", cause)
 	}
-	if cause := at(minute.Add(missingReplicaTimeout)); !strings.Contains(cause, "node 13 has no replica") {
+	if cause := at(minute.Add(missingReplicaTimeout)); !strings.Contains(cause, "node 13 no longer has its replica") {
 		t.Errorf("after a while: %q", cause)
 	}
 }
 
-// The head goes where most writes come from, and stays there; the tail is where the fewest ranges
-// are led.
+// The head moves to the node where most writes enter, and stays there. The tail goes to the node
+// that leads the fewest ranges.
 func TestChainHeadMovesToDominantWriter(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	now := v.Nodes[1].LastHeard.Add(10 * time.Second)
@@ -354,7 +354,7 @@ func TestChainHeadMovesToDominantWriter(t *testing.T) {
 	}
 }
 
-// Users see about how much data a member lacks.
+// Lag estimates how much data a member lacks.
 func TestLag(t *testing.T) {
 	s := &ChainState{Members: []MemberState{
 		{Role: base.RoleServing, Is: Replica{Last: 50, Commit: 40, Bytes: 7000, EntrySize: 100}},
@@ -368,7 +368,7 @@ func TestLag(t *testing.T) {
 	}
 }
 
-// While a chain gets a replica, users see an operator with its progress.
+// While a chain adds a replica, an operator shows its progress.
 func TestOperatorOfAChain(t *testing.T) {
 	for _, x := range []struct {
 		chain  string
@@ -378,10 +378,10 @@ func TestOperatorOfAChain(t *testing.T) {
 		{"1 2 3", 0, nil},
 		{"1 2 3-", 0, nil}, // it waits for a node
 		{"1 2 3~", 0, []Operator{
-			{Range: 10, Kind: KindAdd, Runs: true, Step: 2, Percent: 50, Reason: "it has 2 replicas of 3"},
+			{Range: 10, Kind: KindAdd, Runs: true, Step: 2, Percent: 50, Reason: "it has 2 of 3 replicas"},
 		}},
 		{"1 2 3 4+", 4, []Operator{
-			{Range: 10, Kind: KindAdd, Ordered: true, Runs: true, Step: 3, Reason: "it has 3 replicas of 4"},
+			{Range: 10, Kind: KindAdd, Ordered: true, Runs: true, Step: 3, Reason: "it has 3 of 4 replicas"},
 		}},
 	} {
 		v := view(t, 0)

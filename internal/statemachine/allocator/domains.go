@@ -8,18 +8,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// The replicas of a range should not fail together. So they belong on nodes that differ as far out
-// as possible: in the region if there are several, else in the zone. A number says how near the
-// nodes of a range are to each other: it adds up the labels that each two of them share, and an
-// outer label counts more than all inner ones of all pairs. The planner moves a replica only if
-// this number falls, or if it stays and the numbers of replicas on the nodes even out. So no
-// replica moves back and forth.
+// The replicas of a range should be in different failure domains, so they belong on nodes whose
+// localities differ at the outermost possible level: different regions if there are several,
+// otherwise different zones, and so on.
+//
+// The allocator measures this with a nearness score, where lower is better. The score is a weighted
+// sum of the locality labels shared by each pair of the range's nodes. One shared outer label
+// weighs more than all shared inner labels of all pairs together. A replica moves only if the score
+// falls, or if it stays equal and the replica counts of the nodes become more even. Replicas
+// therefore never move back and forth.
 
-// nearBits is by how many bits a label counts more than the next inner one. A range has fewer pairs
-// of nodes.
+// nearBits sets the weights in the nearness score: a label weighs 2^nearBits times as much as the
+// next inner one. That factor exceeds the number of node pairs in any range.
 const nearBits = 14
 
-// sharing is how near two nodes are to each other that share so many labels.
+// sharing[n] is the nearness score of two nodes that share their n outermost labels.
 var sharing = func() (sums [catalogue.MaxLabels + 1]int64) {
 	for i := range catalogue.MaxLabels {
 		sums[i+1] = sums[i] + 1<<(nearBits*(catalogue.MaxLabels-1-i))
@@ -27,8 +30,8 @@ var sharing = func() (sums [catalogue.MaxLabels + 1]int64) {
 	return sums
 }()
 
-// near returns how near two nodes are to each other. If nobody has said how they differ, they may
-// be in the same place.
+// near returns the nearness score of two localities. Nodes whose labels do not tell them apart get
+// the maximum score, because they may be in the same failure domain.
 func near(a, b base.Locality) int64 {
 	shared, same := a.Shared(b)
 	if same {
@@ -37,7 +40,7 @@ func near(a, b base.Locality) int64 {
 	return sharing[shared]
 }
 
-// nearTo returns how near a node is to the others, but one.
+// nearTo returns the sum of the nearness scores between h and each node in others, except but.
 func nearTo(h *host, others []*host, but *host) (sum int64) {
 	for _, o := range others {
 		if o != but {
@@ -47,7 +50,7 @@ func nearTo(h *host, others []*host, but *host) (sum int64) {
 	return sum
 }
 
-// nearness returns how near nodes are to each other.
+// nearness returns the sum of the nearness scores of all pairs of hosts.
 func nearness(hosts []*host) (sum int64) {
 	for i, h := range hosts {
 		sum += nearTo(h, hosts[:i], nil)
@@ -55,10 +58,10 @@ func nearness(hosts []*host) (sum int64) {
 	return sum
 }
 
-// farthest returns n of the nodes, each as far as possible from those before it. Of equals, the
-// first one comes first. It also returns how near these nodes are to each other.
+// farthest greedily picks n nodes, each as far as possible from those already picked. Ties go to
+// the node that comes first. It also returns the nearness score of the picked nodes.
 func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64) {
-	left, to := slices.Clone(nodes), make([]int64, len(nodes)) // to: how near each of them is to the list
+	left, to := slices.Clone(nodes), make([]int64, len(nodes)) // to[i] is the nearness of left[i] to list
 	for len(list) < n && len(left) > 0 {
 		next := slices.Index(to, slices.Min(to))
 		list, sum = append(list, left[next]), sum+to[next]
@@ -70,7 +73,8 @@ func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64
 	return list, sum
 }
 
-// domains returns where the policy of a range wants its replicas.
+// domains returns the placement constraint and leader preference from the policy of a range's topic
+// or keyspace.
 func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
 	if t := v.Catalogue.Topic(d.Topic); t != nil {
 		return t.Domains
@@ -81,30 +85,32 @@ func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
 	return catalogue.Domains{}
 }
 
-// checkDomains says why nodes that live in a domain are too few for its policy; nil if they are enough.
+// checkDomains returns an error if there are too few live nodes to satisfy the placement constraint
+// or the leader preference in x. alive lists the live nodes that match the constraint.
 func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
 	if missing := replicas - len(alive); x.In != "" && missing > 0 {
-		return fault.New(fault.Invalid, "%d replicas in %s need %d more living nodes there", replicas, x.In, missing).
-			WithRemedy("start %d more with %s in their --locality, or ask for fewer replicas", missing, x.In)
+		return fault.New(fault.Invalid, "%d replicas in %s need %d more live nodes there", replicas, x.In, missing).
+			WithRemedy("start %d more nodes with %s in their --locality, or request fewer replicas", missing, x.In)
 	}
 	if !slices.ContainsFunc(alive, func(d *catalogue.Node) bool { return d.Locality.In(x.LeadersIn) }) &&
 		x.LeadersIn != "" {
-		return fault.New(fault.Invalid, "no living node that may have a replica is in %s, so none can lead there",
+		return fault.New(fault.Invalid, "cannot place leaders in %s: no live node there is allowed to host a replica",
 			x.LeadersIn).
-			WithRemedy("start one with %s in its --locality; almanac cluster nodes shows those of all nodes",
+			WithRemedy(
+				"start a node with %s in its --locality; almanac cluster nodes lists the localities of all nodes",
 				x.LeadersIn)
 	}
 	return nil
 }
 
-// area is a part of the cluster: the nodes at a locality, or within it, that have a label.
+// area selects the nodes that are within the locality at and have the label in.
 type area struct {
 	at base.Locality
 	in string
 }
 
-// lowest returns the node in a place with the fewest replicas that can take another one; nil if
-// there is none.
+// lowest returns the node with the fewest replicas among those in an area that can accept another
+// replica, or nil if there is none.
 func (p *Pass) lowest(x area) *host {
 	best, known := p.lowestCache[x]
 	if known {
@@ -119,13 +125,14 @@ func (p *Pass) lowest(x area) *host {
 	return best
 }
 
-// replicaShape is a number of replicas on nodes that have a label.
+// replicaShape is a replica count together with the label that the replicas' nodes must have.
 type replicaShape struct {
 	replicas int
 	in       string
 }
 
-// bestNearness returns how near to each other the nodes of a range must be at least.
+// bestNearness returns the lowest nearness score that the usable nodes allow for a range of this
+// shape.
 func (p *Pass) bestNearness(x replicaShape) int64 {
 	sum, known := p.minNearness[x]
 	if !known {
@@ -138,7 +145,7 @@ func (p *Pass) bestNearness(x replicaShape) int64 {
 	return sum
 }
 
-// voters returns the nodes that vote in a range; nil if a member is not alive.
+// voters returns the nodes of a range's voters, or nil if any member's node is not alive.
 func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
@@ -152,9 +159,9 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 	return hosts
 }
 
-// spare returns the node that should get another replica of a range: of those that can take it, the
-// farthest from the members that stay, and of these the one with the fewest replicas. It returns
-// nil if there is none.
+// spare picks the node for an additional replica of a range. Among the eligible nodes it prefers
+// the one farthest from the members that stay, and then the one with the fewest replicas. It
+// returns nil if no node is eligible.
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -174,12 +181,12 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	return best
 }
 
-// maxSearchesPerPass is for how many ranges a look searches among all nodes for a place that is farther
-// away. The next look goes on.
+// maxSearchesPerPass limits the number of ranges for which one pass searches all nodes for a better
+// failure domain. Later passes handle the remaining ranges.
 const maxSearchesPerPass = 256
 
-// diversityMove returns the move of a replica after which the nodes of a range are farthest from each
-// other; nil if they cannot be farther than they are.
+// diversityMove returns the replica move that lowers the range's nearness score the most, or nil if
+// no move lowers it.
 func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	least := nearness(hosts)
 	if least <= p.bestNearness(replicaShape{len(hosts), p.domains(d).In}) || p.searched == maxSearchesPerPass {
@@ -207,8 +214,8 @@ func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *
 	return from, to
 }
 
-// balanceMove returns the move of a replica that evens out the numbers on the nodes the most, and brings
-// the nodes of the range no nearer to each other; nil if the numbers are even enough.
+// balanceMove returns the replica move that best evens out the nodes' replica counts without
+// raising the range's nearness score, or nil if the counts are even enough.
 func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	in, maxGap := p.domains(d).In, p.slack
 	any := p.lowest(area{in: in})
@@ -218,7 +225,8 @@ func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *ho
 		}
 		for _, at := range h.around {
 			s := p.lowest(area{at, in})
-			if s != nil && h.replicas-s.replicas > maxGap && p.accepts(s, d) && nearTo(s, hosts, h) <= nearTo(h, hosts, h) {
+			if s != nil && h.replicas-s.replicas > maxGap &&
+				p.accepts(s, d) && nearTo(s, hosts, h) <= nearTo(h, hosts, h) {
 				from, to, maxGap = h, s, h.replicas-s.replicas
 			}
 		}
@@ -226,8 +234,8 @@ func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *ho
 	return from, to
 }
 
-// voterToReplace returns the node whose replica makes way for one that the range has already on another
-// node; nil if that would improve nothing.
+// voterToReplace returns the node whose voter should be replaced by the learner that the range
+// already has on to. It returns nil if no replacement would improve diversity or balance.
 func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
 	hosts := p.voters(d)
 	now := nearness(hosts)

@@ -151,8 +151,8 @@ func TestZones(t *testing.T) {
 	s.each("a fourth zone joined", "a b c", "a b d", "a c d", "b c d")
 }
 
-// Of two zones, one has the majority of a range. If the other one is lost, the range heals; else it
-// waits.
+// With two zones, one of them holds a range's quorum. The range recovers from the loss of the other
+// zone, but must wait if it loses that one.
 func TestTwoZones(t *testing.T) {
 	s := zoned(t, 40, 3, 3)
 	s.steady("the start")
@@ -202,8 +202,8 @@ func TestOuterLabelsFirst(t *testing.T) {
 	}
 }
 
-// In a cluster of any shape, the replicas of every range come as far apart as they can, one move
-// after another.
+// In a cluster of any shape, successive moves spread the replicas of every range as far apart as
+// possible.
 func TestReplicasReachMaximumDiversity(t *testing.T) {
 	for seed := range uint64(40) {
 		rng := rand.New(rand.NewPCG(seed, 3))
@@ -244,8 +244,8 @@ func TestReplicasReachMaximumDiversity(t *testing.T) {
 	}
 }
 
-// Replicas stay where the policy wants them while nodes die, join and are drained, and follow it
-// when it changes.
+// Replicas satisfy the placement constraint while nodes die, join and are drained, and move when
+// the constraint changes.
 func TestPlacementConstraintHolds(t *testing.T) {
 	for seed := range uint64(4) {
 		rng := rand.New(rand.NewPCG(seed, 2))
@@ -280,7 +280,7 @@ func TestPlacementConstraintHolds(t *testing.T) {
 	}
 }
 
-// Leaders stay in the domain that the policy prefers, and spread there by number.
+// Leaders stay in the preferred domain, and are balanced within it.
 func TestLeadersPreferDomains(t *testing.T) {
 	s := zoned(t, 60, 2, 2, 2)
 	s.policy(catalogue.Topic{Domains: catalogue.Domains{LeadersIn: "zone=b"}})
@@ -298,8 +298,8 @@ func TestLeadersPreferDomains(t *testing.T) {
 	}
 }
 
-// What the cluster cannot do is refused, and the error says how many nodes of which locality are
-// missing.
+// An unsatisfiable policy is rejected with an error that states how many nodes are missing in which
+// locality.
 func TestUnsatisfiableDomainsAreRejected(t *testing.T) {
 	s := zoned(t, 9, 3, 2, 1)
 	s.rest("the start")
@@ -310,11 +310,11 @@ func TestUnsatisfiableDomainsAreRejected(t *testing.T) {
 	s.policy(catalogue.Topic{Replicas: 3, Domains: catalogue.Domains{In: "zone=a"}})
 	s.rest("a policy")
 	for want, err := range map[string]error{
-		"3 replicas in zone=b need 1 more living nodes there": hosts(3, "zone=b", ""),
-		"3 replicas in zone=c need 2 more living nodes there": hosts(0, "zone=c", ""),
-		"5 replicas in zone=x need 5 more living nodes there": hosts(5, "zone=x", ""),
-		"no living node that may have a replica is in zone=b": hosts(3, "zone=a", "zone=b"),
-		"needs 1 more living nodes in zone=a":                 s.MayDrain(catalogue.Drain{Node: 1}, s.now),
+		"3 replicas in zone=b need 1 more live nodes there":  hosts(3, "zone=b", ""),
+		"3 replicas in zone=c need 2 more live nodes there":  hosts(0, "zone=c", ""),
+		"5 replicas in zone=x need 5 more live nodes there":  hosts(5, "zone=x", ""),
+		"cannot place leaders in zone=b: no live node there": hosts(3, "zone=a", "zone=b"),
+		"needs 1 more live nodes in zone=a":                  s.MayDrain(catalogue.Drain{Node: 1}, s.now),
 		"node 6 is not in zone=a, where the replicas of range": s.Pass(s.now).
 			MayMove(catalogue.Move{Range: 10, From: 1, To: 6}),
 	} {
@@ -356,7 +356,7 @@ func TestNewRangesAreApart(t *testing.T) {
 	}
 }
 
-// Other planners have met these cases.
+// These cases are known from the allocators of other systems.
 func TestRebalancingEdgeCases(t *testing.T) {
 	t.Run("cockroach#108420: one replica that must stay in a domain moves for ever", func(t *testing.T) {
 		s := zoned(t, 20, 1, 1, 1)

@@ -8,18 +8,19 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// Newer says whether a range's orderer has told a later state of it than the catalogue has, in
-// which a record may be that of another range with the same keys. The members of a chain follow the
-// catalogue instead.
+// Newer reports whether a descriptor reported by a range's leader (is) supersedes a catalogue
+// record (was). The record may belong to another range that covered the same keys. A higher
+// configuration epoch does not count for a chain, because the catalogue is authoritative for chain
+// membership.
 func Newer(is, was *base.RangeDescriptor) bool {
 	return is.SpanEpoch > was.SpanEpoch ||
 		is.Range == was.Range && is.SpanEpoch == was.SpanEpoch && is.ConfigEpoch > was.ConfigEpoch &&
 			is.Protocol != base.ProtocolChain
 }
 
-// follow returns the record that follows what an orderer told. was is the range's record so far;
-// nil if it has none. A chain keeps the members that placement chose last, because its replicas may
-// not know them yet.
+// follow returns the catalogue record for a descriptor that a leader reported. was is the range's
+// current record, or nil if it has none. A chain keeps the members that placement chose last,
+// because its replicas may not have learned of them yet.
 func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 	if reported.Protocol != base.ProtocolChain || was == nil {
 		return reported
@@ -29,10 +30,10 @@ func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 	return &next
 }
 
-// Follow returns a change of the catalogue that follows what orderers told (R1): the records that
-// end, and those that replace them. These cover exactly the same keys, each with higher epochs, so
-// that every key always has one range. While the word of an orderer is missing, Follow returns
-// nothing.
+// Follow computes the catalogue update for a descriptor that a range's leader reported (R1). It
+// returns the records to delete and the records that replace them. The new records cover exactly
+// the same keys with higher epochs, so every key always belongs to one range. Follow returns
+// nothing while a descriptor needed to cover those keys has not been reported.
 func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDescriptor) {
 	old = v.Catalogue.Over(reported.Span)
 	if len(old) == 0 {
@@ -65,7 +66,7 @@ func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDes
 	}
 }
 
-// reportedAt returns the newest range that starts at a key, as orderers told.
+// reportedAt returns the newest reported descriptor whose span begins at start, or nil.
 func (v *View) reportedAt(start []byte) (newest *base.RangeDescriptor) {
 	for _, d := range v.Told {
 		if bytes.Equal(d.Span.Start, start) && (newest == nil || d.SpanEpoch > newest.SpanEpoch) {

@@ -37,8 +37,9 @@ func (v *View) tiles() error {
 	return nil
 }
 
-// Ranges split at random, and their orderers tell of some, in any order and perhaps late. The
-// catalogue covers every key exactly once after each change, and in the end it has every range.
+// Ranges split at random, and their leaders report some of the splits, out of order and possibly
+// late. After each update the catalogue covers every key exactly once, and in the end it contains
+// every range.
 func TestFollow(t *testing.T) {
 	for seed := range uint64(200) {
 		rng := rand.New(rand.NewPCG(seed, 1))
@@ -90,8 +91,7 @@ func TestFollow(t *testing.T) {
 	}
 }
 
-// A range that swallowed its neighbour replaces both records, and one whose replicas changed its
-// own.
+// A merged range replaces both old records, and a range with new replicas replaces its own.
 func TestFollowMergeAndMove(t *testing.T) {
 	v := view(t, 1)
 	span := func(from, to string) base.Span { return base.Span{Start: []byte(from), End: []byte(to)} }
@@ -115,8 +115,8 @@ func TestFollowMergeAndMove(t *testing.T) {
 	}
 }
 
-// The catalogue follows the span of a chain and not its members: the orderer may not know yet which
-// ones placement has chosen.
+// The catalogue adopts the reported span of a chain but not its members, because the head may not
+// yet know which members placement has chosen.
 func TestFollowAChain(t *testing.T) {
 	v := view(t, 1)
 	span := func(from, to string) base.Span { return base.Span{Start: []byte(from), End: []byte(to)} }

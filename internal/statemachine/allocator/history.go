@@ -8,25 +8,29 @@ import (
 )
 
 const (
-	// maxAutoHistoryMS is what HistoryAuto keeps at most, in ms.
+	// maxAutoHistoryMS is the longest time for which HistoryAuto keeps old versions, in
+	// milliseconds.
 	maxAutoHistoryMS = 24 * 3600 * 1000
-	// minOldAllowance is how many bytes old versions may take, besides ten times the live bytes, before
-	// HistoryAuto keeps less.
+	// minOldAllowance is the minimum number of bytes that old versions may occupy before
+	// HistoryAuto shortens their retention. The allowance is ten times the live bytes if that is
+	// larger.
 	minOldAllowance = 64 << 20
-	// minGarbageBytes is how many old bytes make it worth while to give up history. They must also be a
-	// quarter of all.
+	// minGarbageBytes is the minimum size of old versions that justifies raising the GC threshold.
+	// Old versions must also make up a quarter of the range's data.
 	minGarbageBytes = 1 << 20
 )
 
-// Aged is a range whose orderer should raise the horizon, so that old versions can go.
+// Aged is a range whose leader should raise the GC threshold, so that old versions can be
+// garbage-collected.
 type Aged struct {
 	*base.RangeDescriptor
 	Leader base.NodeID
-	Keeps  int64 // ms of history that stay
+	Keeps  int64 // how much history to keep, in milliseconds
 }
 
-// Aged returns the ranges of this look that have more history than their keyspaces keep. A horizon
-// rises only if a quarter of the history goes, so a range that is idle is left alone.
+// Aged returns the ranges in this pass that hold more history than their keyspace's policy
+// requires. A GC threshold is raised only if that drops at least a quarter of the history, so idle
+// ranges are left alone.
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
@@ -45,8 +49,9 @@ func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	return list
 }
 
-// autoKeeps returns for how many ms HistoryAuto keeps old versions. If they take twice as much as
-// they may, it is half as long.
+// autoKeeps returns how long HistoryAuto keeps old versions, in milliseconds. The time shrinks in
+// proportion to the excess: if old versions occupy twice their allowance, it is halved. On a nearly
+// full disk it is the minimum.
 func autoKeeps(old, live uint64, crowded bool) int64 {
 	if crowded {
 		return int64(catalogue.MinHistory)
@@ -55,8 +60,9 @@ func autoKeeps(old, live uint64, crowded bool) int64 {
 	return max(int64(maxAutoHistoryMS*min(1, float64(may)/float64(old))), int64(catalogue.MinHistory))
 }
 
-// crowded says whether the disk of a node with a replica is nearly full. Once it is full, the
-// replica takes no entries, so it would never learn that old versions may go.
+// crowded reports whether any node of the range has a nearly full disk. The GC threshold must rise
+// before the disk is full, because a replica on a full disk accepts no log entries and would never
+// learn the new threshold.
 func (v *View) crowded(d *base.RangeDescriptor) bool {
 	return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
 		n := v.Nodes[r.Node]

@@ -65,7 +65,8 @@ func TestAged(t *testing.T) {
 	}
 }
 
-// Whatever the state of a range and its disks, a duration is a promise, and auto keeps 10 minutes.
+// Regardless of the state of a range and its disks, an explicit history duration is honoured, and
+// `auto` keeps at least 10 minutes.
 func TestAgedKeepsGuaranteedHistory(t *testing.T) {
 	property.Check(t, func(r *rapid.T) {
 		h := catalogue.History(rapid.Int64Range(int64(catalogue.MinHistory), 100*24*hourMS).Draw(r, "history"))

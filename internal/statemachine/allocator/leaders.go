@@ -8,32 +8,33 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Transfer asks the orderer of a range to make another replica the orderer.
+// Transfer asks the leader of a range to transfer leadership to another replica.
 type Transfer struct {
 	Range base.RangeID
 	To    base.ReplicaID
 }
 
-// Moved says when an orderer was last asked to hand over, and to which replica.
+// Moved records the latest leadership transfer requested for a range: its target and its time.
 type Moved struct {
 	To base.ReplicaID
 	At clock.Mono
 }
 
 const (
-	// transferDelay is how long placement listens before it moves leaders, unless a user wants
-	// that.
+	// transferDelay is how long a new placement term collects reports before it moves leaders. It
+	// does not apply to transfers that a user requested.
 	transferDelay = 5 * time.Second
-	// transferInterval is the time after which an orderer is asked again, or for another leader that
-	// no user wants.
+	// transferInterval is the minimum time between two transfer requests for a range, unless a user
+	// requests a different target.
 	transferInterval = 10 * time.Second
 )
 
-// Leaders returns the transfers that nodes should make, by node. Leadership leaves a node that is
-// drained, or whose disk has no space to spare, the system range's too. Else it goes where a user
-// wants it, or where the range's policy prefers it, or from a node that leads many ranges to one
-// that leads fewer. The oracle's node gets the first: a put there need not travel for its
-// timestamp.
+// Leaders returns the leadership transfers to make, keyed by the current leader's node.
+//
+// Leadership moves off nodes that are drained or low on disk space, even for the system range.
+// Otherwise it moves to the node that a user requested, to the locality that the range's policy
+// prefers, or from a node that leads many ranges to one that leads fewer. The timestamp oracle's
+// node is slightly favoured, because a write there gets its timestamp without a network round trip.
 func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
 	early := p.now.Sub(p.Since) < transferDelay
@@ -55,8 +56,8 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	return transfers
 }
 
-// successor returns the replica that should lead a range instead of the one on from, and its node;
-// nil if none should.
+// successor returns the replica that should take over leadership from the node from, and that
+// replica's node. The node is nil if leadership should stay.
 func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (next base.ReplicaDescriptor, to *host) {
 	wanted := p.wantedLeader(d.Range)
 	ordered := wanted != 0
@@ -84,8 +85,8 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 	return next, to
 }
 
-// wantedLeader returns the node that should lead a range because a user wants it; 0 if there is
-// none.
+// wantedLeader returns the node that a user has requested as the leader of a range, or 0 if there
+// is none.
 func (p *Pass) wantedLeader(id base.RangeID) base.NodeID {
 	if m := p.moves[id]; m.From == 0 && m.Position == 0 {
 		return m.To
@@ -93,5 +94,5 @@ func (p *Pass) wantedLeader(id base.RangeID) base.NodeID {
 	return 0
 }
 
-// caughtUp says whether a replica is close behind its leader.
+// caughtUp reports whether a replica is in its leader's term and lags by at most 1000 entries.
 func caughtUp(r, leader Replica) bool { return r.Term == leader.Term && r.Last+1000 >= leader.Last }

@@ -8,21 +8,23 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// Leases are those that placement grants to nodes in a term. While a node holds its lease, its
-// replicas of chains answer reads from their own stores. So no record may take a replica out of the
-// write path until it is fenced, or its node's lease is surely over.
+// Leases tracks the read leases that placement grants to nodes during one term. While a node holds
+// a lease, its chain replicas serve reads from their local stores. A replica must therefore stay in
+// the write path until it is fenced or its node's lease has certainly expired.
 type Leases struct {
 	length time.Duration
-	begun  clock.Mono // of the term: an earlier placement may have granted leases until then
+	begun  clock.Mono // start of the term; the previous placement may have granted leases until then
 	last   map[holder]clock.Mono
-	barred map[holder]int        // by how many writes under way
-	denied map[holder]clock.Mono // until when it gets none
+	barred map[holder]int        // number of in-flight catalogue writes that forbid a new lease
+	denied map[holder]clock.Mono // no lease is granted before this time
 }
 
-// LeaseLength is longer than an election, and than several reports take.
+// LeaseLength is the duration of a node lease. It is longer than an election and than several
+// heartbeat intervals.
 const LeaseLength = 3 * time.Second
 
-// holder is a process's data directory: a node that has lost its stores is another holder.
+// holder identifies a lease holder by node and instance, so a node that has lost its stores counts
+// as a different holder.
 type holder struct {
 	node     base.NodeID
 	instance base.InstanceID
@@ -30,8 +32,9 @@ type holder struct {
 
 func holderOf(r base.ReplicaDescriptor) holder { return holder{r.Node, r.Instance} }
 
-// NewLeases returns the leases of a term that begins now. Nodes count a lease as shorter than
-// length, and from when they sent the report that it answers.
+// NewLeases returns the lease table for a term that begins at now. Nodes count conservatively: they
+// assume a duration shorter than length, starting when they sent the heartbeat whose response
+// granted the lease.
 func NewLeases(length time.Duration, now clock.Mono) *Leases {
 	return &Leases{
 		length: length,
@@ -42,8 +45,8 @@ func NewLeases(length time.Duration, now clock.Mono) *Leases {
 	}
 }
 
-// Grant says whether the answer to a node's report may bring a lease. Call it after the report came
-// and before the answer leaves.
+// Grant reports whether the response to a node's heartbeat may carry a lease, and records the lease
+// if so. Call it after the heartbeat arrives and before the response is sent.
 func (l *Leases) Grant(node base.NodeID, instance base.InstanceID, now clock.Mono) bool {
 	h := holder{node, instance}
 	if l.barred[h] > 0 && !plant.On(plant.GrantWhileRemoving) {
@@ -57,22 +60,23 @@ func (l *Leases) Grant(node base.NodeID, instance base.InstanceID, now clock.Mon
 	return true
 }
 
-// Deny grants no lease to the node of a replica until then, so that it runs out. A chain that goes
-// on without the replica need not wait for its answer.
+// Deny stops renewing the lease of a replica's node until the given time, so that the lease
+// expires. The chain can then evict the replica even if it never responds to a fence request.
 func (l *Leases) Deny(r base.ReplicaDescriptor, until clock.Mono) { l.denied[holderOf(r)] = until }
 
-// Over says whether the node of a replica surely holds no lease.
+// Over reports whether the lease of a replica's node has certainly expired.
 func (l *Leases) Over(r base.ReplicaDescriptor, now clock.Mono) bool {
 	return now.Sub(max(l.begun, l.last[holderOf(r)])) > l.length
 }
 
-// Left returns how long the node of a replica may still hold a lease, at most.
+// Left returns an upper bound on the remaining lease time of a replica's node.
 func (l *Leases) Left(r base.ReplicaDescriptor, now clock.Mono) time.Duration {
 	return max(0, l.length-now.Sub(max(l.begun, l.last[holderOf(r)])))
 }
 
-// Bar grants no leases to the nodes of these replicas until the returned function is called. A
-// record that relies on Over is written meanwhile. If its outcome stays unknown, the term must end.
+// Bar withholds leases from the nodes of these replicas until lift is called. Use it while writing
+// a record that relies on Over. If the outcome of that write remains unknown, the placement term
+// must end.
 func (l *Leases) Bar(replicas []base.ReplicaDescriptor) (lift func()) {
 	for _, r := range replicas {
 		l.barred[holderOf(r)]++

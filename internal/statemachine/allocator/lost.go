@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// instance returns the present instance of a node.
+// instance returns the current instance ID of a node, or 0 if the node is not in the catalogue.
 func (v *View) instance(id base.NodeID) base.InstanceID {
 	if n := v.Catalogue.Node(id); n != nil {
 		return n.Instance
@@ -16,7 +16,8 @@ func (v *View) instance(id base.NodeID) base.InstanceID {
 	return 0
 }
 
-// Bind writes into new ranges which instances of their nodes will hold the replicas.
+// Bind sets the instance ID of every replica in newly created ranges to the current instance of its
+// node.
 func (v *View) Bind(ranges []base.RangeDescriptor) {
 	for _, d := range ranges {
 		for i := range d.Replicas {
@@ -25,16 +26,19 @@ func (v *View) Bind(ranges []base.RangeDescriptor) {
 	}
 }
 
-// Lost says whether a replica is gone for good, because its node has lost its stores since and is
-// another instance now.
+// Lost reports whether a replica is permanently gone because its node lost its stores and came back
+// as a new instance.
 func (v *View) Lost(r base.ReplicaDescriptor) bool {
 	n := v.Catalogue.Node(r.Node)
 	return n != nil && n.Instance != r.Instance && !plant.On(plant.InstanceIgnored)
 }
 
-// withoutLost returns the members of a range without those that are lost, and why; nil if none is.
-// They leave before new ones come, because the new ones may belong on the same nodes. That costs no
-// safety: a lost voter counts among those of whom a majority must agree, and never does.
+// withoutLost returns a membership change that removes lost replicas from a range, and the reason
+// for it. It returns nil if none is lost or a joint configuration is in progress.
+//
+// Lost replicas are removed before replacements are added, because the replacements may belong on
+// the same nodes. This does not weaken fault tolerance: a lost voter counts toward the quorum size
+// but can never vote.
 func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(d.Replicas, v.Lost)
 	if i < 0 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {

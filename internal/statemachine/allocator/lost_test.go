@@ -21,7 +21,8 @@ func (v *View) renew(t *testing.T, id base.NodeID, peer string) {
 	}
 }
 
-// A lost replica leaves its range at once, and the node gets a new one if no other node may.
+// A lost replica is removed immediately. Its node gets the replacement if no other node is
+// eligible.
 func TestLostReplicasAreReplaced(t *testing.T) {
 	for _, nodes := range []int{3, 4} {
 		v := view(t, nodes)
@@ -48,7 +49,7 @@ func TestLostReplicasAreReplaced(t *testing.T) {
 	}
 }
 
-// Others take over from a node at once if a new one has its address.
+// A node's replicas are replaced immediately if a new node takes its address.
 func TestNodeIsReplacedWhenItsAddressIsReused(t *testing.T) {
 	v := view(t, 4)
 	v.DownAfter = time.Hour

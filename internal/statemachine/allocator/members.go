@@ -9,19 +9,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Change asks the orderer of a range for other members.
+// Change asks the leader of a Raft range to change the range's membership.
 type Change struct {
 	Range base.RangeID
-	To    base.NodeID // the orderer's node
+	To    base.NodeID // the leader's node
 	replication.Change
 	Reason string
 }
 
-// Members returns the next step of each range that has too few replicas or too many, or some that
-// should be elsewhere: their nodes are gone, drained or removed, or have more than others, or a
-// user moves them. A step depends only on the range's state, so a new placement goes on where an
-// earlier one stopped: new replicas come as learners, and once they have caught up, they take their
-// places in one joint change. The range never has fewer voters meanwhile.
+// Members returns the next membership change for each Raft range that has too few replicas, too
+// many, or replicas that should move. A replica should move if its node is down, drained, removed
+// or overloaded, or if a user requested the move.
+//
+// A new replica starts as a learner. Once it has caught up, one joint-consensus change promotes it
+// and removes the replica that it replaces, so the number of voters never drops in between. Each
+// step depends only on the range's current state, so a new placement leader resumes where the
+// previous one stopped.
 func (p *Pass) Members() []Change {
 	if !p.Complete(p.now) {
 		return nil
@@ -30,7 +33,7 @@ func (p *Pass) Members() []Change {
 	plan := func(ranges []visitedRange, next func(*base.RangeDescriptor, Replica) ([]base.ReplicaDescriptor, string)) {
 		for _, d := range ranges {
 			if d.leader.ConfigEpoch != d.ConfigEpoch {
-				continue // nobody leads the range, or the catalogue is behind
+				continue // the range has no leader, or its catalogue record is stale
 			}
 			if to, cause := next(d.RangeDescriptor, d.leader.Replica); to != nil {
 				changes = append(changes, Change{
@@ -44,8 +47,8 @@ func (p *Pass) Members() []Change {
 	return changes
 }
 
-// next returns the members that should follow those of a range, and why; nil if nothing is to do
-// now.
+// next returns the next member list of a range and the reason for it, or nil if there is nothing to
+// do now.
 func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDescriptor, string) {
 	if to, cause := p.withoutLost(d); to != nil {
 		return to, cause
@@ -57,7 +60,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 		reason := p.leaveReason(d, r)
 		switch {
 		case r.Role.Joint():
-			return nil, "" // the range ends that itself
+			return nil, "" // the range leaves the joint configuration by itself
 		case r.Role == base.RoleLearner && reason != "":
 			return without(d.Replicas, r), reason
 		case r.Role == base.RoleLearner:
@@ -71,10 +74,12 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	wanted := p.wanted(d)
 	missing := max(0, wanted-len(stay))
 	if n := len(learners); n > missing {
-		return without(d.Replicas, learners[n-1]), "it has replicas enough"
+		return without(d.Replicas, learners[n-1]), "it has enough replicas"
 	}
-	if h, _ := p.movesTo(d); h != nil && moved && len(learners) == missing { // they came before the user's order
-		return without(d.Replicas, learners[missing-1]), fmt.Sprintf("a user wants a replica on node %d instead", h.id)
+	// The learners were added before the user requested the move, so one of them must make room.
+	if h, _ := p.movesTo(d); h != nil && moved && len(learners) == missing {
+		return without(d.Replicas, learners[missing-1]), fmt.Sprintf("a user requested a replica on node %d instead",
+			h.id)
 	}
 	if missing > len(learners) {
 		h, moves := p.movesTo(d)
@@ -86,18 +91,18 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 		}
 		if h != nil {
 			if cause == "" {
-				cause = fmt.Sprintf("it has %d replicas of %d", len(stay), wanted)
+				cause = fmt.Sprintf("it has %d of %d replicas", len(stay), wanted)
 			}
 			p.arrive(h)
 			return arriving(d, h), cause
 		}
 		if n := len(learners); len(leave) == 0 && n > 0 && (len(stay)+n)%2 == 0 {
-			learners = learners[:n-1] // an even number of voters tolerates no more failures than one less
+			learners = learners[:n-1] // an even number of voters tolerates no more failures than one voter fewer
 		}
 	}
 	for len(stay) > wanted {
 		i := p.surplus(stay, leader)
-		leave, cause = append(leave, stay[i]), fmt.Sprintf("it needs %d replicas only", wanted)
+		leave, cause = append(leave, stay[i]), fmt.Sprintf("it needs only %d replicas", wanted)
 		stay = slices.Delete(stay, i, i+1)
 	}
 	if missing > 0 {
@@ -112,8 +117,9 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	return joint(d, learners, leave), cause
 }
 
-// movesTo returns the node to which a user moves a replica of a range, if the node has none yet. It
-// is nil while that node gets enough others.
+// movesTo reports whether a replica move is pending whose target node has no replica of the range
+// yet. It also returns the target, or nil if that node cannot accept the replica now, for example
+// because it is already receiving too many.
 func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	move := p.moves[d.Range]
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
@@ -129,7 +135,8 @@ func without(list []base.ReplicaDescriptor, r base.ReplicaDescriptor) []base.Rep
 	return slices.DeleteFunc(slices.Clone(list), func(o base.ReplicaDescriptor) bool { return o == r })
 }
 
-// joint returns the members of a range while some come and others leave.
+// joint returns the joint configuration that promotes the replicas in come and removes those in
+// leave.
 func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	to := slices.Clone(d.Replicas)
 	for i, r := range to {
@@ -142,8 +149,9 @@ func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base
 	return to
 }
 
-// surplus chooses the replica that a range can best do without: one that is near to the others, on
-// the node that has the most, and not the leader.
+// surplus returns the index of the replica that the range can best spare. It never picks the
+// leader, and prefers the replica nearest to the others, then the one whose node has the most
+// replicas.
 func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
 	hosts := make([]*host, len(list))
 	for i, r := range list {
@@ -152,14 +160,15 @@ func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int
 	maxNearness := int64(-1)
 	for i, h := range hosts {
 		n := nearTo(h, hosts, h)
-		if list[i].Replica != leader.Replica && (n > maxNearness || n == maxNearness && h.replicas > hosts[worst].replicas) {
+		if list[i].Replica != leader.Replica &&
+			(n > maxNearness || n == maxNearness && h.replicas > hosts[worst].replicas) {
 			worst, maxNearness = i, n
 		}
 	}
 	return worst
 }
 
-// caughtUp says whether replicas of a range live and are close behind their leader.
+// caughtUp reports whether all the given replicas are on live nodes and close behind the leader.
 func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool {
 	return !slices.ContainsFunc(replicas, func(r base.ReplicaDescriptor) bool {
 		h, is := p.hosts[r.Node], p.replica(r.Node, leader.Range)
@@ -167,9 +176,9 @@ func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool
 	})
 }
 
-// Former says whether a node should destroy its replica because that has left its range. The
-// members must all have applied that change: until then one of them may need the vote of the former
-// one. A member that has not begun needs no vote.
+// Former reports whether a node should destroy a replica that has been removed from its range. All
+// live voters must have applied the removal first, because until then one of them may need the
+// removed replica's vote. A member that has not been created yet needs no vote.
 func (v *View) Former(r Replica, now clock.Mono) bool {
 	d := v.Catalogue.Range(r.Range)
 	if d == nil || d.ConfigEpoch < r.ConfigEpoch ||
@@ -183,7 +192,8 @@ func (v *View) Former(r Replica, now clock.Mono) bool {
 			return false
 		}
 		has := v.replica(m.Node, r.Range)
-		began := has.Replica == 0 || has.Replica == m.Replica // else a former replica stands in the member's way
+		// otherwise an old replica on the node blocks the member's creation
+		began := has.Replica == 0 || has.Replica == m.Replica
 		return began && has.ConfigEpoch < d.ConfigEpoch
 	})
 }

@@ -155,7 +155,7 @@ func TestMembersFollowKeyspace(t *testing.T) {
 	}
 }
 
-// A range that lost most of its five replicas votes with three again, even while no node can take
+// A range that lost most of its five replicas returns to three voters, even while no node can host
 // the other two.
 func TestMembersPromoteLearnersBelowTarget(t *testing.T) {
 	v := view(t, 4)

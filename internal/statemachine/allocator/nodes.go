@@ -9,29 +9,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// State says how a node is, or what a user ordered for it. Users see these words.
+// State is the liveness or decommissioning state of a node. The values are shown to users.
 type State string
 
 const (
-	Joining  State = "joining"  // it has an id, and has not reported yet
-	Up       State = "up"       // it reports
-	Suspect  State = "suspect"  // it has been silent for longer than DeadAfter
-	Down     State = "down"     // it has been silent for longer than DownAfter, so others take over its replicas
-	Draining State = "draining" // others take over what it has, and it serves until they do
-	Drained  State = "drained"  // others have taken over what it had
-	Removed  State = "removed"  // it is no member of the cluster any more
+	Joining  State = "joining"  // the node has an ID but has not reported yet
+	Up       State = "up"       // the node is sending heartbeats
+	Suspect  State = "suspect"  // no heartbeat for longer than DeadAfter
+	Down     State = "down"     // no heartbeat for longer than DownAfter; its replicas are being replaced
+	Draining State = "draining" // its replicas or leaders are moving away; it keeps serving meanwhile
+	Drained  State = "drained"  // the drain is complete
+	Removed  State = "removed"  // the node is no longer part of the cluster
 )
 
-// Status is what users see of a node.
+// Status describes a node for display to operators.
 type Status struct {
 	State    State
-	Ranges   uint32 // that have the node among their members
-	Learners uint32 // ranges among them that are still sending their data there
-	Leaders  uint32 // ranges that it orders
-	Heads    uint32 // chains whose writes enter there
-	Tails    uint32 // chains whose writes it commits
-	Replicas uint32 // that it has reported, perhaps of ranges that they have left already
-	Bytes    uint64 // of these replicas
+	Ranges   uint32 // ranges that have a member on the node
+	Learners uint32 // those of the ranges whose replica on the node is still a learner
+	Leaders  uint32 // ranges that the node leads
+	Heads    uint32 // chains whose head is on the node
+	Tails    uint32 // chains whose tail is on the node
+	Replicas uint32 // reported replicas, including removed ones that are not yet destroyed
+	Bytes    uint64 // total size of the reported replicas
 }
 
 // Status returns the status of every node in the catalogue.
@@ -71,25 +71,26 @@ func (v *View) state(d *catalogue.Node, s Status, now clock.Mono) State {
 	return Suspect
 }
 
-// hasReplicas says whether a node has replicas, perhaps of ranges that they have left already.
+// hasReplicas reports whether a node has any replicas, including removed ones that it has not
+// destroyed yet.
 func (v *View) hasReplicas(id base.NodeID, s Status) bool {
 	n := v.Nodes[id]
 	return s.Ranges > 0 || n != nil && len(n.holds) > 0
 }
 
-// drained says whether other nodes should take over the replicas of a node.
+// drained reports whether a node's replicas are to be moved away, as opposed to only its leaders.
 func (v *View) drained(id base.NodeID) bool {
 	d := v.drain(id)
 	return d != nil && !d.OnlyLeaders
 }
 
-// drain returns the order that a node gives away what it has, or nil.
+// drain returns the drain request for a node, or nil if there is none.
 func (v *View) drain(id base.NodeID) *catalogue.Drain {
 	return v.Catalogue.Drains.Get(catalogue.DrainKey(id))
 }
 
-// gone says whether other nodes take over the replicas of a node, because it has been silent for
-// long, or because a new node has its address.
+// gone reports whether a node's replicas should be replaced, because it has not reported for
+// DownAfter or a new node has taken its address.
 func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	if n := v.Catalogue.Node(id); n != nil && n.Peer == "" {
 		return true
@@ -101,14 +102,15 @@ func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	return now.Sub(lastHeard) > v.DownAfter
 }
 
-// mayLead says whether a node may get the leadership of ranges.
+// mayLead reports whether a node is eligible to receive range leadership.
 func (v *View) mayLead(id base.NodeID, now clock.Mono) bool {
 	return v.Alive(id, now) && !v.Nodes[id].Stopping && !v.Nodes[id].Capacity.Scarce() && v.drain(id) == nil
 }
 
-// MayDrain says why other nodes cannot take over what a node has; nil if they can.
+// MayDrain returns an error if the other nodes cannot take over the replicas or leaders that the
+// drain would move.
 func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
-	others := make(map[string]int) // by the label that they have
+	others := make(map[string]int) // number of other usable nodes, by locality label; "" counts all
 	for _, id := range v.alive(now) {
 		if n := v.Catalogue.Nodes.Get(catalogue.NodeKey(id)); n != nil && id != drain.Node && !v.drained(id) {
 			for _, label := range append(n.Locality.Labels(), "") {
@@ -123,13 +125,13 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 			continue
 		}
 		if drain.OnlyLeaders && len(d.Replicas) == 1 {
-			return fault.New(fault.Invalid, "range %d has its only replica on node %d, so nobody else can lead it",
+			return fault.New(fault.Invalid, "range %d has its only replica on node %d, so no other node can lead it",
 				d.Range, drain.Node).
 				WithRemedy("drain the node without --leaders, or add nodes until there are three")
 		}
 		n := p.wanted(d)
 		if d.Range == base.SystemRange {
-			n = min(n, 3) // its fourth and fifth replica are there if nodes are
+			n = min(n, 3) // its fourth and fifth replicas are optional
 		}
 		if label := v.domains(d).In; n-others[label] > missing {
 			missing, where, in = n-others[label], d.Range, label
@@ -137,26 +139,28 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 	}
 	if missing > 0 && in != "" && !drain.OnlyLeaders {
 		return fault.New(fault.Invalid,
-			"no other node can take over the replicas of node %d: range %d needs %d more living nodes in %s",
+			"no other node can take over the replicas of node %d: range %d needs %d more live nodes in %s",
 			drain.Node, where, missing, in).
-			WithRemedy("start %d more with --join and with %s in their --locality, then drain this one", missing, in)
+			WithRemedy("start %d more nodes with --join and with %s in their --locality, then drain this one",
+				missing, in)
 	}
 	if missing > 0 && !drain.OnlyLeaders {
 		return fault.New(fault.Invalid,
-			"no other node can take over the replicas of node %d: range %d needs %d more living nodes",
+			"no other node can take over the replicas of node %d: range %d needs %d more live nodes",
 			drain.Node, where, missing).
-			WithRemedy("start %d more with --join, then drain this one", missing)
+			WithRemedy("start %d more nodes with --join, then drain this one", missing)
 	}
 	return nil
 }
 
-// MayRemove says why a node cannot leave the cluster now; nil if it can.
+// MayRemove returns an error if a node cannot be removed from the cluster now, because it is alive
+// and still has replicas, or because a range depends on its replica.
 func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 	if s := v.Status(now)[id]; v.Alive(id, now) {
 		if !v.hasReplicas(id, s) {
 			return nil
 		}
-		return fault.New(fault.Invalid, "node %d is alive and has replicas of %d ranges",
+		return fault.New(fault.Invalid, "cannot remove node %d: it is alive and has replicas of %d ranges",
 			id, max(int(s.Ranges), len(v.Nodes[id].holds))).
 			WithRemedy("drain it first: almanac cluster drain %d", id)
 	}
@@ -169,8 +173,9 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 			if own.Role == base.RoleServing && !slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
 				return r.Role == base.RoleServing && r.Node != id && v.Alive(r.Node, now) && !v.Lost(r)
 			}) {
-				return fault.New(fault.Invalid, "only node %d surely has all data of range %d", id, d.Range).
-					WithRemedy("start the node again; almanac cluster chains says how to go on without its data")
+				return fault.New(fault.Invalid,
+					"cannot remove node %d: no other live node is known to have all data of range %d", id, d.Range).
+					WithRemedy("restart the node; almanac cluster chains shows how to recover without its data")
 			}
 			continue
 		}
@@ -185,8 +190,9 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 		}
 		if others <= voters/2 {
 			return fault.New(fault.Invalid,
-				"node %d has a replica that range %d needs: only %d of its %d replicas are on other living nodes",
-				id, d.Range, others, voters).WithRemedy("start the node again, or others that have replicas of the " +
+				"cannot remove node %d: range %d needs it for a quorum, because only %d of its %d replicas are on "+
+					"other live nodes",
+				id, d.Range, others, voters).WithRemedy("restart this node, or other nodes that have replicas of the " +
 				"range: almanac cluster ranges lists them")
 		}
 	}

@@ -51,7 +51,7 @@ func TestNodeStates(t *testing.T) {
 	}
 }
 
-// Whoever drains or removes a node learns what stands against it.
+// A rejected drain or removal returns an error that explains the obstacle.
 func TestDrainAndRemoveExplainRejections(t *testing.T) {
 	for _, x := range []struct {
 		what  string
@@ -62,18 +62,18 @@ func TestDrainAndRemoveExplainRejections(t *testing.T) {
 	}{
 		{"a drain with room elsewhere", held(t, 4, 1, 2, 3), catalogue.Drain{Node: 1}, nil, ""},
 		{"a drain without room", held(t, 3, 1, 2, 3), catalogue.Drain{Node: 1}, nil,
-			"range 10 needs 1 more living nodes"},
+			"range 10 needs 1 more live nodes"},
 		{"a drain while the room is dead", held(t, 4, 1, 2, 3), catalogue.Drain{Node: 1}, []base.NodeID{4},
-			"range 10 needs 1 more living nodes"},
+			"range 10 needs 1 more live nodes"},
 		{"a drain of leaders", held(t, 3, 1, 2, 3), catalogue.Drain{Node: 1, OnlyLeaders: true}, nil, ""},
 		{"a drain of leaders that have no followers", held(t, 2, 1), catalogue.Drain{Node: 1, OnlyLeaders: true}, nil,
 			"range 10 has its only replica on node 1"},
 		{"to remove a living node", held(t, 4, 1, 2, 3), catalogue.Drain{}, nil,
-			"node 1 is alive and has replicas of 1 ranges"},
+			"cannot remove node 1: it is alive and has replicas of 1 ranges"},
 		{"to remove an empty node", held(t, 4, 2, 3, 4), catalogue.Drain{}, nil, ""},
 		{"to remove a dead node", held(t, 4, 1, 2, 3), catalogue.Drain{}, []base.NodeID{1}, ""},
 		{"to remove a node that a majority needs", held(t, 4, 1, 2, 3), catalogue.Drain{}, []base.NodeID{1, 3},
-			"only 1 of its 3 replicas are on other living nodes"},
+			"only 1 of its 3 replicas are on other live nodes"},
 	} {
 		for _, id := range x.dead {
 			x.v.Nodes[id].LastHeard = 0

@@ -9,29 +9,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Operator is what the planner does with a range, or will do when it is the range's turn. It
-// follows from the states of the range and its nodes, so nobody keeps it. A range has one at most,
-// which has the range's id.
+// Operator describes a running or queued change to one range, for display to users. It is derived
+// from the state of the range and its nodes, and is never stored. A range has at most one operator,
+// which is identified by the range ID.
 type Operator struct {
 	Range   base.RangeID
-	Kind    string // what becomes of the range: one of the kinds below
-	Ordered bool   // a user ordered it, by a move or a drain
-	Runs    bool   // it has begun; else it waits for its turn, or for a node with room
-	Step    int    // of the steps of its kind, from 1
+	Kind    string // one of the Kind constants, such as KindAdd
+	Ordered bool   // a user requested it, through a move or a drain
+	Runs    bool   // it has started; otherwise it is queued or waiting for a node with capacity
+	Step    int    // the current position in Steps, starting at 1
 	Reason  string
-	Percent int // of the step; only the copy of data tells it
+	Percent int // progress of the current step; set only while data is being copied
 }
 
 // The kinds of operators.
 const (
-	KindAdd      = "add"      // it gets more replicas
-	KindReplace  = "replace"  // others take the place of replicas whose nodes leave
-	KindMove     = "move"     // a replica moves to another node
-	KindReduce   = "reduce"   // it has more replicas than it needs
-	KindTransfer = "transfer" // another replica leads it
+	KindAdd      = "add"      // add replicas
+	KindReplace  = "replace"  // replace replicas whose nodes are leaving
+	KindMove     = "move"     // move a replica to another node
+	KindReduce   = "reduce"   // remove surplus replicas
+	KindTransfer = "transfer" // transfer leadership to another replica
 )
 
-// Steps returns the steps of an operator, in words.
+// Steps returns the names of the operator's steps, in order.
 func (o *Operator) Steps() []string {
 	switch o.Kind {
 	case KindReduce:
@@ -42,7 +42,7 @@ func (o *Operator) Steps() []string {
 	return []string{"add a replica", "copy the data", "change the members"}
 }
 
-// Operators returns all operators that are known.
+// Operators returns the operators of the ranges visited in this pass.
 func (p *Pass) Operators() (list []Operator) {
 	for _, d := range p.busy {
 		list = append(list, p.raftOperator(d.RangeDescriptor, d.leader.Replica))
@@ -55,8 +55,8 @@ func (p *Pass) Operators() (list []Operator) {
 	return list
 }
 
-// chainOperator returns the operator of a chain that gets a replica. Its step is 0 if the chain
-// gets none.
+// chainOperator returns the operator of a chain that is adding or moving a replica. Step is 0 if
+// the chain is doing neither.
 func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Ordered: d.Target > 0, Runs: true}
 	serve, has, all := 0, uint64(0), uint64(0)
@@ -73,7 +73,7 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	if o.Step == 2 && all > 0 {
 		o.Percent = int(min(has*100/all, 99))
 	}
-	o.Reason = fmt.Sprintf("it has %d replicas of %d", serve, p.wanted(d))
+	o.Reason = fmt.Sprintf("it has %d of %d replicas", serve, p.wanted(d))
 	if move, moves := p.moves[d.Range]; moves {
 		if o.Ordered, o.Reason, o.Step = true, moveReason(move), max(o.Step, 1); move.From != 0 {
 			o.Kind = KindMove
@@ -85,12 +85,12 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	return o
 }
 
-// moveReason is the reason of a move that a user wants.
+// moveReason returns the reason shown for a move that a user requested.
 func moveReason(move catalogue.Move) string {
 	if move.Position > 0 {
-		return fmt.Sprintf("a user wants the replica on node %d at position %d", move.To, move.Position)
+		return fmt.Sprintf("a user requested that the replica on node %d take position %d", move.To, move.Position)
 	}
-	return fmt.Sprintf("a user moves it from node %d to node %d", move.From, move.To)
+	return fmt.Sprintf("a user requested a move from node %d to node %d", move.From, move.To)
 }
 
 func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
@@ -116,34 +116,37 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 		}
 	}
 	move, moves := p.moves[d.Range]
-	o.Reason = fmt.Sprintf("it has %d replicas of %d", voters, wanted)
+	o.Reason = fmt.Sprintf("it has %d of %d replicas", voters, wanted)
 	switch {
 	case left != "":
 		o.Kind, o.Reason = KindReplace, left
 	case moves && move.From == 0:
-		o.Kind, o.Reason, o.Ordered, o.Runs = KindTransfer, fmt.Sprintf("a user wants node %d to lead it",
+		o.Kind, o.Reason, o.Ordered, o.Runs = KindTransfer, fmt.Sprintf("a user requested node %d as its leader",
 			move.To), true, true
 	case moves:
-		o.Kind, o.Reason = KindMove, fmt.Sprintf("its replicas spread better with node %d than with node %d",
+		o.Kind, o.Reason = KindMove, fmt.Sprintf(
+			"its replicas are better distributed with one on node %d instead of node %d",
 			move.To, move.From)
 		if p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) != nil {
 			o.Ordered, o.Reason = true, moveReason(move)
 		}
 	case voters > wanted:
-		o.Kind, o.Reason = KindReduce, fmt.Sprintf("it needs %d replicas only", wanted)
+		o.Kind, o.Reason = KindReduce, fmt.Sprintf("it needs only %d replicas", wanted)
 	}
 	o.Step = min(o.Step, len(o.Steps()))
 	return o
 }
 
-// MayMove says why a move cannot be done; nil if it can.
+// MayMove returns an error if a requested replica move or leadership transfer is not possible.
 func (p *Pass) MayMove(m catalogue.Move) error {
 	d, to := p.Catalogue.Range(m.Range), p.hosts[m.To]
 	if d == nil {
 		return fault.New(fault.NotFound, "there is no range %d", m.Range).WithRemedy("see almanac cluster ranges")
 	}
 	if d.Protocol == base.ProtocolChain && m.From == 0 {
-		return fault.New(fault.Invalid, "range %d is a chain, whose head leads it", m.Range).OnRange(m.Range).
+		return fault.New(fault.Invalid,
+			"cannot transfer leadership: range %d is a chain, which is always led by its head",
+			m.Range).OnRange(m.Range).
 			WithRemedy("choose the head: almanac cluster chain reorder")
 	}
 	if to == nil {
@@ -159,21 +162,21 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 	case m.From != 0 && !slices.Contains(on, m.From):
 		problem = fmt.Sprintf("range %d has no replica on node %d", m.Range, m.From)
 	case m.From != 0 && member:
-		problem = fmt.Sprintf("range %d has a replica on node %d already", m.Range, m.To)
+		problem = fmt.Sprintf("range %d already has a replica on node %d", m.Range, m.To)
 	case m.From == 0 && (!member || r.Role != base.RoleVoter):
-		problem = fmt.Sprintf("node %d has no replica of range %d that could lead it", m.To, m.Range)
+		problem = fmt.Sprintf("node %d has no voting replica of range %d, so it cannot lead the range", m.To, m.Range)
 	case !to.alive:
-		problem = fmt.Sprintf("node %d does not answer", m.To)
+		problem = fmt.Sprintf("node %d is unreachable", m.To)
 	case to.leaveReason != "" || m.From == 0 && p.drain(m.To) != nil:
 		problem = fmt.Sprintf("node %d is drained", m.To)
 	case m.From != 0 && !to.at.In(p.domains(d).In):
-		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d belong",
+		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d must be placed",
 			m.To, p.domains(d).In, m.Range)
 	case p.Nodes[m.To].Capacity.Scarce():
-		problem = fmt.Sprintf("node %d has no space to spare on its disk", m.To)
+		problem = fmt.Sprintf("node %d is low on disk space", m.To)
 	default:
 		return nil
 	}
 	return fault.New(fault.Invalid, "%s", problem).OnRange(m.Range).
-		WithRemedy("the range is on nodes %v; almanac cluster nodes shows the states of all", on)
+		WithRemedy("the range is on nodes %v; almanac cluster nodes shows the state of each node", on)
 }

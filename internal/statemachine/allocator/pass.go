@@ -10,52 +10,54 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Pass is one look at the nodes, and at the ranges that are due. What it plans counts as done in
-// what it plans afterwards. It ends with the turn that made it.
+// Pass is one planning pass over all nodes and a subset of the ranges. It counts each change that
+// it plans as already done when it plans further ones. A Pass is valid only during the placement
+// iteration that created it.
 type Pass struct {
 	*View
 	now    clock.Mono
-	busy   []visitedRange // ranges that need other members, or another leader because a user wants it
-	steady []visitedRange // the others that this look sees
+	busy   []visitedRange // Raft ranges that need a membership change or a user-requested transfer
+	steady []visitedRange // the other Raft ranges visited in this pass
 	chains []visitedRange
-	// switching are the ranges whose logs have ended. Nothing else changes them meanwhile.
+	// switching holds the ranges whose logs are sealed for a protocol change. No other change is
+	// planned for them until the switch is complete.
 	switching    []visitedRange
-	hosts        map[base.NodeID]*host // without those that were removed
+	hosts        map[base.NodeID]*host // all nodes except removed ones
 	moves        map[base.RangeID]catalogue.Move
-	stayingNodes int            // hosts that are not being drained, and whose place no other node has taken
-	spares       []*host        // that can take another replica now
-	lowestCache  map[area]*host // those of spares with the fewest replicas, as far as somebody has asked
+	stayingNodes int            // number of nodes that are neither being drained nor replaced by a new node
+	spares       []*host        // nodes that can accept another replica now
+	lowestCache  map[area]*host // caches the results of lowest
 
-	minNearness map[replicaShape]int64 // how near the nodes of a range must be to each other at least
-	searched    int                    // ranges for which a place farther away was looked for
+	minNearness map[replicaShape]int64 // caches the results of bestNearness
+	searched    int                    // number of ranges for which diversityMove has searched all nodes
 
-	oracle *host // leads the system range; nil if that is not known
+	oracle *host // the node that leads the system range; nil if unknown
 
-	slack, slackLeaders int // by how much the numbers on two nodes may differ
+	slack, slackLeaders int // tolerated difference between two nodes' replica counts and leader counts
 }
 
-// visitedRange is a range in a look.
+// visitedRange is a range in a pass, together with its leader's report.
 type visitedRange struct {
 	*base.RangeDescriptor
-	leader *report // of this turn
+	leader *report // valid only during the current placement iteration
 }
 
-// host is a node in a look.
+// host is the state of a node during a pass, including the changes planned so far.
 type host struct {
 	id          base.NodeID
 	instance    base.InstanceID
 	at          base.Locality
-	around      []base.Locality // the places that at is in
+	around      []base.Locality // the localities that contain at
 	alive       bool
-	leaveReason string // why others take over its replicas; empty if they should not
-	mayLead     bool   // it may get the leadership of ranges
+	leaveReason string // why its replicas should be replaced; empty if they should not
+	mayLead     bool   // it is eligible to receive range leadership
 	replicas    int
-	arriving    int // replicas among them that have not caught up yet
-	leaders     int // without that of the system range
+	arriving    int // number of its replicas that have not caught up yet
+	leaders     int // number of ranges that it leads, excluding the system range
 }
 
-// Pass looks at all nodes, at the ranges that have something to do, and at some of the others in
-// turn.
+// Pass starts a planning pass over all nodes, the dirty ranges, and the next round-robin batch of
+// the other ranges.
 func (v *View) Pass(now clock.Mono) *Pass {
 	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
 	p.lowestCache, p.minNearness = make(map[area]*host), make(map[replicaShape]int64)
@@ -138,8 +140,9 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	return h
 }
 
-// NextTimeout returns when the next node counts as dead, if none reports any more. That is also
-// when the leases end that the nodes had got with their last reports, or from an earlier placement.
+// NextTimeout returns the earliest time at which another node would count as dead if no more
+// heartbeats arrived. Node leases expire at the same times, whether they were granted with a node's
+// last heartbeat or by the previous placement leader.
 func (p *Pass) NextTimeout() clock.Mono {
 	next := p.now.Add(p.DeadAfter) + 1
 	for _, n := range p.Nodes {
@@ -153,7 +156,8 @@ func (p *Pass) NextTimeout() clock.Mono {
 	return next
 }
 
-// countTransfers counts the leaders that are about to change as if they had.
+// countTransfers counts recently requested leadership transfers as if they had completed, and
+// forgets older ones.
 func (p *Pass) countTransfers() {
 	for id, m := range p.Moved {
 		d := p.Catalogue.Range(id)
@@ -168,7 +172,7 @@ func (p *Pass) countTransfers() {
 	}
 }
 
-// countTransfer counts the leadership of a range at its next node.
+// countTransfer updates the leader counts as if a range's leadership had moved between two nodes.
 func (p *Pass) countTransfer(id base.RangeID, from, to *host) {
 	if id == base.SystemRange {
 		p.oracle = to
@@ -178,7 +182,8 @@ func (p *Pass) countTransfer(id base.RangeID, from, to *host) {
 	to.leaders++
 }
 
-// leaveReason says why a replica should leave its range; empty if it should not.
+// leaveReason returns the reason why a replica should be removed from its range, or "" if it should
+// stay.
 func (p *Pass) leaveReason(d *base.RangeDescriptor, r base.ReplicaDescriptor) string {
 	switch h := p.hosts[r.Node]; {
 	case h == nil:
@@ -186,14 +191,14 @@ func (p *Pass) leaveReason(d *base.RangeDescriptor, r base.ReplicaDescriptor) st
 	case h.instance != r.Instance:
 		return fmt.Sprintf("node %d has lost its stores", r.Node)
 	case h.leaveReason == "" && !h.at.In(p.domains(d).In):
-		return fmt.Sprintf("its replicas belong in %s", p.domains(d).In)
+		return fmt.Sprintf("its replicas must be placed in %s", p.domains(d).In)
 	default:
 		return h.leaveReason
 	}
 }
 
-// wanted returns how many voters a range should have (R6). The default rises with the number of
-// nodes and does not fall with it.
+// wanted returns the target number of voters for a range (R6). The default target rises as nodes
+// join, but a range that has three replicas does not drop below three when nodes leave.
 func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	switch t, k := p.Catalogue.Topic(d.Topic), p.Catalogue.Keyspace(d.Keyspace); {
 	case d.Target > 0:
@@ -210,14 +215,15 @@ func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	return catalogue.DefaultReplicas(p.stayingNodes)
 }
 
-// accepts says whether the policy of a range allows a replica on a node, and the node has none, nor
-// one that has left the range.
+// accepts reports whether a node may get a new replica of a range. The placement constraint must
+// allow the node, and the node must hold no replica of the range, not even a removed one that it
+// has yet to destroy.
 func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
 	return !member && !p.Nodes[h.id].holds[d.Range] && h.at.In(p.domains(d).In)
 }
 
-// arrive counts a new replica on a node.
+// arrive counts a newly planned replica on a node.
 func (p *Pass) arrive(h *host) {
 	h.replicas++
 	if h.arriving++; h.arriving >= p.Arrivals {
@@ -226,6 +232,6 @@ func (p *Pass) arrive(h *host) {
 	maps.DeleteFunc(p.lowestCache, func(_ area, lowest *host) bool { return lowest == h })
 }
 
-// slack returns by how much the numbers on two nodes may differ: 5 % of the average, and at least
-// 1.
+// slack returns the tolerated difference between the counts of two nodes: 5 % of the average per
+// node, and at least 1.
 func slack(total, nodes int) int { return max(1, total/max(nodes, 1)/20) }

@@ -14,34 +14,36 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A range that should have another protocol gets there in two steps (C7). Its orderer ends the log
-// once all replicas are whole. Then a record names those that have reached the end, and these go on
-// by the other protocol.
+// A range switches between Raft and chain replication in two steps (C7). First, once all replicas
+// have caught up, the leader seals the log with a final entry. Then placement writes a record that
+// lists the replicas that have reached the seal, and those replicas continue under the new
+// protocol.
 
-// Ending is a range whose log should end, so that the range can change its protocol.
+// Ending asks the leader of a range to seal its log, so that the range can change its protocol.
 type Ending struct {
 	Range base.RangeID
-	To    base.NodeID // the orderer's node
+	To    base.NodeID // the leader's node
 	replication.Seal
 }
 
-// ProtocolChange is the change of a range to another protocol.
+// ProtocolChange tracks a range that is switching to another replication protocol.
 type ProtocolChange struct {
 	Since clock.Mono
-	Epoch uint64 // of the range's record before
+	Epoch uint64 // the range's configuration epoch before the switch
 }
 
 const (
-	// maxProtocolChanges is how many ranges change their protocols at a time.
+	// maxProtocolChanges is the maximum number of ranges that change their protocol concurrently.
 	maxProtocolChanges = 2
-	// sealTimeout is how long a range waits for replicas that have not reached the end of its log.
-	// Others take their places.
+	// sealTimeout is how long a range waits for replicas that have not reached the seal. After
+	// that, they are dropped and replaced.
 	sealTimeout = 3 * time.Second
-	// majoritySealTimeout is the same while half of all or more have not.
+	// majoritySealTimeout applies instead of sealTimeout until a majority of the replicas has
+	// reached the seal.
 	majoritySealTimeout = time.Minute
 )
 
-// next returns the protocol by which a range goes on whose log has ended; 0 if it has not.
+// next returns the protocol that a range is switching to, or 0 if no member reports a sealed log.
 func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	for _, r := range r.of(d.Range) {
 		if own, _ := d.ReplicaOn(r.node); r.Next != 0 && r.Next != d.Protocol && own.Replica == r.Replica.Replica &&
@@ -52,7 +54,7 @@ func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	return 0
 }
 
-// Endings returns the ranges whose logs should end now.
+// Endings returns the ranges whose logs should be sealed now, and records them in Passing.
 func (p *Pass) Endings() (list []Ending) {
 	if !p.Complete(p.now) {
 		return nil
@@ -79,46 +81,47 @@ func (p *Pass) Endings() (list []Ending) {
 	return list
 }
 
-// switchBlocker says why a range cannot change its protocol now; empty if it can. All replicas must be
-// whole, so that none is left behind.
+// switchBlocker returns the reason why a range cannot change its protocol now, or "" if it can. All
+// replicas must have caught up, so that none is left behind.
 func (p *Pass) switchBlocker(d *base.RangeDescriptor) string {
 	leader := p.visit(d, p.now).leader
 	if leader.node == 0 || leader.SpanEpoch != d.SpanEpoch || leader.ConfigEpoch != d.ConfigEpoch {
-		return "nobody orders its commands, as far as placement knows"
+		return "placement knows of no current leader for it"
 	}
 	if _, moves := p.moves[d.Range]; moves {
-		return "a replica moves to another node"
+		return "a replica is moving to another node"
 	}
 	for _, r := range d.Replicas {
 		is := p.replica(r.Node, d.Range)
 		if r.Role != base.RoleVoter && r.Role != base.RoleServing || is.Replica != r.Replica ||
 			is.ConfigEpoch != d.ConfigEpoch || !caughtUp(is, leader.Replica) {
-			return fmt.Sprintf("the replica on node %d has not got all data yet", r.Node)
+			return fmt.Sprintf("the replica on node %d has not caught up yet", r.Node)
 		}
 	}
 	return p.absentReplica(d)
 }
 
-// absentReplica says which replica of a range would be left behind if the range changed its protocol now;
-// empty if none would.
+// absentReplica describes a replica that would be left behind if the range changed its protocol
+// now. It returns "" if there is none.
 func (p *Pass) absentReplica(d *base.RangeDescriptor) string {
 	for _, r := range d.Replicas {
 		switch reason := p.leaveReason(d, r); {
 		case r.Role == base.RoleOrphan:
-			return fmt.Sprintf("node %d keeps an orphan of it, which nobody has discarded", r.Node)
+			return fmt.Sprintf("node %d holds an orphaned replica that has not been discarded", r.Node)
 		case reason != "":
 			return reason
 		case !p.Alive(r.Node, p.now):
-			return fmt.Sprintf("node %d does not answer", r.Node)
+			return fmt.Sprintf("node %d is unreachable", r.Node)
 		case p.Nodes[r.Node].Stopping:
-			return fmt.Sprintf("node %d stops", r.Node)
+			return fmt.Sprintf("node %d is shutting down", r.Node)
 		}
 	}
 	return ""
 }
 
-// MayChangeProtocol says why the ranges whose records are in a span should not change their
-// protocol now; nil if they can. A change that is under way can always be turned round.
+// MayChangeProtocol returns an error if the ranges whose catalogue records lie in a span should not
+// change their protocol now. The argument from is the protocol in their current policy. A switch
+// that is already in progress can always be reversed.
 func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err error) {
 	for d := range p.Catalogue.Ranges.In(records) {
 		if d.Protocol != from || p.reports.next(d) != 0 {
@@ -127,13 +130,13 @@ func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err err
 		if cause := p.absentReplica(d); cause != "" && err == nil {
 			err = fault.New(fault.Unavailable, "range %d cannot change its protocol now: %s",
 				d.Range, cause).OnRange(d.Range).
-				WithRemedy("try again once almanac cluster status shows no problem")
+				WithRemedy("retry once almanac cluster status shows no problems")
 		}
 	}
 	return err
 }
 
-// ProtocolChanges returns the next steps of the ranges whose logs have ended.
+// ProtocolChanges returns the next step for each range whose log is sealed.
 func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
@@ -142,34 +145,37 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 		if p.reports.next(s.RangeDescriptor) == base.NoProtocol {
 			continue
 		}
-		if _, known := p.Passing[s.Range]; !known { // an earlier placement ended its log
+		if _, known := p.Passing[s.Range]; !known { // a previous placement leader sealed the log
 			p.Passing[s.Range] = ProtocolChange{p.now, s.ConfigEpoch}
 		}
 		c := p.chain(s)
 		steps = append(steps, ChainStep{
-			Range:    s.Range,
-			Chain:    c,
-			Target:   s.Target,
-			Decision: c.protocolSwitch(s.Protocol, p.reports.next(s.RangeDescriptor), p.now.Sub(p.Passing[s.Range].Since)),
+			Range:  s.Range,
+			Chain:  c,
+			Target: s.Target,
+			Decision: c.protocolSwitch(s.Protocol, p.reports.next(s.RangeDescriptor),
+				p.now.Sub(p.Passing[s.Range].Since)),
 		})
 	}
 	return steps
 }
 
-// protocolSwitch returns the record with which a range goes on by another protocol. Every replica in it has
-// reached the end of the log, so it has all data. The record's epoch is above all that replicas
-// have seen. At first the range waits for all that answer.
+// protocolSwitch decides the record with which a sealed range continues under the protocol to.
+// Every replica in that record has reached the seal, so it has all data. The record's epoch is
+// higher than every epoch and term that the replicas report. Until the seal timeout expires, the
+// decision is to wait for reachable replicas that lag behind.
 func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d Decision) {
 	patient := waited < sealTimeout || waited < majoritySealTimeout && c.reached(to) <= len(c.Members)/2
-	if len(c.Orphans) > 0 { // no other protocol keeps them
+	if len(c.Orphans) > 0 { // only chains can keep orphans
 		return Decision{
 			Waits: c.Orphans[0].Node,
-			Reason: fmt.Sprintf("node %d keeps an orphan of it; discard that, and the range goes on",
+			Reason: fmt.Sprintf(
+				"node %d holds an orphaned replica; discard it so that the protocol change can continue",
 				c.Orphans[0].Node),
 		}
 	}
 	next := &replication.Configuration{Epoch: c.Epoch}
-	var first base.ReplicaID // the last orderer
+	var first base.ReplicaID // the last leader under the old protocol
 	var there, away []base.ReplicaDescriptor
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -179,23 +185,26 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 			case m.reporting() && patient:
 				if from == base.ProtocolChain {
 					if d := repairs.first(c); d.Reason != "" {
-						return d // only a whole chain tells this replica that the end is committed
+						return d // the replica learns that the seal is committed only through a working chain
 					}
 				}
 				return Decision{
-					Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log yet", m.Node),
+					Waits:  m.Node,
+					Reason: fmt.Sprintf("node %d has not yet applied the last entry of the old protocol's log", m.Node),
 				}
 			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed && m.reporting():
 				return Decision{
-					Fence:  m.ReplicaDescriptor,
-					Waits:  m.Node,
-					Reason: fmt.Sprintf("node %d has not reached the end of its log in time", m.Node),
+					Fence: m.ReplicaDescriptor,
+					Waits: m.Node,
+					Reason: fmt.Sprintf("node %d did not apply the last entry of the old protocol's log in time",
+						m.Node),
 				}
 			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed:
 				return Decision{
 					Waits: m.Node,
 					Reason: fmt.Sprintf(
-						"node %d has not reached the end of its log, and may still serve reads for some seconds",
+						"node %d has not applied the last entry of the old protocol's log, and may still serve reads "+
+							"for a few seconds",
 						m.Node),
 				}
 			case from == base.ProtocolChain && m.Role.Writes():
@@ -212,10 +221,11 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 	}
 	if len(there) == 0 && len(away) > 0 {
 		return Decision{
-			Waits: away[0].Node, Reason: fmt.Sprintf("node %d has all its data and does not answer", away[0].Node),
+			Waits:  away[0].Node,
+			Reason: fmt.Sprintf("node %d has all of the range's data but is unreachable", away[0].Node),
 		}
 	} else if len(there) == 0 {
-		return Decision{Reason: "no replica is left that has all its data"}
+		return Decision{Reason: "no remaining replica has all of the range's data"}
 	}
 	next.Epoch++
 	if i := slices.IndexFunc(there, func(r base.ReplicaDescriptor) bool { return r.Replica == first }); i > 0 {
@@ -225,11 +235,11 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 	if to == base.ProtocolChain {
 		next.Term = next.Epoch
 	}
-	d.Record, d.Protocol, d.Cause, d.Reason = next, to, observe.Protocol, fmt.Sprintf("it goes on by %v", to)
+	d.Record, d.Protocol, d.Cause, d.Reason = next, to, observe.Protocol, fmt.Sprintf("it switches to %v", to)
 	return d
 }
 
-// reached returns how many replicas that answer have reached the end of the log.
+// reached returns the number of reporting replicas that have reached the seal.
 func (c *Chain) reached(to base.Protocol) (n int) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.reporting() && m.Is.Next == to {
@@ -239,9 +249,10 @@ func (c *Chain) reached(to base.Protocol) (n int) {
 	return n
 }
 
-// nextMembers returns the members with which a range goes on. Those that are away have all data up to the
-// end of the log. A chain puts them out, and takes them back later. Raft goes on without them if
-// they are half of all or more.
+// nextMembers returns the members of a range under its new protocol. The replicas in there are
+// reachable and those in away are not, but all have reached the seal. A chain keeps the unreachable
+// ones in the role out, so that they can rejoin later. Raft keeps them as voters, unless they make
+// up half of the replicas or more.
 func nextMembers(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	here, others := base.RoleVoter, base.RoleVoter
 	if to == base.ProtocolChain {

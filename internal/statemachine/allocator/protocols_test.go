@@ -13,8 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A range goes on by another protocol with the replicas that have reached the end of its log, and
-// with no other.
+// A range continues under the new protocol with exactly those replicas that have reached the seal.
 func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 	const raft, chain = base.ProtocolRaft, base.ProtocolChain
 	for _, x := range []struct {
@@ -24,32 +23,32 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 		waited time.Duration
 		want   string
 	}{
-		{"all are there", raft, func(*Chain) {}, 0, "1 2 3 in term 8: it goes on by chain"},
+		{"all are there", raft, func(*Chain) {}, 0, "1 2 3 in term 8: it switches to chain"},
 		{"the head orders again", chain, func(c *Chain) { c.Members[0].Is.Leader = 2 }, 0, "voters 1 2 3"},
 		{"one has seen a later epoch", chain, func(c *Chain) { c.Members[2].Is.ConfigEpoch = 20 }, 0,
 			"voters 1 2 3 in epoch 21"},
 		{"one has seen a later term", raft, func(c *Chain) { c.Members[2].Is.Term = 20 }, 0,
-			"1 2 3 in term 21: it goes on by chain"},
+			"1 2 3 in term 21: it switches to chain"},
 		{"one is not there yet", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, 0,
-			"wait for 12: node 12 has not reached the end of its log yet"},
+			"wait for 12: node 12 has not yet applied the last entry of the old protocol's log"},
 		{"for long", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, sealTimeout,
-			"1 3 in term 8: it goes on by chain"},
+			"1 3 in term 8: it switches to chain"},
 		{"most are not there for long", raft, func(c *Chain) {
 			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
-		}, sealTimeout, "wait for 11: node 11 has not reached the end of its log yet"},
+		}, sealTimeout, "wait for 11: node 11 has not yet applied the last entry of the old protocol's log"},
 		{"they do not get there", raft, func(c *Chain) {
 			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
-		}, majoritySealTimeout, "3 in term 8: it goes on by chain"},
+		}, majoritySealTimeout, "3 in term 8: it switches to chain"},
 		{"one is dead and was not there", raft, func(c *Chain) { c.Members[1].Is.Next = 0; c.silence(2) }, 0,
-			"1 3 in term 8: it goes on by chain"},
+			"1 3 in term 8: it switches to chain"},
 		{"one is dead and was there", raft, func(c *Chain) { c.silence(2) }, 0,
-			"1 3 2- in term 8: it goes on by chain"},
+			"1 3 2- in term 8: it switches to chain"},
 		{"the same with raft", chain, func(c *Chain) { c.silence(2) }, 0, "voters 1 3 2"},
 		{"most are dead", chain, func(c *Chain) { c.silence(2, 3) }, 0, "voters 1"},
 		{"all are dead", chain, func(c *Chain) { c.silence(1, 2, 3) }, 0,
-			"wait for 11: node 11 has all its data and does not answer"},
+			"wait for 11: node 11 has all of the range's data but is unreachable"},
 		{"a chain's replica is not there for long", chain, func(c *Chain) { c.Members[1].Is.Next = 0 }, sealTimeout,
-			"fence 2: node 12 has not reached the end of its log in time"},
+			"fence 2: node 12 did not apply the last entry of the old protocol's log in time"},
 		{"one has started before others could hear of the end", chain, func(c *Chain) {
 			c.Members[0].Is.Next = 0
 			c.Members[1].Is.Active = false
@@ -57,7 +56,7 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 		{"one died before others could hear of the end", chain, func(c *Chain) {
 			c.Members[0].Is.Next = 0
 			c.silence(2)
-		}, 0, "1 3 2- in term 5: node 12 does not answer"},
+		}, 0, "1 3 2- in term 5: node 12 is unreachable"},
 		{"it takes no part any more", chain, func(c *Chain) {
 			c.Members[1].Is.Next = 0
 			c.Members[1].Fenced = true
@@ -65,13 +64,14 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 		{"data was given up meanwhile", chain, func(c *Chain) {
 			c.Orphans, c.Members = c.Members[2:], c.Members[:2]
 		}, 0,
-			"wait for 13: node 13 keeps an orphan of it; discard that, and the range goes on"},
+			"wait for 13: node 13 holds an orphaned replica; discard it so that the protocol change can continue"},
 		{"it is dead and may hold a lease", chain, func(c *Chain) {
 			c.Members[1].Is.Next = 0
 			c.silence(2)
 			c.Members[1].Lapsed = false
 		}, sealTimeout,
-			"wait for 12: node 12 has not reached the end of its log, and may still serve reads for some seconds"},
+			"wait for 12: node 12 has not applied the last entry of the old protocol's log, " +
+				"and may still serve reads for a few seconds"},
 	} {
 		c, to := chained("1 2 3"), chain+raft-x.from
 		for i := range c.Members {
@@ -98,7 +98,7 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 	}
 }
 
-// Two ranges change at a time, once their replicas are whole.
+// At most two ranges change their protocol at a time, and only after their replicas have caught up.
 func TestProtocolChangesAreLimitedToTwoRanges(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	policy := catalogue.Keyspace{ID: 7, Name: "k", Protocol: base.ProtocolChain, Replicas: 3}
@@ -144,7 +144,7 @@ func TestProtocolChangesAreLimitedToTwoRanges(t *testing.T) {
 	}
 	records := catalogue.RangesOf(keys.KeyspaceSpan(7))
 	if err := v.Pass(minute).MayChangeProtocol(records, base.ProtocolRaft); fault.KindOf(err) != fault.Unavailable ||
-		!strings.Contains(err.Error(), "node 3 stops") {
+		!strings.Contains(err.Error(), "node 3 is shutting down") {
 		t.Errorf("a change is accepted while a node stops: %v", err)
 	}
 	v.Nodes[3].Stopping = false

@@ -10,19 +10,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Review says what a node should change, and what placement must learn from it.
+// Review is the result of comparing a node's replicas with the catalogue. It goes into the response
+// to the node's heartbeat.
 type Review struct {
 	Remove []Replica // replicas that no range needs any more
-	// ranges that lack their first replica on the node, and records that its replicas of chains
-	// lack
+	// Create lists new ranges whose initial replica is missing on the node, and chain records that
+	// the node's replicas have not installed.
 	Create   []base.RangeDescriptor
-	Describe []base.RangeID // ranges that have changed since the catalogue learned of them
-	// Except are the ranges that a lease of the node must not cover: its replicas there take part
-	// in epochs that are not those of the records, so others may go on without them.
+	Describe []base.RangeID // ranges whose descriptors placement needs, because the catalogue is stale
+	// Except lists the ranges that the node's lease must not cover. Their replicas on this node are
+	// active in an epoch other than the catalogue's, so the chain may have continued without them.
 	Except []base.RangeID
 }
 
-// Review compares the replicas of a node with the catalogue, where the two may differ.
+// Review compares a node's reported replicas with the catalogue, for the ranges in which the two
+// may differ.
 func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 	node := v.Nodes[from]
 	for _, id := range slices.Sorted(maps.Keys(node.needsReview)) {
@@ -31,7 +33,8 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		if d != nil {
 			own, _ = d.ReplicaOn(from)
 		}
-		// A replica that has reached the end of a log waits for the record of the next one.
+		// A replica that has reached the seal of its log waits for the new protocol's record, like
+		// a chain replica.
 		chain := d != nil && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
 		except := held.Active &&
 			(own.Replica != held.Replica || d.Protocol != base.ProtocolChain || d.ConfigEpoch != held.ConfigEpoch)
@@ -41,15 +44,17 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		switch {
 		case holds && (v.Catalogue.Dropped.Get(catalogue.DroppedKey(id)) != nil || v.Former(held, now)):
 			r.Remove = append(r.Remove, held)
-		// Of a range that was split off from one of a deleted topic, there may be too few replicas
-		// to elect an orderer: the others were destroyed before they applied the split.
+		// A range unknown to the catalogue is described even by a follower. If it was split from a
+		// range of a deleted topic, it may be unable to elect a leader, because the other replicas
+		// were destroyed before they applied the split.
 		case holds && d == nil, held.IsLeader && (held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch):
 			r.Describe = append(r.Describe, id)
-		// Once its members have changed, a range has a leader, from which a new replica gets its
-		// state.
+		// Only the initial replicas are created this way. After a membership change the range has a
+		// leader, which sends a new replica its state.
 		case !holds && own.Replica != 0 && d.ConfigEpoch == 1 && !v.Lost(own):
 			r.Create = append(r.Create, *d)
-		// A chain's replica goes by the record: it installs that, or begins without data.
+		// A chain replica follows the record: an existing one installs it, and a missing one is
+		// created empty.
 		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch &&
 			!plant.On(plant.GrantToStale):
 			r.Create = append(r.Create, *d)

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A lease covers a replica that takes part in its chain as the record has it, and no other, whether
-// the answer tells the node to change something or not.
+// A lease covers only replicas that are active in their chain's current record, whether or not the
+// heartbeat response also requests changes.
 func TestLeaseCoversOnlyReplicasInCurrentRecord(t *testing.T) {
 	chain := base.ProtocolChain
 	takesPart := Replica{Range: 10, Replica: 3, ConfigEpoch: 8, Active: true, Effective: true}

@@ -10,16 +10,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Settings are what users can change for the whole cluster.
+// Settings holds the cluster-wide settings that users can change.
 type Settings struct {
-	DownAfter time.Duration // how long a node may be silent before others take over its replicas
-	Split     uint64        // size above which topics' ranges split by themselves, in bytes; 0: never
-	Still     bool          // replicas and leaders do not move to spread load
-	Arrivals  int           // new replicas that a node gets at a time; each needs a snapshot
-	Snapshots uint64        // bytes of snapshots that a node may send, and receive, in a second
+	DownAfter time.Duration // how long a node may be unreachable before its replicas are replaced
+	Split     uint64        // size in bytes above which ranges of topics split automatically; 0 for never
+	Still     bool          // rebalancing of replicas and leaders is disabled
+	Arrivals  int           // new replicas that a node receives concurrently; each needs a snapshot
+	Snapshots uint64        // limit on snapshot traffic per node and direction, in bytes per second
 }
 
-// Setting is one of the Settings, in words.
+// Setting describes one of the Settings for display to users.
 type Setting struct {
 	Name    string
 	Value   string
@@ -27,7 +27,8 @@ type Setting struct {
 	Meaning string
 }
 
-// MinDownAfter is more than a restart takes, and than placement needs to hear of all nodes.
+// MinDownAfter is the lowest allowed DownAfter. It is longer than a node restart, and than the time
+// that placement needs to receive reports from all nodes.
 const MinDownAfter = 10 * time.Second
 
 var settings = []struct {
@@ -35,10 +36,10 @@ var settings = []struct {
 	show                   func(Settings) string
 	set                    func(*Settings, string) bool
 }{
-	{"balance", "whether replicas and leaders move to spread load", "on or off",
+	{"balance", "whether replicas and leaders are rebalanced to spread load", "on or off",
 		func(s Settings) string { return map[bool]string{false: "on", true: "off"}[s.Still] },
 		func(s *Settings, v string) bool { s.Still = v == "off"; return v == "on" || v == "off" }},
-	{"down-after", "how long a node may be silent before others take over its replicas",
+	{"down-after", "how long a node may be unreachable before its replicas are replaced",
 		"a duration of at least " + MinDownAfter.String(),
 		func(s Settings) string { return s.DownAfter.String() },
 		func(s *Settings, v string) (ok bool) {
@@ -46,14 +47,14 @@ var settings = []struct {
 			s.DownAfter = d
 			return err == nil && d >= MinDownAfter
 		}},
-	{"moves-per-node", "how many new replicas a node gets at a time", "a number from 1 to 100",
+	{"moves-per-node", "how many new replicas a node receives at a time", "a number from 1 to 100",
 		func(s Settings) string { return strconv.Itoa(s.Arrivals) },
 		func(s *Settings, v string) (ok bool) {
 			n, err := strconv.Atoi(v)
 			s.Arrivals = n
 			return err == nil && n >= 1 && n <= 100
 		}},
-	{"snapshot-rate", "how much of new replicas a node sends, and receives, in MiB a second",
+	{"snapshot-rate", "maximum rate at which a node sends, and receives, replica snapshots, in MiB/s",
 		"a number from 1 to 10000",
 		func(s Settings) string { return strconv.FormatUint(s.Snapshots>>20, 10) },
 		func(s *Settings, v string) (ok bool) {
@@ -61,7 +62,7 @@ var settings = []struct {
 			s.Snapshots = n << 20
 			return err == nil && n >= 1 && n <= 10_000
 		}},
-	{"split-size", "size above which ranges of topics split by themselves, in MiB",
+	{"split-size", "size above which ranges of topics split automatically, in MiB",
 		"0 for never, or a number from 8 to 1024",
 		func(s Settings) string { return strconv.FormatUint(s.Split>>20, 10) },
 		func(s *Settings, v string) (ok bool) {
@@ -71,7 +72,7 @@ var settings = []struct {
 		}},
 }
 
-// Set changes a setting, or says why it cannot have the value.
+// Set changes a setting. It returns an error if the name is unknown or the value is invalid.
 func (s *Settings) Set(name, value string) error {
 	var names []string
 	for _, x := range settings {
@@ -85,11 +86,11 @@ func (s *Settings) Set(name, value string) error {
 		*s = changed
 		return nil
 	}
-	return fault.New(fault.NotFound, "there is no setting %q", name).WithRemedy("there are %s",
+	return fault.New(fault.NotFound, "there is no setting %q", name).WithRemedy("use one of %s",
 		strings.Join(names, ", "))
 }
 
-// List returns all settings, with the values that they have unless a user changes them.
+// List returns all settings with their current and default values.
 func (s Settings) List(defaults Settings) []Setting {
 	list := make([]Setting, len(settings))
 	for i, x := range settings {

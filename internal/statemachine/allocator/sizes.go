@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// SplitBytes returns the size above which a range should split by itself, in bytes; 0: never.
+// SplitBytes returns the size in bytes above which a range is split automatically, or 0 if it never
+// is.
 func (v *View) SplitBytes(d *base.RangeDescriptor) uint64 {
 	if d.Topic != 0 {
 		return v.Split
@@ -18,14 +19,14 @@ func (v *View) SplitBytes(d *base.RangeDescriptor) uint64 {
 	return 0
 }
 
-// Large is a range that has grown, as its orderer reports it.
+// Large is a range that exceeds its split size, according to its leader's report.
 type Large struct {
 	*base.RangeDescriptor
 	Leader base.NodeID
 	Bytes  uint64
 }
 
-// Large returns the ranges of this look that should split.
+// Large returns the ranges in this pass that should be split.
 func (p *Pass) Large() (list []Large) {
 	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		if d.larger(p.SplitBytes(d.RangeDescriptor)) && !d.Orphaned() {
@@ -35,13 +36,14 @@ func (p *Pass) Large() (list []Large) {
 	return list
 }
 
-// larger says whether a range has more bytes than a limit, as its orderer reports. A limit of 0 is
-// none.
+// larger reports whether the size reported by the range's leader exceeds limit. A limit of 0 means
+// unlimited.
 func (d visitedRange) larger(limit uint64) bool {
 	return limit != 0 && d.leader.Bytes > limit && d.leader.SpanEpoch == d.SpanEpoch
 }
 
-// Larger returns the size of a range in bytes if it is above a limit, else 0. A limit of 0 is none.
+// Larger returns the size of a range in bytes if it exceeds limit, and 0 otherwise. A limit of 0
+// means unlimited.
 func (v *View) Larger(d *base.RangeDescriptor, limit uint64, now clock.Mono) uint64 {
 	if s := v.visit(d, now); s.larger(limit) {
 		return s.leader.Bytes

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Ranges split by themselves above the size of their policy. The orderer's word about the range as
-// the catalogue has it counts.
+// Ranges above their policy's size are split automatically. Only a leader's report with the
+// catalogue's span epoch counts.
 func TestLarger(t *testing.T) {
 	v := view(t, 3, 1, 2)
 	v.Split = 100

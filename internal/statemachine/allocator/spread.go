@@ -9,22 +9,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Replicas are spread so that the sum of the squares of their numbers per node falls. A move from a
-// node with a replicas to one with b changes it by 2(b-a+1), so each move that the planner makes
-// improves it, and after a limited number of moves there is none left to make. All moves under way
-// count as done. A move that brings the nodes of a range farther apart needs no other reason.
+// Rebalancing minimizes the sum of the squares of the nodes' replica counts. Moving a replica from
+// a node with a replicas to one with b changes the sum by 2(b-a+1). The allocator only makes
+// balancing moves that lower the sum, so it converges after a finite number of moves. Moves in
+// progress are counted as complete. A move that improves failure-domain diversity is made
+// regardless of the counts.
 
-// spread returns the members of a range, with a new replica on a node where it is better off. Later
-// looks see that replica and let it take the place of another.
+// spread starts a rebalancing move, if one is worthwhile. It returns the range's members plus a
+// learner on a better node, and the reason. Later passes find that learner and let it replace a
+// voter.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
 	if len(p.spares) == 0 || p.Still || p.stayingNodes < 3 {
 		return nil, ""
 	}
-	hosts, cause := p.voters(d), "its nodes can be farther apart"
+	hosts, cause := p.voters(d), "its replicas can be spread over more failure domains"
 	from, to := p.diversityMove(d, hosts)
 	if to == nil && d.Range != base.SystemRange {
 		if from, to = p.balanceMove(d, hosts); to != nil {
-			cause = fmt.Sprintf("node %d has %d replicas, and node %d has %d", from.id, from.replicas, to.id, to.replicas)
+			cause = fmt.Sprintf("node %d has %d replicas, and node %d has %d",
+				from.id, from.replicas, to.id, to.replicas)
 		}
 	}
 	if to == nil {
@@ -35,7 +38,7 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 	return arriving(d, to), cause
 }
 
-// arriving returns the members of a range with a new replica on a node.
+// arriving returns the members of a range plus a new learner on h.
 func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
 	id := d.NextReplica
 	if plant.On(plant.ReplicaReused) {
@@ -48,7 +51,8 @@ func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
 		base.ReplicaDescriptor{Node: h.id, Instance: h.instance, Replica: id, Role: base.RoleLearner})
 }
 
-// unsteady says whether a member does not vote, or should leave or move anyway.
+// unsteady reports whether a range has a pending move, a member that is not a voter, or a member
+// that should be removed.
 func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 	_, moves := p.moves[d.Range]
 	return moves || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -56,9 +60,10 @@ func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 	})
 }
 
-// countMove counts a move that is under way as done: the replica that leaves does not count. A user
-// ordered the move, or the planner began it. Then the range has a learner more than it needs, and
-// that takes the place of a voter, if that improves something.
+// countMove counts a move in progress as complete, by subtracting the departing replica from its
+// node's count. A move requested by a user has a catalogue record. A rebalancing move has none, and
+// is recognized by a surplus learner. That learner will replace a voter if this improves diversity
+// or balance.
 func (p *Pass) countMove(d *base.RangeDescriptor) {
 	if m, ordered := p.moves[d.Range]; ordered {
 		if _, member := d.ReplicaOn(m.From); member && p.hosts[m.From] != nil {
@@ -82,8 +87,8 @@ func (p *Pass) countMove(d *base.RangeDescriptor) {
 	}
 }
 
-// Ended returns the moves that users ordered and that are done, or cannot be done any more. Why is
-// empty for those that are done.
+// Ended returns the user-requested moves that have completed or become impossible. cause[i]
+// explains why move i is impossible, and is empty if it completed.
 func (p *Pass) Ended() (ended []catalogue.Move, cause []string) {
 	if !p.Complete(p.now) {
 		return nil, nil
@@ -99,7 +104,7 @@ func (p *Pass) Ended() (ended []catalogue.Move, cause []string) {
 func (p *Pass) ended(m *catalogue.Move) (over bool, cause string) {
 	d := p.Catalogue.Range(m.Range)
 	if d == nil {
-		return true, "the range does not exist any more"
+		return true, "the range no longer exists"
 	}
 	to, there := d.ReplicaOn(m.To)
 	_, stays := d.ReplicaOn(m.From)
@@ -110,9 +115,9 @@ func (p *Pass) ended(m *catalogue.Move) (over bool, cause string) {
 		m.Position > 0 && to.Role == base.RoleServing && positioned(d.Replicas, *m) == nil:
 		return true, ""
 	case h == nil || h.leaveReason != "" || transfers && !h.mayLead:
-		return true, fmt.Sprintf("node %d cannot take it any more", m.To)
+		return true, fmt.Sprintf("node %d is no longer an eligible target", m.To)
 	case !stays && !there:
-		return true, "its replicas are elsewhere now"
+		return true, "neither the source nor the target node has a replica of the range"
 	}
 	return false, ""
 }

@@ -245,7 +245,7 @@ func TestPlanUnderFaults(t *testing.T) {
 	}
 }
 
-// A user moves a replica, and then the order is done.
+// A user's request moves a replica, and then ends as completed.
 func TestMove(t *testing.T) {
 	for _, crossed := range []bool{false, true} {
 		s := simulate(t, 5, 1)
@@ -285,7 +285,8 @@ func TestMove(t *testing.T) {
 	}
 }
 
-// A new placement does not know at once which nodes live. It gives no order up for that.
+// A new placement term does not yet know which nodes are alive. It must not abandon requested moves
+// for that reason.
 func TestNewTermKeepsRequestedMoves(t *testing.T) {
 	v := view(t, 3, 1)
 	v.hold(t, catalogue.NewRange(10, keys.PartitionSpan(7, 0, 1), 0, 7, []base.NodeID{1, 2, 3}))

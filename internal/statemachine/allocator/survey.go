@@ -8,31 +8,31 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Survey sums up the state of many ranges for users.
+// Survey summarizes the health and size of many ranges for display to operators.
 type Survey struct {
 	Ranges  uint32
-	Touched uint32 // ranges that have replicas on silent nodes
+	Touched uint32 // number of ranges with a replica on an unreachable node
 
-	Leaderless RangeSample // that no living node orders
-	Below      RangeSample // that have fewer replicas than their policy wants
-	Replaced   RangeSample // that get new replicas in place of lost ones
-	Lost       RangeSample // that have lost half of their replicas or more, for good
+	Leaderless RangeSample // ranges without a leader on a live node
+	Below      RangeSample // ranges with fewer replicas than their policy requires
+	Replaced   RangeSample // ranges whose lost replicas are being replaced
+	Lost       RangeSample // ranges that have permanently lost half of their replicas or more
 	LostOn     []base.NodeID
-	Waiting    RangeSample // chains of which no replica with all data answers
-	Bereft     RangeSample // chains of which no replica with all data ever comes back
-	Orphaned   RangeSample // chains of which nodes keep data that was given up
+	Waiting    RangeSample // chains with no reachable serving replica
+	Bereft     RangeSample // chains whose serving replicas are all permanently lost
+	Orphaned   RangeSample // chains that have orphaned replicas from a recovery
 
 	Sums []Sum
-	Next []byte // the record at which the next part of the survey begins; nil: this was the last one
+	Next []byte // catalogue key at which the next page starts; nil on the last page
 }
 
-// RangeSample are ranges of which a survey names only the first few.
+// RangeSample counts a set of ranges and lists the IDs of the first few.
 type RangeSample struct {
 	Count uint32
 	First []base.RangeID
 }
 
-// maxSampleSize is how many ranges Some names.
+// maxSampleSize is the maximum number of IDs in a RangeSample.
 const maxSampleSize = 5
 
 func (s *RangeSample) add(o RangeSample) {
@@ -42,17 +42,17 @@ func (s *RangeSample) add(o RangeSample) {
 
 func one(id base.RangeID) RangeSample { return RangeSample{1, []base.RangeID{id}} }
 
-// Sum sums up the ranges of a keyspace or topic.
+// Sum holds the totals for the ranges of one keyspace or topic.
 type Sum struct {
 	Keyspace base.KeyspaceID
 	Topic    base.TopicID
 	Ranges   uint32
 	Bytes    uint64
-	Old      uint64 // bytes of versions that newer ones have replaced
-	Left     uint32 // ranges that should have another protocol, and have not got it yet
+	Old      uint64 // bytes of superseded MVCC versions
+	Left     uint32 // ranges that have yet to switch to the protocol of their policy
 }
 
-// Add adds the next part of a survey.
+// Add merges the next page of a survey into s.
 func (s *Survey) Add(o *Survey) {
 	s.Ranges += o.Ranges
 	s.Touched += o.Touched
@@ -74,7 +74,8 @@ func (s *Survey) lostOn(nodes ...base.NodeID) {
 	s.LostOn = slices.Compact(slices.Sorted(slices.Values(append(s.LostOn, nodes...))))
 }
 
-// sum adds to the sum of an owner. The ranges of an owner follow each other.
+// sum adds to the totals of a keyspace or topic. It checks only the last entry of Sums, because the
+// ranges of one keyspace or topic are surveyed consecutively.
 func (s *Survey) sum(more Sum) {
 	if n := len(s.Sums); n > 0 && s.Sums[n-1].Keyspace == more.Keyspace && s.Sums[n-1].Topic == more.Topic {
 		s.Sums[n-1].Ranges += more.Ranges
@@ -86,7 +87,7 @@ func (s *Survey) sum(more Sum) {
 	s.Sums = append(s.Sums, more)
 }
 
-// Of returns the sum of a keyspace or topic; the other id is 0.
+// Of returns the totals of a keyspace or topic. The other ID must be 0.
 func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 	i := slices.IndexFunc(s.Sums, func(sum Sum) bool { return sum.Keyspace == k && sum.Topic == t })
 	if i < 0 {
@@ -95,9 +96,9 @@ func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 	return s.Sums[i]
 }
 
-// FindLost looks for replicas of a range that were lost with the stores of their nodes. A range
-// that has a majority of the others gets new ones. Any other range is lost. While voters change,
-// both the old and the new ones need a majority.
+// FindLost checks a range for replicas that were lost with their nodes' stores. The range is added
+// to Replaced if it still has a quorum, and to Lost otherwise. In a joint configuration, both the
+// old and the new voters need a quorum.
 func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (base.InstanceID, bool)) {
 	some, half := false, false
 	for _, votes := range [...]func(base.Role) bool{base.Role.Stood, base.Role.Stays} {
@@ -107,7 +108,8 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 				continue
 			}
 			all++
-			if now, known := instance(r.Node); known && now != r.Instance && r.Instance != 0 { // 0: it never began
+			// instance 0: the replica was never created
+			if now, known := instance(r.Node); known && now != r.Instance && r.Instance != 0 {
 				lost++
 				s.lostOn(r.Node)
 			}
@@ -121,10 +123,11 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 	}
 }
 
-// maxRangesPerPage is how many ranges a part of a survey sees, so that it takes only milliseconds.
+// maxRangesPerPage limits the ranges visited for one page of a survey or of ChainStates, so that a
+// page takes only milliseconds.
 const maxRangesPerPage = 8 << 10
 
-// Survey returns the first part of a survey of the ranges whose records are in a span.
+// Survey returns the first page of a survey of the ranges whose catalogue records lie in a span.
 func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 	s := &Survey{}
 	target := catalogue.DefaultReplicas(v.Catalogue.Nodes.Len())
@@ -159,7 +162,7 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 	return s
 }
 
-// chain adds what ails a chain.
+// chain adds the problems of a chain to the survey.
 func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 	returns, responds := false, false
 	for _, r := range d.Replicas {
@@ -177,7 +180,8 @@ func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 	}
 }
 
-// underReplicated says whether fewer replicas of a range vote than its policy wants, or else the default.
+// underReplicated reports whether a range has fewer voters than its target. normal is the target if
+// neither the range nor its policy sets one.
 func (v *View) underReplicated(d *base.RangeDescriptor, normal int) bool {
 	if d.Target > 0 {
 		normal = int(d.Target)

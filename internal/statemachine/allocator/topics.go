@@ -11,22 +11,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Hosts are the nodes that get the replicas of a new topic or keyspace, and the number of replicas
-// of each range.
+// Hosts holds the nodes chosen for a new topic or keyspace, and the number of replicas per range.
 type Hosts struct {
 	Nodes    []*catalogue.Node
 	Replicas int
 }
 
-// Complete says whether all nodes have reported in this term, or had the time to. Before, nobody
-// knows which nodes are alive.
+// Complete reports whether all nodes have reported in this term or have had time to. Until then,
+// placement cannot know which nodes are alive.
 func (v *View) Complete(now clock.Mono) bool {
 	return len(v.alive(now)) >= v.Catalogue.Nodes.Len() || now.Sub(v.Since) > v.DeadAfter
 }
 
-// Hosts chooses the nodes for a topic or keyspace that asks for so many replicas, or for 0, the
-// default, in some domains. The living nodes come first. If the default needs more, dead ones
-// follow, which get their replicas when they come back (R6).
+// Hosts chooses the nodes for a topic or keyspace with the given replica count (0 for the default)
+// and domains. It prefers live nodes. If the default count needs more, it adds dead nodes, which
+// create their replicas when they return (R6).
 func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (Hosts, error) {
 	all := slices.DeleteFunc(v.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
 		return v.drain(d.Node) != nil || d.Peer == ""
@@ -47,22 +46,24 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 		return Hosts{}, err
 	}
 	if replicas > len(alive) {
-		return Hosts{}, fault.New(fault.Invalid, "%d replicas were asked for, and %d nodes are alive",
+		return Hosts{}, fault.New(fault.Invalid, "%d replicas were requested, but only %d nodes are alive",
 			replicas, len(alive)).
-			WithRemedy("ask for at most %d, or bring nodes back", len(alive))
+			WithRemedy("request at most %d replicas, or restart the nodes that are down", len(alive))
 	}
 	if len(alive) <= n/2 {
 		return Hosts{}, fault.New(fault.Unavailable,
 			"only %d of %d nodes are alive, not enough for a majority of %d replicas",
-			len(alive), len(all), n).WithRemedy("bring nodes back")
+			len(alive), len(all), n).WithRemedy("restart the nodes that are down")
 	}
 	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)
-	nodes, _ := farthest(alive, len(alive)) // so that ranges that begin at different nodes share them evenly
+	// Interleave the failure domains, so that ranges that start at different offsets in the list
+	// load the nodes evenly.
+	nodes, _ := farthest(alive, len(alive))
 	return Hosts{nodes, n}, nil
 }
 
-// Ranges cuts a new topic's partitions into min(partitions, nodes) ranges. It takes their ids from
-// the counters.
+// Ranges divides a new topic's partitions into min(partitions, nodes) ranges. It allocates their
+// IDs from the counters.
 func (h Hosts) Ranges(t *catalogue.Topic, c *catalogue.Counters) []base.RangeDescriptor {
 	n := min(int(t.Partitions), len(h.Nodes))
 	var ranges []base.RangeDescriptor
@@ -74,13 +75,13 @@ func (h Hosts) Ranges(t *catalogue.Topic, c *catalogue.Counters) []base.RangeDes
 	return ranges
 }
 
-// KeyspaceRanges cuts a new keyspace at some keys, which are in order. It takes the ids of the
-// ranges from the counters. The first one is the keyspace's id too.
+// KeyspaceRanges splits a new keyspace at the keys in cuts, which must be sorted. It allocates the
+// range IDs from the counters. The first range ID is also the keyspace ID.
 func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.RangeDescriptor {
 	id := base.KeyspaceID(c.Range)
 	var ranges []base.RangeDescriptor
 	for i, start := range append([][]byte{nil}, cuts...) {
-		var end []byte // of the keyspace
+		var end []byte // nil means the end of the keyspace
 		if i < len(cuts) {
 			end = cuts[i]
 		}
@@ -89,8 +90,8 @@ func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.Range
 	return ranges
 }
 
-// place gives a new range its nodes, far from each other. The preferred leaders of successive
-// ranges are on different nodes.
+// place creates the descriptor of a new range, with its replicas in failure domains as far apart as
+// possible. Consecutive ranges get their preferred leaders on different nodes.
 func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *catalogue.Counters) base.RangeDescriptor {
 	first := int(c.Range) % len(h.Nodes)
 	nodes, _ := farthest(slices.Concat(h.Nodes[first:], h.Nodes[:first]), h.Replicas)

@@ -31,8 +31,8 @@ func view(t *testing.T, n int, alive ...base.NodeID) *View {
 	return v
 }
 
-// R6: the default count is a target. A dead node gets its replica all the same where the
-// target needs it, as long as a majority lives; an explicit count is not stretched.
+// The default replica count is a target (R6). Dead nodes get replicas if the target needs them, as
+// long as a majority is alive. An explicit count must be met by live nodes.
 func TestHosts(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -67,7 +67,7 @@ func idsOf(nodes []*catalogue.Node) (ids []base.NodeID) {
 	return ids
 }
 
-// Nobody knows which nodes are alive before all have reported, or had the time to.
+// Placement does not know which nodes are alive until all have reported or have had time to.
 func TestComplete(t *testing.T) {
 	v := view(t, 3, 1, 3)
 	for since, want := range map[clock.Mono]bool{minute: false, minute - clock.Mono(4*time.Second): true} {
