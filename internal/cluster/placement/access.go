@@ -14,16 +14,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// changeAccess changes who may do what. It answers once the change is in force: when every node has
-// reported that it goes by it, or when the rights that silent nodes know have ended. If the
-// caller's time is over before, the answer names these nodes.
+// changeAccess writes a change to users, roles or permissions. It responds once the change is
+// enforced everywhere: every node has reported it, or the cached permissions of the other nodes
+// have expired. If the caller's deadline comes first, the response lists the nodes that lag behind.
 func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
-	if ready, err := t.levelReached(command.AccessLevel, "users and rights", r); !ready {
+	if ready, err := t.levelReached(command.AccessLevel, "users and permissions", r); !ready {
 		return err
 	}
 	before := t.view.Catalogue.Rules
 	if req.Rules.Changes != before.Changes+1 {
-		return fault.New(fault.Conflict, "somebody else has changed who may do what").WithRemedy("try again")
+		return fault.New(fault.Conflict, "users or permissions were changed concurrently by another request").
+			WithRemedy("retry the change")
 	}
 	ops := []mvcc.Op{put(catalogue.RulesKey(), catalogue.RulesTable.Encode(&req.Rules))}
 	for _, record := range req.Put {
@@ -33,7 +34,7 @@ func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 		ops = append(ops, remove(base.PointSpan(key)))
 	}
 	if slices.ContainsFunc(ops, func(op mvcc.Op) bool { return !catalogue.AccessSpan().Contains(op.Span) }) {
-		return fault.New(fault.Invalid, "a change of rights is to change other records")
+		return fault.New(fault.Invalid, "a change of permissions must not modify records outside access control")
 	}
 	t.write(ops, func(_ base.Timestamp, err error) {
 		if err != nil {
@@ -49,26 +50,27 @@ func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 	return nil
 }
 
-// responseMargin is how long before the end of a caller's time it gets an answer.
+// responseMargin is how long before a caller's deadline placement responds.
 const responseMargin = 500 * time.Millisecond
 
-// never is when the rights end that nodes know while access is off.
+// never is the expiry time of the permissions that nodes cache while access control is disabled.
 const never = clock.Mono(1<<63 - 1)
 
-// permissionsReport is the last change of rights that a node goes by, and when it said so.
+// permissionsReport records the number of the latest permission change that a node enforces, and
+// when the node reported it.
 type permissionsReport struct {
 	change     uint64
 	reportedAt clock.Mono
 }
 
-// awaitPermissions answers r once all nodes go by a change of rights. Those before it end at a time, and
-// before that at nodes that have been silent since before the change.
+// awaitPermissions responds to r once every node enforces the given permission change. Older cached
+// permissions expire at ends, or sooner on a node whose last heartbeat preceded the change.
 func (t *owners) awaitPermissions(r *request, change uint64, ends clock.Mono) {
 	var lagging []base.NodeID
-	last := t.now // when the rights before have ended at all nodes
+	last := t.now // when the old permissions will have expired on every node
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		known, until := t.permissions[n.Node], ends
-		if ends != never { // an earlier placement may have answered the node until this one began
+		if ends != never { // the previous placement may have renewed them until this term began
 			until = min(ends, max(known.reportedAt, t.view.Since).Add(wire.PermissionsValidity))
 		}
 		if known.change < change && until > t.now {
@@ -79,10 +81,11 @@ func (t *owners) awaitPermissions(r *request, change uint64, ends clock.Mono) {
 	switch {
 	case len(lagging) == 0:
 	case r.deadline != 0 && t.now.Add(responseMargin) >= r.deadline || t.now.Sub(r.arrived) > wire.PermissionsValidity:
-		reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and let everybody do everything until they do",
+		reply.Pending = fmt.Sprintf("nodes %v have not received the change, and allow all requests until they do",
 			lagging)
 		if last != never {
-			reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and may go by the rights before for %v more",
+			reply.Pending = fmt.Sprintf(
+				"nodes %v have not received the change, and may use the old permissions for another %v",
 				lagging, last.Sub(t.now).Round(time.Second))
 		}
 	default:

@@ -21,7 +21,7 @@ func changes(number uint64) *wire.PlacementRequest {
 	}}
 }
 
-// A change of rights is acknowledged once every node goes by it.
+// A permission change is acknowledged once every node enforces it.
 func TestPermissionChangeIsEnforcedWhenAcknowledged(t *testing.T) {
 	p := lead(t)
 	answer := p.doFor(20*time.Second, changes(1))
@@ -50,7 +50,7 @@ func TestPermissionChangeIsEnforcedWhenAcknowledged(t *testing.T) {
 	}
 	// A node is silent, and its rights have not ended when the caller's time is over.
 	r, err := p.doFor(time.Second, changes(2))()
-	if err != nil || !strings.Contains(r.Pending, "nodes [1] have not heard of it") {
+	if err != nil || !strings.Contains(r.Pending, "nodes [1] have not received the change") {
 		t.Errorf("%+v, %v", r, err)
 	}
 	// Once it has been silent for so long that its rights have ended, nobody waits for it.

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// order changes a chain as a user wants, step by step, and answers once that is done. A change that
-// may lose acknowledged writes needs the user's consent.
+// order carries out a user's request to change a chain, one step at a time, and responds when it is
+// complete. A change that may lose acknowledged writes requires the user's explicit consent.
 func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	if !t.complete(r) {
 		return nil
@@ -25,7 +25,7 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 		t.after(resubmitDelay, func() { t.submit(r) })
 	}
 	if t.changing[o.Range] {
-		retry("another change is under way")
+		retry("another change is in progress")
 		return nil
 	}
 	step, loses, err := t.view.Pass(t.now).Order(o)
@@ -36,7 +36,7 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 		t.warnDataLoss(r, o, loses)
 	case step.Reason == "" || o.Dry:
 		t.show(r, o.Range, "")
-	case !t.begin(step): // until others surely answer no reads any more
+	case !t.begin(step): // wait until the departing replicas can no longer serve reads
 		retry(step.Reason)
 	default:
 		t.write([]allocator.ChainStep{step}, func(err error) {
@@ -53,14 +53,15 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	return nil
 }
 
-// show answers with a chain as it is now.
+// show responds with the current state of a chain.
 func (t *chains) show(r *request, id base.RangeID, loses string) {
 	c, err := t.view.Pass(t.now).ChainState(id)
 	r.respond(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 
-// warnDataLoss says what a chain would lose. The replica itself knows up to which revision it has all
-// writes.
+// warnDataLoss responds with a description of the data that the request may lose, as a result for a
+// dry run and as an error otherwise. It first asks the named replica up to which revision it has
+// all writes.
 func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string) {
 	req := wire.ReadRequest{Local: true}
 	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, req.Append(nil), confirmTimeout,
@@ -71,7 +72,7 @@ func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string)
 			}
 			t.box.post(func() {
 				if err == nil {
-					loses = fmt.Sprintf("node %d surely has all writes up to revision %d; %s",
+					loses = fmt.Sprintf("node %d is known to have all writes up to revision %d; %s",
 						o.Nodes[0], has.At, loses)
 				}
 				if o.Dry {
@@ -80,7 +81,7 @@ func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string)
 				}
 				r.respond(nil, fault.New(fault.Invalid, "acknowledged writes may be lost: %s", loses).OnRange(o.Range).
 					WithRemedy(
-						"nothing was changed; if you can do without them, repeat the command with --accept-data-loss"))
+						"nothing was changed; if you accept the loss, repeat the command with --accept-data-loss"))
 			})
 		})
 }

@@ -14,14 +14,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// chains carries out the next steps of ranges that are chains. What a step begins is done, or given
-// up, before the range takes another one.
+// chains executes the allocator's steps for chain-replicated ranges. A range starts a new step only
+// after its previous step has completed or been abandoned.
 type chains struct{ *term }
 
 const (
-	// fenceTimeout bounds the question to a replica that should take no part any more.
+	// fenceTimeout bounds a request to fence a replica.
 	fenceTimeout = time.Second
-	// confirmTimeout bounds the question whether this node still leads the system range.
+	// confirmTimeout bounds the check that this node still leads the system range.
 	confirmTimeout = time.Second
 )
 
@@ -33,19 +33,19 @@ func (t *chains) execute(steps []allocator.ChainStep) {
 		}
 	}
 	if len(records) > 0 {
-		t.write(records, func(error) {}) // the next look goes on
+		t.write(records, func(error) {}) // after a failure, the next pass decides again
 	}
 }
 
-// begin remembers a step, and asks a replica to take no part any more if that is the step. It
-// returns true if the step's record is to be written.
+// begin records a step in the chain's history and, if the step fences a replica, sends the fence
+// request. It returns true if the step has a record, which the caller must then write.
 func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
 	changed := past.Reason != s.Reason
 	past.Decided(s.Chain, s.Decision, t.now)
 	if s.Record == nil && s.Fence.Replica == 0 {
 		if changed {
-			t.opts.Logger.Warn("a chain waits for a node", "range", s.Range, "node", s.Waits, "why", s.Reason)
+			t.opts.Logger.Warn("a chain is waiting for a node", "range", s.Range, "node", s.Waits, "why", s.Reason)
 		}
 		return false
 	}
@@ -53,22 +53,22 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	if s.Record != nil {
 		return true
 	}
-	t.opts.Logger.Info("a replica is to take no part in its chain", "range", s.Range, "node", s.Fence.Node,
+	t.opts.Logger.Info("fencing a chain replica", "range", s.Range, "node", s.Fence.Node,
 		"why", s.Reason)
 	t.call(s.Fence.Node, wire.MethodFence, s.Range, &wire.Fence{Epoch: s.Chain.Epoch}, fenceTimeout, func(err error) {
 		delete(t.changing, s.Range)
 		if err != nil {
-			t.view.Leases.Deny(s.Fence, t.now.Add(2*fenceTimeout)) // by then it was asked again
+			t.view.Leases.Deny(s.Fence, t.now.Add(2*fenceTimeout)) // long enough to cover the next attempt
 			return
 		}
 		past.Fenced(s.Fence.Replica, s.Chain.Epoch)
-		t.planner.scheduleAt(t.now) // writes wait for the record without it
+		t.planner.scheduleAt(t.now) // plan immediately: writes are blocked until the replica is evicted
 	})
 	return false
 }
 
-// endLogs has orderers end the logs of ranges that should change their protocols. If one does not,
-// the next looks try again.
+// endLogs asks leaders to seal the logs of ranges that should change their protocol. If a request
+// fails, a later pass retries.
 func (t *chains) endLogs(list []allocator.Ending) {
 	for _, x := range list {
 		if t.changing[x.Range] || t.splitting[x.Range] || t.sizes.halving[x.Range] {
@@ -82,14 +82,15 @@ func (t *chains) endLogs(list []allocator.Ending) {
 			delete(t.changing, x.Range)
 			if err != nil {
 				delete(t.view.Passing, x.Range)
-				log.Info("a range keeps its protocol for now", "err", err)
+				log.Info("could not start the protocol change of a range; will retry", "err", err)
 			}
 		})
 	}
 }
 
-// write writes the next records of chains, and then calls done, with an error of kind Conflict if
-// they came too late. Until the outcome is known, no node gets a lease on whose end they rely.
+// write stores the new records of chains in the catalogue, and then calls done. The error has kind
+// Conflict if every record was already outdated. Until the outcome is known, write withholds leases
+// from the nodes whose lease expiry the records rely on.
 func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	var lapsed []base.ReplicaDescriptor
 	for _, s := range steps {
@@ -105,7 +106,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	}
 	t.later(func(now *term) {
 		if now != t.term {
-			return // the next one decides anew
+			return // the term has ended; the next term decides again
 		}
 		var ops []mvcc.Op
 		var written []base.RangeDescriptor
@@ -118,7 +119,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 			next := *d
 			s.Record.Install(&next)
 			next.Protocol, next.Target = cmp.Or(s.Protocol, d.Protocol), s.Target
-			t.opts.Logger.Info("a chain gets its next record", "range", s.Range, "epoch", next.ConfigEpoch, "why",
+			t.opts.Logger.Info("writing a new chain configuration", "range", s.Range, "epoch", next.ConfigEpoch, "why",
 				s.Reason, "members", next.Replicas)
 			ops = append(ops, put(catalogue.RangeKey(next.Span), catalogue.RangeTable.Encode(&next)))
 			if s.Then != nil {
@@ -127,7 +128,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 			written, causes = append(written, next), append(causes, s.Cause)
 		}
 		if len(ops) == 0 {
-			finish(fault.New(fault.Conflict, "the chain has another record by now"))
+			finish(fault.New(fault.Conflict, "the chain's configuration was changed concurrently"))
 			return
 		}
 		t.term.write(ops, func(asOf base.Timestamp, err error) {
@@ -142,13 +143,13 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	})
 }
 
-// notifyMembers sends new records to the nodes that have replicas. Those that do not hear of them get
-// them with the answers to their reports.
+// notifyMembers sends new chain records to the members' nodes. A node that misses the call receives
+// the record in a heartbeat response.
 func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timestamp) {
 	for _, d := range written {
 		for _, r := range d.Replicas {
 			if r.Role == base.RoleOrphan {
-				continue // the answer to its node's report also tells the router there
+				continue // an orphan gets the record in a heartbeat response, which also updates its node's router
 			}
 			t.call(r.Node, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: d, AsOf: asOf},
 				replicaTimeout, func(error) {})
@@ -156,10 +157,14 @@ func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timesta
 	}
 }
 
-// lease answers a report, with a lease if the node has active replicas of chains. Before the answer
-// leaves, this node makes sure that it still leads the system range: else another placement may
-// rely on the lease's end, or on that of the rights that the node goes by. A node of an earlier
-// version does not read exceptions, so it gets no lease while there are any.
+// lease responds to a heartbeat, granting a lease if the node has active chain replicas.
+//
+// Before it grants a lease or renews the node's cached permissions, it confirms that this node
+// still leads the system range. Otherwise a newer placement leader might already be relying on
+// their expiry.
+//
+// A node below command.ExceptLevel ignores the list of ranges excluded from a lease, so it gets no
+// lease while that list is not empty.
 func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatReply) {
 	reads := from.Level >= command.ExceptLevel || len(reply.Except) == 0
 	if !reads {

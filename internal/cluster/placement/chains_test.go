@@ -16,8 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// The replicas of a chain that have all restarted go on together. One that holds up its neighbour
-// is asked to take no part, and leaves the write path once its node's lease has run out.
+// A chain whose replicas have all restarted resumes with all of them. A replica that blocks its
+// neighbour is sent a fence request, and is evicted once its node's lease has expired.
 func TestChains(t *testing.T) {
 	t.Parallel()
 	w := &swallow{}
@@ -149,8 +149,8 @@ func TestChains(t *testing.T) {
 	}
 }
 
-// While the next record of a range is being written, nothing else about the range begins: its log
-// might end before the record comes.
+// While a range's next record is being written, no other change of the range starts. Otherwise its
+// log might be sealed before the record arrives.
 func TestOneChangeAtATime(t *testing.T) {
 	p := leadOver(t, &swallow{})
 	p.doFor(20*time.Second, &wire.PlacementRequest{
@@ -182,8 +182,7 @@ func TestOneChangeAtATime(t *testing.T) {
 	}
 }
 
-// Placement looks for ranges to change as soon as a node counts as dead, and soon if requests wait
-// for that.
+// A planning pass runs as soon as a node counts as dead, and early if requests are waiting for it.
 func TestPlannerRunsEarlyForWaitingRequests(t *testing.T) {
 	p := lead(t)
 	due := in(p, func() clock.Mono {
@@ -204,8 +203,8 @@ func TestPlannerRunsEarlyForWaitingRequests(t *testing.T) {
 	poll.True(t, "a look", func() bool { return in(p, func() bool { return p.term.planner.last >= due }) })
 }
 
-// While a cluster is upgraded, a node of the earlier version does not read which ranges its lease
-// leaves out. So it gets none.
+// During an upgrade, a node of the earlier version ignores the ranges excluded from its lease, so
+// it gets no lease.
 func TestAnEarlierVersionGetsNoLeaseWithExceptions(t *testing.T) {
 	p := lead(t)
 	for _, x := range []struct {

@@ -18,31 +18,34 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A topic or keyspace is deleted in steps. First a record orders the deletion, so that it goes on
-// if placement moves. Its ranges then take part in no new transactions, and finish those that they
-// are in: other ranges may learn from them how these end. Then all ranges end their logs: they
-// acknowledge nothing any more, and neither split nor change their members. Once all have, one
-// write takes the records of the topic or keyspace out of the catalogue, and its replicas are
-// destroyed.
+// A topic or keyspace is deleted in four steps:
+//   1. Placement writes a deletion record, so that a new placement leader can resume the deletion.
+//   2. The ranges are closed. They reject new transactions and finish those in progress, because
+//      other ranges may need them to learn the outcomes.
+//   3. All ranges seal their logs. From then on they acknowledge no writes, and neither split nor
+//      change their membership.
+//   4. One write removes the topic or keyspace from the catalogue, and its replicas are destroyed.
 
-// deletion is the deletion of a topic or keyspace, as far as this placement has carried it.
+// deletion tracks the progress of deleting one topic or keyspace during this term.
 type deletion struct {
 	*term
 	order       catalogue.Deletion
-	description string // for users
+	description string // names the topic or keyspace in messages
 	reply       *wire.PlacementReply
-	span        base.Span            // which its ranges share
-	records     []base.Span          // in the catalogue, without those of its ranges
-	caller      *request             // waits for the end; nil: nobody does
-	respondBy   clock.Mono           // when the caller hears that the deletion takes longer
-	closed      bool                 // no transaction needs its ranges any more
-	ends        map[string][]byte    // of the spans of ranges that have ended, or closed at first, by their starts
-	inFlight    map[base.NodeID]bool // nodes that owe an answer
+	span        base.Span   // the key span that its ranges cover
+	records     []base.Span // its catalogue records, except those of its ranges
+	caller      *request    // the request waiting for completion; nil if none
+	respondBy   clock.Mono  // when to tell the caller that the deletion is still in progress
+	closed      bool        // no transaction needs its ranges any more
+	// ends maps the start key to the end key of each range that has finished the current step:
+	// closing until closed is set, and sealing afterwards.
+	ends     map[string][]byte
+	inFlight map[base.NodeID]bool // nodes with an outstanding request
 }
 
-// drop deletes a topic or keyspace. It responds when no range acknowledges writes any more, or when
-// the request's own waiting time is over. Only one caller at a time waits for a deletion, so that
-// the next one finds nothing to delete.
+// drop deletes a topic or keyspace. It responds once no range can acknowledge writes, or shortly
+// before the request's waiting time runs out. Only one caller at a time waits for a deletion, so
+// that the next caller finds nothing left to delete.
 func (t *owners) drop(r *request, order catalogue.Deletion) {
 	d, begun := t.deletions[order]
 	if !begun {
@@ -50,7 +53,8 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 	}
 	until := r.arrived.Add(r.waitDeadline(r.arrived).Sub(r.arrived) * 4 / 5)
 	if open := d.openRange(); d.caller != nil && open != nil && t.now >= until {
-		// Later callers can overtake this one, so its turn may not come in time.
+		// Later callers can overtake this one, so it might never become the waiting caller before
+		// its deadline.
 		r.respond(nil, d.overdue(open))
 		return
 	}
@@ -74,7 +78,7 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 		})
 }
 
-// resumeDeletions takes over the deletions that an earlier placement has left.
+// resumeDeletions resumes the deletions that a previous placement leader left unfinished.
 func (t *owners) resumeDeletions() {
 	for _, order := range t.view.Catalogue.Deletions.All() {
 		if t.deletions[*order] == nil {
@@ -85,12 +89,13 @@ func (t *owners) resumeDeletions() {
 	}
 }
 
-// deletion returns the beginning of a deletion. If the catalogue has nothing else any more, only
-// the order is left to delete.
+// deletion returns the initial state of a deletion. If the topic or keyspace is already gone from
+// the catalogue, only the deletion record remains to be removed.
 func (t *owners) deletion(order catalogue.Deletion) *deletion {
 	d := &deletion{term: t.term, order: order, ends: make(map[string][]byte), inFlight: make(map[base.NodeID]bool)}
 	if topic := t.view.Catalogue.Topic(order.Topic); topic != nil {
-		d.description, d.reply, d.span = fmt.Sprintf("topic %q", topic.Name), &wire.PlacementReply{Topic: topic}, topic.Span()
+		d.description, d.reply, d.span = fmt.Sprintf("topic %q",
+			topic.Name), &wire.PlacementReply{Topic: topic}, topic.Span()
 		d.records = []base.Span{base.PointSpan(catalogue.TopicKey(topic.Name)), catalogue.GroupsSpan(topic.ID)}
 		d.records = append(d.records, base.PointSpan(catalogue.OriginKey(0, topic.ID)))
 	} else if k := t.view.Catalogue.Keyspace(order.Keyspace); k != nil {
@@ -103,20 +108,22 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 	return d
 }
 
-// errBeingDeleted is the error if somebody wants to create what exists and is being deleted.
+// errBeingDeleted is the error for creating a topic or keyspace whose name belongs to one that is
+// being deleted.
 func errBeingDeleted(what, name string) error {
-	return fault.New(fault.AlreadyExists, "%s %q exists until its deletion is done", what, name).
-		WithRemedy("try again in a moment; almanac cluster status says what a deletion waits for")
+	return fault.New(fault.AlreadyExists, "%s %q is still being deleted, so its name is not free yet", what, name).
+		WithRemedy("retry in a moment; almanac cluster status shows what the deletion is waiting for")
 }
 
-// errDeletionInterrupted is the error if placement may have moved during a deletion. A caller that tried again
-// could find nothing to delete.
+// errDeletionInterrupted is the error for a deletion during which the placement leader may have
+// changed. Its kind is UnknownOutcome, because a retry might find nothing left to delete.
 func errDeletionInterrupted(err error) error {
 	return fault.Wrap(fault.UnknownOutcome, err,
-		"the cluster got a new leader during the deletion, which goes on with it if it had begun")
+		"the cluster's leader changed during the deletion; if the deletion had started, the new leader will "+
+			"complete it")
 }
 
-// respond tells the caller, if there is one, how the deletion went.
+// respond sends the result of the deletion to the waiting caller, if there is one.
 func (d *deletion) respond(err error) {
 	if r := d.caller; r != nil {
 		d.caller = nil
@@ -128,19 +135,21 @@ func (d *deletion) ranges() []*base.RangeDescriptor {
 	return slices.Collect(d.view.Catalogue.Ranges.In(catalogue.RangesOf(d.span)))
 }
 
-// endTimeout bounds one question to a node which ranges have ended there.
+// endTimeout bounds one request to a node to close or seal its ranges.
 const endTimeout = time.Second
 
-// poll asks all nodes that have replicas there, again and again, until no range acknowledges
-// anything any more. While some node does not know how a range ends for good, nothing can be asked,
-// and the replicas are destroyed at once.
+// poll repeatedly asks the nodes of the deleted ranges to close and then seal them, until no range
+// can acknowledge writes. While any node runs a version below command.EndLevel, logs cannot be
+// sealed permanently, so poll skips these steps and destroys the replicas immediately.
 func (d *deletion) poll() {
 	if d.Placement.term != d.term {
 		d.respond(errDeletionInterrupted(notReady()))
 		return
 	}
 	open := d.openRange()
-	if open == nil && !d.closed { // all at once, because a range that has ended tells transactions nothing
+	// Sealing starts only after every range is closed, because a sealed range can no longer report
+	// the outcomes of transactions.
+	if open == nil && !d.closed {
 		d.closed = true
 		clear(d.ends)
 		open = d.openRange()
@@ -156,7 +165,8 @@ func (d *deletion) poll() {
 	} else if d.now >= d.respondBy {
 		d.respond(d.overdue(open))
 	}
-	// else it rises in a moment
+	// If the cluster's feature level is still too low, it is about to be raised, and a later poll
+	// sends the requests.
 	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel {
 		for _, x := range d.ranges() {
 			for _, r := range x.Replicas {
@@ -189,8 +199,8 @@ func (d *deletion) requestEnd(node base.NodeID) {
 	})
 }
 
-// openRange returns a range that may still acknowledge writes, perhaps only when its nodes return; nil
-// if there is none.
+// openRange returns a range that has not finished the current step and so may still acknowledge
+// writes, possibly only after its nodes return. It returns nil if there is none.
 func (d *deletion) openRange() *base.RangeDescriptor {
 	for _, x := range d.ranges() {
 		if !d.ended(x) {
@@ -200,15 +210,15 @@ func (d *deletion) openRange() *base.RangeDescriptor {
 	return nil
 }
 
-// ended says whether the keys of a range acknowledge nothing any more: they are in ranges that have
-// ended, which may be more than the catalogue knows, or so many replicas are lost that the others
-// can commit nothing.
+// ended reports whether the keys of range x have finished the current step. That is the case if
+// they are covered by ranges that confirmed the step, which may include splits unknown to the
+// catalogue. It is also the case if so many replicas are lost that the rest cannot commit.
 func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	for at := x.Span.Start; bytes.Compare(at, x.Span.End) < 0; {
 		end, ended := d.ends[string(at)]
 		if !ended {
 			goes := commits
-			if !d.closed { // others may still have to learn from it how a transaction ended
+			if !d.closed { // other ranges may still need it to learn a transaction's outcome
 				goes = survives
 			}
 			return !goes(x, d.lost(x))
@@ -218,14 +228,14 @@ func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	return true
 }
 
-// overdue is the error for a caller whose deletion still waits for a range.
+// overdue is the error for a caller whose deletion is still waiting for a range.
 func (d *deletion) overdue(open *base.RangeDescriptor) error {
 	return fault.New(fault.UnknownOutcome, "%s", d.waitsFor(open)).OnRange(open.Range).
 		WithRemedy("start these nodes, and the deletion continues by itself; remove those that are permanently lost: " +
 			"almanac cluster remove NODE")
 }
 
-// waitsFor says in a user's words that the deletion waits for a range.
+// waitsFor explains to the user which range the deletion is waiting for.
 func (d *deletion) waitsFor(open *base.RangeDescriptor) string {
 	var nodes []base.NodeID
 	for _, r := range open.Replicas {
@@ -233,13 +243,13 @@ func (d *deletion) waitsFor(open *base.RangeDescriptor) string {
 	}
 	reason := ""
 	if !d.closed {
-		reason = "a transaction is not over there, or "
+		reason = "a transaction on it is unfinished, or "
 	}
-	return fmt.Sprintf("%s is being deleted, and waits for range %d: %stoo few of its nodes %v answer",
+	return fmt.Sprintf("%s is being deleted, and is waiting for range %d: %stoo few of its nodes %v are reachable",
 		d.description, open.Range, reason, nodes)
 }
 
-// unfinished returns the deletions that nobody waits for any more, in a user's words.
+// unfinished returns a problem report for each blocked deletion that no caller is waiting for.
 func (t *owners) unfinished() (list []wire.Problem) {
 	for _, d := range t.deletions {
 		if open := d.openRange(); open != nil && d.caller == nil {
@@ -250,7 +260,8 @@ func (t *owners) unfinished() (list []wire.Problem) {
 	return list
 }
 
-// finish takes the records out of the catalogue, after the writes before it.
+// finish queues the write that removes the topic or keyspace from the catalogue, and then destroys
+// the replicas.
 func (d *deletion) finish() {
 	d.submit(&request{serialized: true, done: func(_ []byte, err error) { d.respond(errDeletionInterrupted(err)) },
 		do: func(now *term, r *request) {
@@ -263,8 +274,8 @@ func (d *deletion) finish() {
 				ops = append(ops, remove(s))
 			}
 			if d.reply != nil && d.reply.Keyspace != nil {
-				// Guards may contain the id, and must find a keyspace that is restored under the
-				// name.
+				// Keep the mapping from ID to name. Event guards may refer to the ID, and must be
+				// able to find a keyspace that is later restored under the same name.
 				former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: d.reply.Keyspace.Name}
 				ops = append(ops, put(catalogue.OriginKey(former.Keyspace, 0), catalogue.OriginTable.Encode(&former)))
 			}
@@ -287,7 +298,7 @@ func (d *deletion) finish() {
 		}})
 }
 
-// clear destroys the replicas of deleted ranges, and answers the caller.
+// clear destroys the replicas of the deleted ranges, and then responds to the caller.
 func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
 	until := d.now.Add(nodeWaitTimeout)
 	if d.caller != nil {
@@ -295,12 +306,13 @@ func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
 	}
 	d.destroy(ranges, until, d.ended, func(sealed int) {
 		if sealed < len(ranges) {
-			d.reply.Pending = fmt.Sprintf("%d of its %d ranges are still on a majority of their nodes",
+			d.reply.Pending = fmt.Sprintf("%d of its %d ranges still exist on a majority of their nodes",
 				len(ranges)-sealed, len(ranges))
-			d.opts.Logger.Warn("deleted ranges are not gone yet: gateways that do not know may still write to them",
+			d.opts.Logger.Warn(
+				"deleted ranges are not destroyed yet: gateways with stale routes may still write to them",
 				"pending", d.reply.Pending)
 		}
-		until := d.now // nodes don't remember the names of topics
+		until := d.now // nodes do not cache topic names, so only keyspaces need a wait
 		if d.reply.Keyspace != nil {
 			until = until.Add(nameCacheTimeout)
 		}

@@ -35,8 +35,8 @@ func (p *Placement) propose(t *testing.T, r base.RangeID, h command.Header, body
 	return a.res, a.res.Outcome(a.err)
 }
 
-// A range was split, and placement has not heard of the new one when its topic or keyspace is
-// deleted. Once that is answered, no range acknowledges anything.
+// A topic or keyspace is deleted before placement has learned of a split of one of its ranges. Once
+// the deletion returns, no range acknowledges writes.
 func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
@@ -96,8 +96,8 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 	}
 }
 
-// Placement moves after the ranges of a topic have ended and before the catalogue forgets it. The
-// next one goes on.
+// The placement leader changes after a topic's ranges are sealed but before the topic is removed
+// from the catalogue. The new leader completes the deletion.
 func TestDeletionResumesAfterLeaderChange(t *testing.T) {
 	p := lead(t)
 	report := reports(t, p)
@@ -140,8 +140,7 @@ func TestDeletionResumesAfterLeaderChange(t *testing.T) {
 	}
 }
 
-// Who can commit says whether a range is sealed: neither learners nor a chain's replicas without
-// all data count.
+// Learners and chain replicas without all data do not count toward a range's ability to commit.
 func TestCommits(t *testing.T) {
 	const v, l, in, out = base.RoleVoter, base.RoleLearner, base.RoleIncoming, base.RoleOutgoing
 	const serving, syncing = base.RoleServing, base.RoleSyncing
@@ -183,8 +182,8 @@ func TestCommits(t *testing.T) {
 	}
 }
 
-// A chain that has lost a member commits nothing until placement puts that out, and may have the
-// record of a committed transaction.
+// A chain that has lost a member cannot commit until placement evicts that member, but it may still
+// hold the record of a committed transaction.
 func TestADeletionWaitsForAChainThatHasLostAMember(t *testing.T) {
 	known := new(catalogue.Memory)
 	known.Counters.Node = 5 // node 4 was removed, and others are not known yet
@@ -202,8 +201,8 @@ func TestADeletionWaitsForAChainThatHasLostAMember(t *testing.T) {
 	}
 }
 
-// A transaction that also writes elsewhere has locks in a keyspace, or intents in a topic. Until it
-// has ended there, that refuses new transactions and stays.
+// A transaction that also writes elsewhere holds locks in a keyspace, or intents in a topic. Until
+// it finishes, the keyspace or topic rejects new transactions but is not deleted.
 func TestADeletionWaitsForTransactions(t *testing.T) {
 	p := lead(t)
 	poll.True(t, "the level at which transactions span ranges", func() bool {

@@ -172,9 +172,8 @@ func (s *script) records() base.Span {
 	return base.Span{Start: s.key(), End: s.key()}
 }
 
-// Routers repeat requests, also long after others have changed what they are about, and then at the
-// next placement. So no request may end placement's process: each gets an answer or an error, and
-// placement goes on.
+// Routers retry requests, possibly long after the objects involved have changed, and possibly at a
+// new placement leader. No request may crash placement: each must get a response or an error.
 func FuzzRequests(f *testing.F) {
 	for seed := range uint64(12) {
 		rng := rand.New(rand.NewPCG(seed, 1))

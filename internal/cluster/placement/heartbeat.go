@@ -11,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// heartbeat takes a node's report, and keeps the node's record up to date. Only a node whose record
-// must change waits for other writes: if these take long, no node seems dead for that.
+// heartbeat handles a node's heartbeat and keeps the node's catalogue record up to date. A
+// heartbeat waits for earlier catalogue writes only if that record must change, so slow writes do
+// not make nodes appear dead.
 func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	report := &wire.Heartbeat{}
 	if err := report.Decode(body); err != nil {
@@ -28,7 +29,8 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 		return nil
 	}
 	if is, was := report.Node.Incarnation, known.Incarnation; is != was && !is.After(was) {
-		return fault.New(fault.Invalid, "another process has been node %d since the one that reports", from)
+		return fault.New(fault.Invalid, "heartbeat from an outdated process: a newer process has started as node %d",
+			from)
 	}
 	if t.writing {
 		t.waiting = append(t.waiting, r)
@@ -45,8 +47,8 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	return nil
 }
 
-// applyReport keeps a node's report. It returns the cluster's nodes if they have changed, and the changes
-// that the reporting node should make.
+// applyReport records a node's heartbeat in the view and builds the response. The response lists
+// the changes that the node should make, and the cluster's nodes if they have changed.
 func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatReply {
 	cat := t.view.Catalogue
 	t.permissions[from] = permissionsReport{report.Permissions, t.now}
@@ -60,7 +62,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil {
 		reply.Level = v.Level
 	}
-	if len(report.Described) > 0 { // true whatever was missed before
+	if len(report.Described) > 0 { // descriptors are valid even if earlier heartbeats were lost
 		t.noteDescriptors(report.Described...)
 		t.later(func(t *term) { t.follow(func(error) {}) })
 	}
@@ -76,7 +78,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	node.LastHeard, node.Knows, node.Capacity = t.now, report.Knows, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
-		t.planner.scheduleAt(t.now) // requests wait for the record by which the range goes on
+		t.planner.scheduleAt(t.now) // plan immediately: requests are blocked until the new protocol's record is written
 	}
 	reply.Transfer = t.transfers[from]
 	delete(t.transfers, from)
@@ -97,8 +99,8 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	return reply
 }
 
-// reports returns what placement knows of each node, and of its replicas of ranges whose records
-// are in a span.
+// reports returns the status of each node, including its replicas of the ranges whose catalogue
+// records lie in a span.
 func (t *term) reports(of base.Span) []wire.NodeReport {
 	var list []wire.NodeReport
 	replicas := t.view.Replicas(t.view.Catalogue.Ranges.In(of))

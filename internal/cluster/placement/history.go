@@ -10,19 +10,20 @@ import (
 )
 
 const (
-	// gcThresholdTimeout bounds the command that raises a horizon.
+	// gcThresholdTimeout bounds the command that raises a range's GC threshold.
 	gcThresholdTimeout = 3 * time.Second
-	// gcThresholdReportDelay is how long after it the orderer's node has surely reported the new horizon.
+	// gcThresholdReportDelay is the time after that command within which the leader's node reports
+	// the new threshold.
 	gcThresholdReportDelay = time.Second
 )
 
-// histories have orderers raise the horizons of their ranges, as the policies of keyspaces allow.
+// histories asks range leaders to raise their GC thresholds as far as the keyspace policies allow.
 type histories struct {
 	*term
 	raising map[base.RangeID]bool
 }
 
-// raisingIn says whether a horizon of the keyspace may be about to rise.
+// raisingIn reports whether the GC threshold of any range in keyspace k is being raised.
 func (t *histories) raisingIn(k base.KeyspaceID) bool {
 	for id := range t.raising {
 		if d := t.view.Catalogue.Range(id); d != nil && d.Keyspace == k {
@@ -33,10 +34,11 @@ func (t *histories) raisingIn(k base.KeyspaceID) bool {
 }
 
 func (t *histories) raise(pass *allocator.Pass) {
-	if t.writing || len(pass.Aged(t.opts.Store.Clock().WallMS())) == 0 { // writing: perhaps a policy that keeps more
+	// Skip this pass during a catalogue write, which may be changing a policy to keep more history.
+	if t.writing || len(pass.Aged(t.opts.Store.Clock().WallMS())) == 0 {
 		return
 	}
-	nowMS := t.opts.Store.Timestamps().OracleTime() // costs a request at times, so it comes second
+	nowMS := t.opts.Store.Timestamps().OracleTime() // may cost a request, so the local clock is checked first
 	for _, d := range pass.Aged(nowMS) {
 		if t.raising[d.Range] {
 			continue
@@ -46,13 +48,13 @@ func (t *histories) raise(pass *allocator.Pass) {
 			Kind: command.KindSetGCThreshold, SpanEpoch: d.SpanEpoch, Time: base.TimestampAt(nowMS),
 		}, body)
 		if err != nil {
-			t.opts.Logger.Warn("a horizon does not encode", "range", d.Range, "err", err)
+			t.opts.Logger.Warn("cannot encode the command that raises a GC threshold", "range", d.Range, "err", err)
 			continue
 		}
 		t.raising[d.Range] = true
 		t.opts.Peers.Call(d.Leader, wire.MethodPropose, d.Range, env, gcThresholdTimeout, func(_ []byte, err error) {
 			t.box.post(func() {
-				t.opts.Logger.Debug("a range gives up history", "range", d.Range, "keeps",
+				t.opts.Logger.Debug("requested a higher GC threshold for a range", "range", d.Range, "keeps",
 					time.Duration(d.Keeps)*time.Millisecond, "err", err)
 				t.after(gcThresholdReportDelay, func() { delete(t.raising, d.Range) })
 			})

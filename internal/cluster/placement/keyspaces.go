@@ -10,10 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// limitedHistory is what command.HistoryLevel brought, in the words of an error.
-const limitedHistory = "keyspaces that give up old versions by themselves"
+// limitedHistory names the feature of command.HistoryLevel in error messages.
+const limitedHistory = "automatic garbage collection of old versions"
 
-// createKeyspace makes a keyspace with its ranges.
+// createKeyspace creates a keyspace and its ranges.
 func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	if err := req.Check(); err != nil {
 		return err
@@ -24,15 +24,15 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 			return errBeingDeleted("keyspace", req.Name)
 		}
 		if !req.IfNotExists {
-			return fault.New(fault.AlreadyExists, "keyspace %q exists already",
+			return fault.New(fault.AlreadyExists, "keyspace %q already exists",
 				req.Name).WithRemedy("use another name, or --if-not-exists")
 		}
 		r.respond(&wire.PlacementReply{Keyspace: known}, nil)
 		return nil
 	}
 	if all.Len() >= catalogue.MaxKeyspaces {
-		return fault.New(fault.TooLarge, "there are %d keyspaces already",
-			all.Len()).WithRemedy("delete one, or give keys a prefix instead")
+		return fault.New(fault.TooLarge, "the cluster already has %d keyspaces, which is the maximum",
+			all.Len()).WithRemedy("delete a keyspace, or separate the keys by a prefix instead")
 	}
 	if !t.complete(r) {
 		return nil
@@ -42,7 +42,7 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	}
 	history := catalogue.HistoryAuto
 	if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); err != nil && req.History == nil {
-		history = catalogue.HistoryForever // what the nodes of earlier versions do
+		history = catalogue.HistoryForever // the behaviour of nodes that run an earlier version
 	} else if !ready {
 		return err
 	}
@@ -68,7 +68,8 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	return nil
 }
 
-// alterKeyspace changes the policy of a keyspace. Its ranges follow later.
+// alterKeyspace changes the policy of a keyspace. Later planning passes bring its ranges in line
+// with the new policy.
 func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 	if err := req.Check(); err != nil {
 		return err
@@ -103,7 +104,8 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); !ready {
 			return err
 		}
-		// as the policy before allows; once this one is known, nothing more may go than it says
+		// Wait for GC threshold updates decided under the old policy. Once the new policy is
+		// visible, no history that it retains may be dropped.
 		if t.histories.raisingIn(k.ID) {
 			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil
@@ -120,8 +122,8 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)))
 }
 
-// mayChangeProtocol says whether the ranges of an owner can change their protocol now. If not, it returns
-// why, or the request comes again in a moment.
+// mayChangeProtocol reports whether the ranges of a topic or keyspace can change their protocol
+// now. If they cannot, it either returns an error or resubmits the request after a short delay.
 func (t *owners) mayChangeProtocol(r *request, owned base.Span, from, to base.Protocol) (bool, error) {
 	if !t.complete(r) {
 		return false, nil
@@ -147,7 +149,8 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 	return nil
 }
 
-// userKeyspace returns a keyspace that belongs to users.
+// userKeyspace looks up a keyspace and rejects the system keyspace. done names the attempted
+// operation in the error, such as "deleted".
 func (t *owners) userKeyspace(name, done string) (*catalogue.Keyspace, error) {
 	k := t.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey(name))
 	if k == nil {

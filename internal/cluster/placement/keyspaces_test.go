@@ -107,7 +107,8 @@ func TestKeyspaces(t *testing.T) {
 	}
 }
 
-// Once a keyspace was deleted, no node takes its name for it, as nodes remember names.
+// Nodes cache keyspace names. Once a deletion returns, no node resolves the name to the deleted
+// keyspace.
 func TestDeletedNamesAreForgotten(t *testing.T) {
 	p := lead(t)
 	if _, err := p.do(&wire.PlacementRequest{
@@ -166,8 +167,9 @@ func TestTopicPolicy(t *testing.T) {
 	}
 }
 
-// The ranges of a topic do not know its limits from a change on until somebody says that all know
-// this version. As long as they know none, a further change does not hide that.
+// After a change, a topic's limits count as not applied until a request confirms that all ranges
+// have that version. If the ranges have no limits at all yet, a further change preserves that
+// state.
 func TestTopicLimits(t *testing.T) {
 	p := lead(t)
 	made, err := p.do(&wire.PlacementRequest{
@@ -209,7 +211,8 @@ func TestTopicLimits(t *testing.T) {
 	}
 }
 
-// A keyspace gets another history only when no horizon is about to rise by the one before.
+// A keyspace's history policy changes only while no GC threshold is being raised under the old
+// policy.
 func TestHistoryChangeWaitsForGCThresholdUpdate(t *testing.T) {
 	p := lead(t)
 	raising := func(is bool) {

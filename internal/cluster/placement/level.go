@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// supported returns the highest feature level that all nodes support, of those up to level. A node
-// that has not reported yet does not count: it is told the cluster's level when it does, and ends
-// if that is too high for it.
+// supported returns the highest feature level, up to level, that all nodes support. It ignores
+// nodes that have not reported yet. Such a node learns the cluster's level when it reports, and
+// exits if that level is too high for it.
 func supported(nodes []*catalogue.Node, level uint32) uint32 {
 	for _, n := range nodes {
 		if n.Level > 0 {
@@ -21,8 +21,8 @@ func supported(nodes []*catalogue.Node, level uint32) uint32 {
 	return level
 }
 
-// raiseLevel raises the cluster's feature level, which is that of the system range, to what all
-// nodes support (K10).
+// raiseLevel raises the cluster's feature level, which is that of the system range, to the highest
+// level that all nodes support (K12).
 func (t *term) raiseLevel() {
 	all := supported(t.view.Catalogue.Nodes.All(), command.Level)
 	v := t.opts.Store.Replica(base.SystemRange)
@@ -31,20 +31,22 @@ func (t *term) raiseLevel() {
 	}
 	env, err := command.Encode(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: all})
 	if err != nil {
-		invariant.Violated("a feature level does not encode: %v", err)
+		invariant.Violated("cannot encode the command that raises the feature level: %v", err)
 	}
 	t.opts.Store.Propose(0, base.SystemRange, env, t.now.Add(writeTimeout), func(_ command.Result, err error) {
-		if err != nil { // the next look tries again
-			t.opts.Logger.Debug("the cluster's feature level stays as it is", "err", err)
+		if err != nil { // the next planning pass retries
+			t.opts.Logger.Debug("could not raise the cluster's feature level; will retry", "err", err)
 		}
 	})
 }
 
-// splitDefault has the keyspace default of a new cluster split by itself, like all others, and then
-// goes on with the level. Before all nodes know transactions over several ranges, those of etcd's
-// clients must not meet a boundary. In a cluster that an earlier version formed, default stays as
-// it is: its clients may delete more keys at once than such a transaction may. It returns false if
-// nothing is to be done.
+// splitDefault enables automatic splitting for the `default` keyspace of a new cluster, and then
+// resumes raising the feature level. It returns false if there is nothing to do.
+//
+// The keyspace starts unsplit, because transactions of etcd clients must not cross a range boundary
+// until all nodes support multi-range transactions. A cluster created by an earlier version keeps
+// it unsplit, because its clients may delete more keys at once than a multi-range transaction
+// allows.
 func (t *term) splitDefault() bool {
 	never := func(t *term) *catalogue.Keyspace {
 		if k := t.view.Catalogue.Keyspace(base.DefaultKeyspace); k != nil && k.SplitBytes == 0 && t.view.Split != 0 {
@@ -72,8 +74,8 @@ func (t *term) splitDefault() bool {
 	return true
 }
 
-// supportsProtocol says whether all nodes of the cluster know a protocol, those that join later included. If
-// they are about to, the request comes again in a moment.
+// supportsProtocol reports whether the cluster's feature level allows a replication protocol. It
+// behaves like levelReached.
 func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	if p != base.ProtocolChain {
 		return true, nil
@@ -81,16 +83,18 @@ func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	return t.levelReached(command.ChainLevel, "chains", r)
 }
 
-// levelReached is knows for all that has a feature level.
+// levelReached reports whether the cluster has reached a feature level, which also binds nodes that
+// join later. If a node is too old, it returns an error that names the feature by what. If the
+// level is about to be raised, it returns false and resubmits the request after a short delay.
 func (t *owners) levelReached(level uint32, what string, r *request) (bool, error) {
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= level {
 		return true, nil
 	}
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		if n.Level > 0 && n.Level < level {
-			return false, fault.New(fault.Unimplemented, "node %d runs a version of Almanac that does not know %s",
+			return false, fault.New(fault.Unimplemented, "node %d runs a version of Almanac that does not support %s",
 				n.Node, what).
-				WithRemedy("run a newer version on all nodes, or do without")
+				WithRemedy("upgrade all nodes before you use this feature")
 		}
 	}
 	t.after(resubmitDelay, func() { t.submit(r) })

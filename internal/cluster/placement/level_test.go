@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// The cluster uses what its oldest version knows.
+// The cluster's feature level is that of its oldest version.
 func TestSupported(t *testing.T) {
 	for _, tt := range []struct {
 		levels []uint32
@@ -32,8 +32,7 @@ func TestSupported(t *testing.T) {
 	}
 }
 
-// There are chains once all nodes run a version that knows them. From then on older versions are
-// told that they are too old.
+// Chains become available once all nodes support them. From then on, older versions are rejected.
 func TestChainsWaitForNewVersions(t *testing.T) {
 	p := found(t, nowhere{})
 	poll.True(t, "a leader", func() bool {
@@ -74,7 +73,8 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 		}},
 	}
 	for _, req := range requests {
-		if _, err := send(req)(); fault.KindOf(err) != fault.Unimplemented || !strings.Contains(err.Error(), "node 7") ||
+		if _, err := send(req)(); fault.KindOf(err) != fault.Unimplemented ||
+			!strings.Contains(err.Error(), "node 7") ||
 			fault.As(err).Remedy == "" {
 			t.Errorf("an old node: %v", err)
 		}
@@ -129,7 +129,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	}
 }
 
-// In a new cluster the keyspace default splits by itself, like all others.
+// In a new cluster, the `default` keyspace splits automatically like any other.
 func TestDefaultSplitsInNewClusters(t *testing.T) {
 	p := lead(t)
 	poll.True(t, "a keyspace default that splits by itself", func() bool {

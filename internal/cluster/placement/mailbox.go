@@ -7,13 +7,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// maxRequests is how many requests and answers may wait for a turn when another request comes.
+// maxRequests is the mailbox length at which new requests are rejected. Responses to placement's
+// own calls count toward the length, but are always accepted.
 const maxRequests = 4096
 
-// mailbox holds the functions that the next turn calls. Any goroutine may post.
+// mailbox queues the functions that the next iteration runs. Any goroutine may post to it.
 type mailbox struct {
 	signal chan struct{} // capacity 1
-	done   chan struct{} // closed when run has ended
+	done   chan struct{} // closed when run has returned
 
 	mu     sync.Mutex
 	mail   []func()
@@ -24,7 +25,7 @@ func newMailbox() mailbox {
 	return mailbox{signal: make(chan struct{}, 1), done: make(chan struct{})}
 }
 
-// request posts f unless too much mail waits already.
+// request posts f and returns true, unless the mailbox is full.
 func (b *mailbox) request(f func()) bool {
 	b.mu.Lock()
 	full := len(b.mail) >= maxRequests
@@ -35,7 +36,7 @@ func (b *mailbox) request(f func()) bool {
 	return !full
 }
 
-// post has f called in the next turn.
+// post queues f for the next iteration.
 func (b *mailbox) post(f func()) {
 	b.mu.Lock()
 	b.mail = append(b.mail, f)
@@ -64,7 +65,8 @@ func (b *mailbox) pending() bool {
 	return len(b.mail) > 0
 }
 
-// run takes turns until close is called: when mail comes, and when a turn is due.
+// run calls iterate whenever a function is posted or the time returned by the previous call
+// arrives. It returns after close is called.
 func (b *mailbox) run(now clock.Clock, iterate func() clock.Mono) {
 	defer close(b.done)
 	timer := time.NewTimer(0)

@@ -8,22 +8,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// planInterval is how often placement looks for ranges that should change their members or split. It
-// is as often as nodes report: a node gets its next replica when a look sees that the last one is
-// complete.
+// planInterval is the time between planning passes. It equals the heartbeat interval, because a
+// node gets its next replica when a pass sees that the previous one has caught up.
 const planInterval = 300 * time.Millisecond
 
-// minPlanInterval is the least time between two looks.
+// minPlanInterval is the minimum time between two planning passes.
 const minPlanInterval = 10 * time.Millisecond
 
-// planner are placement's looks for such ranges.
+// planner schedules and runs planning passes.
 type planner struct {
 	*term
-	due  clock.Mono // when the next one is
-	last clock.Mono // when the last one was
+	due  clock.Mono // time of the next pass
+	last clock.Mono // time of the previous pass
 }
 
-// scheduleAt has placement look at a time, because requests wait for what it decides then.
+// scheduleAt brings the next pass forward to the given time. Use it when requests are blocked on a
+// decision that becomes possible then.
 func (t *planner) scheduleAt(at clock.Mono) {
 	at = max(at, t.last.Add(minPlanInterval))
 	if at >= t.due && t.due > t.now {
@@ -37,8 +37,8 @@ func (t *planner) scheduleAt(at clock.Mono) {
 	})
 }
 
-// plan looks at ranges and nodes, and has orderers carry out what should change. Answers to
-// heartbeats bring them the transfers of leadership.
+// plan runs one planning pass and starts the changes that it decides. Leadership transfers are not
+// sent directly, but with the next heartbeat responses.
 func (t *planner) plan() {
 	t.last, t.due = t.now, t.now.Add(planInterval)
 	t.raiseLevel()
@@ -57,8 +57,8 @@ func (t *planner) plan() {
 	t.scheduleAt(pass.NextTimeout())
 }
 
-// changeMembers has orderers carry out the next steps of ranges that need other members. A change
-// is void if the range has gone on since, and the next look decides anew.
+// changeMembers sends Raft membership changes to the range leaders. A change has no effect if the
+// range's configuration has changed in the meantime, and the next pass then decides again.
 func (t *planner) changeMembers(changes []allocator.Change) {
 	for _, x := range changes {
 		if t.changing[x.Range] {
@@ -66,11 +66,11 @@ func (t *planner) changeMembers(changes []allocator.Change) {
 		}
 		t.changing[x.Range] = true
 		log := t.opts.Logger.With("range", x.Range, "why", x.Reason)
-		log.Info("a range changes its members", "members", x.Members)
+		log.Info("changing the members of a range", "members", x.Members)
 		t.call(x.To, wire.MethodChangeMembers, x.Range, &x.Change, replicaTimeout, func(err error) {
 			delete(t.changing, x.Range)
 			if err != nil {
-				log.Debug("the members of a range stay as they are", "err", err)
+				log.Debug("could not change the members of a range", "err", err)
 			}
 		})
 	}

@@ -15,18 +15,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// resubmitDelay is the time between two looks at a range that must settle, or be handed over.
+// resubmitDelay is how long a request waits before it rechecks a condition, such as the completion
+// of a membership change or leadership transfer.
 const resubmitDelay = 20 * time.Millisecond
 
-// operators are the part of placement that users see of its work on ranges, and order.
+// operators handles users' requests to move ranges and drain nodes, and reports the progress of
+// changes to ranges.
 type operators struct {
 	*term
 	watched map[base.RangeID]watched
-	ending  map[base.RangeID]bool // ranges whose moves have ended, until their records are deleted
+	ending  map[base.RangeID]bool // ranges whose finished move records are being deleted
 }
 
-// orderMove writes a user's order to move a range. It answers at once, but waits until the
-// leadership has moved if that is all: it takes a moment only.
+// orderMove stores a user's request to move a replica or transfer leadership. For a replica move it
+// responds as soon as the request is stored. For a leadership transfer, which is quick, it waits
+// until the transfer completes.
 func (t *operators) orderMove(r *request, m catalogue.Move) error {
 	if !t.complete(r) {
 		return nil
@@ -35,7 +38,7 @@ func (t *operators) orderMove(r *request, m catalogue.Move) error {
 		return err
 	}
 	settled := func(r base.ReplicaDescriptor) bool { return r.Role.Settled() }
-	// it changes its members now
+	// Wait until the membership change in progress has finished.
 	if m.From != 0 && (t.changing[m.Range] || !allOf(t.view.Catalogue.Range(m.Range).Replicas, settled)) {
 		t.after(resubmitDelay, func() { t.submit(r) })
 		return nil
@@ -58,24 +61,25 @@ func allOf[T any](list []T, ok func(T) bool) bool {
 
 func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	switch {
-	case t.Placement.term != t.term: // the range was the system range, and placement moved with it
+	case t.Placement.term != t.term: // the system range was transferred, and placement moved with it
 		r.respond(nil, notReady())
 	case t.view.Leader(m.Range, t.now) == m.To:
 		r.respond(&wire.PlacementReply{}, nil)
 	case t.view.Catalogue.Moves.Get(catalogue.MoveKey(m.Range)) == nil:
-		r.respond(nil, fault.New(fault.Unavailable, "node %d could not take over range %d",
+		r.respond(nil, fault.New(fault.Unavailable, "node %d could not become the leader of range %d",
 			m.To, m.Range).OnRange(m.Range).
-			WithRemedy("see that the node runs, and try again"))
+			WithRemedy("check that the node is running, and retry"))
 	case r.deadline != 0 && t.now.Add(resubmitDelay) >= r.deadline:
-		r.respond(nil, fault.New(fault.Deadline, "node %d has not taken over range %d yet",
+		r.respond(nil, fault.New(fault.Deadline, "node %d has not become the leader of range %d yet",
 			m.To, m.Range).OnRange(m.Range).
-			WithRemedy("it goes on: see almanac cluster operators"))
+			WithRemedy("the transfer continues in the background: see almanac cluster operators"))
 	default:
 		t.after(resubmitDelay, func() { t.awaitTransfer(r, m) })
 	}
 }
 
-// cancelMove ends a move that a user ordered. Replicas that are under way stay, or go.
+// cancelMove cancels a move that a user requested. Later passes decide whether to keep or remove a
+// replica that the move has already added.
 func (t *operators) cancelMove(r *request, id base.RangeID) error {
 	if t.view.Catalogue.Moves.Get(catalogue.MoveKey(id)) != nil {
 		return t.commit(r, &wire.PlacementReply{}, remove(base.PointSpan(catalogue.MoveKey(id))))
@@ -87,23 +91,26 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 			id).WithRemedy("see almanac cluster operators --all")
 	}
 	if t.view.Catalogue.Range(id).Target > 0 {
-		return fault.New(fault.Invalid, "operator %d is no move: a user wants this number of replicas", id).OnRange(id).
-			WithRemedy("almanac cluster chain remove changes that")
+		return fault.New(fault.Invalid,
+			"cannot cancel operator %d: it is not a move, but follows from the replica count that a user set",
+			id).OnRange(id).
+			WithRemedy("lower the count with almanac cluster chain remove")
 	}
-	return fault.New(fault.Invalid, "nobody ordered operator %d: it is there because %s",
+	return fault.New(fault.Invalid, "cannot cancel operator %d: it is not a requested move, and exists because %s",
 		id, all[i].Reason).OnRange(id).
-		WithRemedy("end its reason: almanac cluster undrain ends a drain, almanac cluster set balance off keeps " +
-			"replicas where they are")
+		WithRemedy(
+			"remove its cause: almanac cluster undrain ends a drain, and almanac cluster set balance off keeps " +
+				"replicas where they are")
 }
 
-// endMoves deletes the records of moves that have ended.
+// endMoves deletes the catalogue records of moves that have completed or become impossible.
 func (t *operators) endMoves(moves []catalogue.Move, reason []string) {
 	for i, m := range moves {
 		if t.ending[m.Range] {
 			continue
 		}
 		t.ending[m.Range] = true
-		t.opts.Logger.Info("a move that was ordered has ended", "range", m.Range, "from", m.From, "to", m.To, "why",
+		t.opts.Logger.Info("a requested move has ended", "range", m.Range, "from", m.From, "to", m.To, "why",
 			cmp.Or(reason[i], "it is done"))
 		t.later(func(t *term) {
 			t.write([]mvcc.Op{remove(base.PointSpan(catalogue.MoveKey(m.Range)))}, func(base.Timestamp, error) {
@@ -113,16 +120,17 @@ func (t *operators) endMoves(moves []catalogue.Move, reason []string) {
 	}
 }
 
-// watched is an operator and its history in this term.
+// watched is an operator together with the times at which it appeared and last made progress in
+// this term.
 type watched struct {
 	allocator.Operator
 	began, progressed clock.Mono
 }
 
-// stuckTimeout is how long an operator that has begun may make no progress before users should look.
+// stuckTimeout is how long a running operator may make no progress before it is reported as stuck.
 const stuckTimeout = 5 * time.Minute
 
-// watch notes since when there are operators, and when each made progress.
+// watch records when each operator first appeared and when it last made progress.
 func (t *operators) watch(all []allocator.Operator) {
 	known := t.watched
 	t.watched = make(map[base.RangeID]watched)
@@ -150,14 +158,14 @@ func (t *operators) all() (list []wire.Operator) {
 	return list
 }
 
-// unfinished says which drains there are, and which operators make no progress.
+// unfinished returns a problem report for each drain and each stuck operator.
 func (t *operators) unfinished() (list []wire.Problem) {
 	status := t.view.Status(t.now)
 	for _, d := range t.view.Catalogue.Drains.All() {
 		s := status[d.Node]
 		if s.State == allocator.Drained {
 			list = append(list, wire.Problem{
-				Text:  fmt.Sprintf("node %d is drained, until you remove or undrain it", d.Node),
+				Text:  fmt.Sprintf("node %d is drained; remove it from the cluster or undrain it", d.Node),
 				Nodes: []base.NodeID{d.Node},
 			})
 			continue
@@ -176,7 +184,7 @@ func (t *operators) unfinished() (list []wire.Problem) {
 	return list
 }
 
-// stuck says whether an operator has begun and makes no progress.
+// stuck reports whether a running operator has made no progress for stuckTimeout.
 func (t *operators) stuck(o allocator.Operator) bool {
 	w, known := t.watched[o.Range]
 	return known && o.Runs && t.now.Sub(w.progressed) > stuckTimeout

@@ -8,14 +8,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// removed says whether a node was a member of the cluster and is none any more. Ids are never used
-// again, so every id below the counter belongs to a member, or did.
+// removed reports whether a node has been removed from the cluster. Node IDs are never reused, so
+// an ID below the counter that has no record belongs to a removed node.
 func (t *term) removed(id base.NodeID) bool {
 	return id > 0 && id < t.view.Catalogue.Counters.Node && t.view.Catalogue.Node(id) == nil
 }
 
-// orderNode drains a node, ends that, or removes the node, and answers with the state of all nodes.
-// An order that was carried out before is no error, so a caller may repeat it.
+// orderNode drains, undrains or removes a node, and responds with the status of all nodes. It is
+// idempotent, so callers may retry it.
 func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 	if !t.complete(r) {
 		return nil
@@ -36,7 +36,8 @@ func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 		}
 		ops = []mvcc.Op{put(catalogue.DrainKey(req.Node), catalogue.DrainTable.Encode(&drain))}
 	case wire.RemoveNode:
-		if !t.view.LastHeard(r.arrived, t.now) { // a node that died a moment ago must not count as living
+		// wait for fresh heartbeats, so that a node that just died does not count as alive
+		if !t.view.LastHeard(r.arrived, t.now) {
 			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil
 		}

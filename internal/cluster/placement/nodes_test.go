@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node is drained and removed. What is left of it learns that, and nobody gets its id again.
+// A node is drained and removed. If it still runs, it is notified of its removal, and its ID is
+// never reused.
 func TestNodesLeave(t *testing.T) {
 	p := lead(t)
 	register := func(peer string) base.NodeID {
@@ -80,8 +81,7 @@ func TestNodesLeave(t *testing.T) {
 	}
 }
 
-// A node that died a moment ago still counts as living. Nobody removes another one for that before
-// it is known.
+// A node that has just died still counts as alive. The removal of another node must not rely on it.
 func TestRemoveNodeWaitsForReportsFromAllNodes(t *testing.T) {
 	p := lead(t)
 	for range 2 {
@@ -111,7 +111,7 @@ func TestRemoveNodeWaitsForReportsFromAllNodes(t *testing.T) {
 	}
 }
 
-// A move stands in the catalogue until it is done, cannot be done any more, or is cancelled.
+// A move stays in the catalogue until it completes, becomes impossible or is cancelled.
 func TestMoves(t *testing.T) {
 	p := lead(t)
 	if _, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:1"}}); err != nil {

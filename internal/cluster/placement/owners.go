@@ -12,14 +12,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// owners answers requests about topics and keyspaces. They own ranges, which come and go with them.
+// owners handles requests about topics and keyspaces. These are called owners because ranges are
+// created and deleted with them.
 type owners struct {
 	*term
 	deletions map[catalogue.Deletion]*deletion
 }
 
-// addOwner writes the record of a topic or keyspace, its ranges, and the counters that gave their
-// ids. It answers when all ranges have leaders, or when its time is over.
+// addOwner writes the record of a new topic or keyspace, its ranges, and the counters from which
+// their IDs were allocated. It responds when all ranges have leaders, or when the request's waiting
+// time runs out.
 func (t *owners) addOwner(
 	r *request, reply *wire.PlacementReply, record mvcc.Op, ranges []base.RangeDescriptor, c *catalogue.Counters,
 ) {
@@ -51,11 +53,12 @@ func (t *owners) addOwner(
 	})
 }
 
-// nameCacheTimeout is how long the deletion of a keyspace waits for nodes that remember its name. They are
-// told with their next heartbeats.
+// nameCacheTimeout is how long the deletion of a keyspace waits for nodes that have cached its
+// name. They learn of the deletion from their next heartbeat response.
 const nameCacheTimeout = time.Second
 
-// awaitCatalogue calls done once every living node knows the catalogue as of then, or when the time is over.
+// awaitCatalogue calls done once every live node has seen the catalogue as of asOf, or at until if
+// that comes first.
 func (t *owners) awaitCatalogue(asOf base.Timestamp, until clock.Mono, done func()) {
 	for id, n := range t.view.Nodes {
 		if n.Knows < asOf && t.view.Alive(id, t.now) && t.now < until {

@@ -1,10 +1,10 @@
-// Package placement decides where ranges live. It runs on the leader of the system range and
-// changes the catalogue there. It receives every node's heartbeat and answers with the changes
-// that the node should make. It does not know clients, and it reaches replicas only through
-// calls to their nodes.
+// Package placement is the service that assigns ranges to nodes. It runs on the leader of the
+// system range and maintains the catalogue there. It receives every node's heartbeat and responds
+// with the changes that the node should make. Package allocator makes the decisions. Placement does
+// not talk to clients, and it reaches replicas only through calls to their nodes.
 //
-// Placement works in turns, as a worker does: heartbeats, requests, answers and timers come in,
-// and answers, calls to nodes and writes to the system range go out.
+// Placement is a single-threaded event loop. Each iteration consumes heartbeats, requests,
+// responses and timers, and produces responses, calls to nodes and writes to the system range.
 package placement
 
 import (
@@ -28,43 +28,44 @@ type Options struct {
 	Store  *store.Store
 	Peers  *rpc.Peers
 	Logger *slog.Logger
-	// Observe is from observe.Join. Default: nobody listens.
+	// Observe receives placement's events, and must come from observe.Join. By default, events are
+	// discarded.
 	Observe *observe.Listener
-	// Bootstrap says how the cluster was formed; the first leader of the system range
-	// writes it there.
+	// Bootstrap describes how the cluster was formed. The first leader of the system range writes
+	// it to the catalogue.
 	Bootstrap *catalogue.Bootstrap
-	// Closed says that access is on from the first moment.
+	// Closed enables access control from the creation of the cluster.
 	Closed bool
-	// DeadAfter is how long a node may be silent before it counts as not alive.
-	// Default 3 s.
+	// DeadAfter is how long a node may go without a heartbeat before it counts as dead. The default
+	// is 3 s.
 	DeadAfter time.Duration
-	// DownAfter is how long a node may be silent before other nodes take over its replicas.
-	// Default 5 min.
+	// DownAfter is how long a node may go without a heartbeat before its replicas are replaced. The
+	// default is 5 min.
 	DownAfter time.Duration
-	// SplitBytes is the size above which a range splits by itself, unless its keyspace has a
-	// policy. Default 96 MiB.
+	// SplitBytes is the size above which a range is split automatically, unless its keyspace sets
+	// its own size. The default is 96 MiB.
 	SplitBytes uint64
 }
 
-// Placement answers heartbeats and requests to change the catalogue, while this node leads the
-// system range. All fields but the mailbox belong to its turns.
+// Placement serves heartbeats and requests to change the catalogue while this node leads the system
+// range. All fields except the mailbox are owned by the event loop.
 type Placement struct {
 	opts   Options
 	box    mailbox
-	now    clock.Mono // of this turn
+	now    clock.Mono // the time of the current iteration
 	timers *clock.Wheel[func()]
-	term   *term // nil: this node does not lead the system range, as far as placement knows
+	term   *term // nil while this node is not known to lead the system range
 }
 
 const (
-	// tickInterval is how often placement looks for a new term and for requests that waited too long.
+	// tickInterval is how often placement checks for a new term and for expired requests.
 	tickInterval = 50 * time.Millisecond
-	// resolution is that of placement's timers.
+	// resolution is the granularity of placement's timers.
 	resolution = 5 * time.Millisecond
 )
 
-// New returns a placement that answers heartbeats and requests once it runs and this node leads
-// the system range. Call Start, or Turn.
+// New returns a Placement and registers its RPC handlers. Call Start to run it, or call Iterate to
+// drive it manually. It serves requests only while this node leads the system range.
 func New(o Options) *Placement {
 	o.DeadAfter, o.DownAfter = cmp.Or(o.DeadAfter, 3*time.Second), cmp.Or(o.DownAfter, 5*time.Minute)
 	o.SplitBytes = cmp.Or(o.SplitBytes, catalogue.DefaultSplitBytes)
@@ -79,18 +80,18 @@ func New(o Options) *Placement {
 	return p
 }
 
-// Start takes turns on a goroutine of its own, until Close.
+// Start runs the event loop on a new goroutine until Close is called.
 func (p *Placement) Start() { go p.box.run(p.opts.Store.Clock(), p.Iterate) }
 
-// Close ends the turns after the one under way. It leaves requests unanswered, so the servers
-// that bring them must have stopped.
+// Close stops the event loop after the current iteration. Queued requests get no response, so stop
+// the servers that deliver them first.
 func (p *Placement) Close() { p.box.close() }
 
-// Pending says whether mail waits for the next turn. Simulators use it.
+// Pending reports whether work is queued for the next iteration. Simulators use it.
 func (p *Placement) Pending() bool { return p.box.pending() }
 
-// Iterate handles the mail and the timers that are due. It returns when the next turn is due if no
-// mail comes.
+// Iterate runs one iteration of the event loop: it handles the mailbox and the timers that are due.
+// It returns the time at which the next timer is due.
 func (p *Placement) Iterate() clock.Mono {
 	mail := p.box.drain()
 	p.now = p.opts.Store.Clock().Mono()
@@ -98,11 +99,11 @@ func (p *Placement) Iterate() clock.Mono {
 		f()
 	}
 	p.timers.Advance(p.now, func(f func()) { f() })
-	next, _ := p.timers.NextDeadline() // there is always the next tick
+	next, _ := p.timers.NextDeadline() // a timer always exists, because tick reschedules itself
 	return next
 }
 
-// after calls f in the turn after so much time.
+// after schedules f to run on the event loop after d.
 func (p *Placement) after(d time.Duration, f func()) { p.timers.Add(p.now.Add(d), f) }
 
 func (p *Placement) tick() {
@@ -112,8 +113,9 @@ func (p *Placement) tick() {
 	p.after(tickInterval, p.tick)
 }
 
-// lead returns the term in which this node leads the system range. It begins a new one if
-// necessary, because reports to an earlier term may be outdated (R1).
+// lead returns the current term if this node leads the system range and has read the catalogue, and
+// an error otherwise. When the leader's term has changed, lead starts over with empty state,
+// because reports received in an earlier term may be outdated (R1).
 func (p *Placement) lead() (*term, error) {
 	v := p.opts.Store.Replica(base.SystemRange)
 	var err *fault.Error
@@ -139,7 +141,7 @@ func (p *Placement) lead() (*term, error) {
 	return nil, err
 }
 
-// call asks a node. done is called in a later turn.
+// call sends an asynchronous request to a node. done runs in a later iteration of the event loop.
 func (p *Placement) call(
 	to base.NodeID, m wire.Method, r base.RangeID, body wire.Body, timeout time.Duration, done func(error),
 ) {

@@ -283,8 +283,7 @@ func TestGroups(t *testing.T) {
 	}
 }
 
-// A group belongs to a topic that exists: not to one that was deleted, whatever bears its
-// name now.
+// A consumer group cannot be created for a deleted topic, even if a new topic has the same name.
 func TestGroupNeedsItsTopic(t *testing.T) {
 	p := lead(t)
 	refused := func(what string, topic base.TopicID) {
@@ -318,7 +317,7 @@ func TestGroupNeedsItsTopic(t *testing.T) {
 	}
 }
 
-// An answer to a heartbeat says what the node should change.
+// A heartbeat response lists the changes that the node should make.
 func TestHeartbeatResponseListsChanges(t *testing.T) {
 	p := lead(t)
 	if _, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:2"}}); err != nil {
@@ -360,8 +359,8 @@ func TestHeartbeatResponseListsChanges(t *testing.T) {
 	}
 }
 
-// After a full report, a heartbeat has only what changed. If one is lost, or placement is new, the
-// next one is full again.
+// After a full report, heartbeats carry only changes. After a lost heartbeat or a new placement
+// term, the next one is full again.
 func TestHeartbeatsAreIncremental(t *testing.T) {
 	p := lead(t)
 	r := reporter(p)

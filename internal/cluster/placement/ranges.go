@@ -16,10 +16,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A range's own log is the truth about its span and its replicas. The catalogue follows what
-// orderers tell, and is never trusted over a replica with higher epochs (R1).
+// A range's own log is the source of truth for its span and its replicas. The catalogue follows the
+// descriptors that leaders report, and never overrides a replica with higher epochs (R1).
 
-// noteDescriptors takes the word of orderers about their ranges.
+// noteDescriptors remembers descriptors reported by range leaders, keeping the newest for each
+// range.
 func (t *term) noteDescriptors(ranges ...base.RangeDescriptor) {
 	for _, d := range ranges {
 		if known := t.view.Told[d.Range]; known == nil || allocator.Newer(&d, known) {
@@ -28,7 +29,8 @@ func (t *term) noteDescriptors(ranges ...base.RangeDescriptor) {
 	}
 }
 
-// follow changes the catalogue as far as orderers have told of their ranges, and then calls done.
+// follow updates the catalogue from the reported descriptors as far as possible, and then calls
+// done.
 func (t *term) follow(done func(error)) {
 	for _, id := range slices.Sorted(maps.Keys(t.view.Told)) {
 		d := t.view.Told[id]
@@ -42,12 +44,12 @@ func (t *term) follow(done func(error)) {
 			ops = append(ops, remove(base.PointSpan(catalogue.RangeKey(was.Span))))
 		}
 		for _, is := range now {
-			is.Target = old[0].Target // which ranges do not know
+			is.Target = old[0].Target // Target is stored only in the catalogue, so reports lack it
 			key := catalogue.RangeKey(is.Span)
 			ops = slices.DeleteFunc(ops, func(op mvcc.Op) bool { return bytes.Equal(op.Span.Start, key) })
 			ops = append(ops, put(key, catalogue.RangeTable.Encode(is)))
 		}
-		if len(t.view.Catalogue.Over(d.Span)) == 0 { // it was split off from a range of a deleted topic
+		if len(t.view.Catalogue.Over(d.Span)) == 0 { // the range was split from a range of a deleted topic
 			delete(t.view.Told, id)
 			ops = []mvcc.Op{put(catalogue.DroppedKey(id), catalogue.RangeTable.Encode(d))}
 		}
@@ -68,14 +70,14 @@ func (t *term) follow(done func(error)) {
 const (
 	// splitTimeout bounds one proposal of a split.
 	splitTimeout = 3 * time.Second
-	// splitRetryDelay is the time after which a split is tried again. Meanwhile heartbeats tell who
-	// orders the range, and which span it has.
+	// splitRetryDelay is the delay before a split is retried. In the meantime, heartbeats update
+	// the range's leader and span.
 	splitRetryDelay = 100 * time.Millisecond
 )
 
-// split has a range's orderer split it at a key. It answers when the new range serves. A split that
-// may have been done is tried again: its command names the range's epochs, so it has no second
-// effect.
+// split asks a range's leader to split the range at a key, and responds when the new range is
+// serving. A split with an unknown outcome is retried. This is safe because the command contains
+// the range's epochs, so it cannot take effect twice.
 func (t *term) split(r *request, req *wire.Split) error {
 	owners := t.view.Catalogue.Over(base.PointSpan(req.Key))
 	if len(owners) == 0 {
@@ -84,7 +86,8 @@ func (t *term) split(r *request, req *wire.Split) error {
 	}
 	d := owners[0]
 	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: req.Key}))
-	// of its owner's ranges, so no split made it
+	// If d is the first range of its topic or keyspace, its start key cannot be the result of an
+	// earlier attempt of this split.
 	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic
 	switch {
 	case d.Keyspace == base.SystemKeyspace:
@@ -92,8 +95,8 @@ func (t *term) split(r *request, req *wire.Split) error {
 			WithRemedy("split the range of another keyspace, or of a topic")
 	case !bytes.Equal(d.Span.Start, req.Key):
 	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first && !plant.On(plant.SplitOfTheFirst):
-		return fault.New(fault.Invalid, "range %d starts at this key already", d.Range).OnRange(d.Range).
-			WithRemedy("choose a key inside of a range: almanac cluster ranges shows where they start")
+		return fault.New(fault.Invalid, "range %d already starts at this key", d.Range).OnRange(d.Range).
+			WithRemedy("choose a key inside a range: almanac cluster ranges shows where each range starts")
 	default:
 		t.respondWhenServing(r, left.Range, d)
 		return nil
@@ -114,7 +117,7 @@ func (t *term) split(r *request, req *wire.Split) error {
 func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.Split) {
 	leader := t.view.Leader(d.Range, t.now)
 	if leader == 0 {
-		t.retrySplit(r, fault.New(fault.Unavailable, "range %d has no leader that placement has heard of",
+		t.retrySplit(r, fault.New(fault.Unavailable, "range %d has no known leader",
 			d.Range).OnRange(d.Range))
 		return
 	}
@@ -129,7 +132,7 @@ func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.
 	})
 }
 
-// handleSplitResult takes the answer of a range's orderer to a split.
+// handleSplitResult handles the leader's response to a proposed split.
 func (t *term) handleSplitResult(r *request, d *base.RangeDescriptor, body []byte, err error) {
 	var res *command.Result
 	if err == nil {
@@ -158,7 +161,8 @@ func (t *term) handleSplitResult(r *request, d *base.RangeDescriptor, body []byt
 	})
 }
 
-// retrySplit tries a split again after an error that may pass.
+// retrySplit resubmits a split after a transient error. It responds with the error instead if the
+// request is invalid or its deadline is near.
 func (t *term) retrySplit(r *request, err error) {
 	if fault.KindOf(err) == fault.Invalid || r.deadline != 0 && r.deadline <= t.now.Add(splitRetryDelay) {
 		r.respond(nil, err)
@@ -167,11 +171,11 @@ func (t *term) retrySplit(r *request, err error) {
 	t.after(splitRetryDelay, func() { t.submit(r) })
 }
 
-// respondWhenServing answers a split once the new range has a leader.
+// respondWhenServing responds to a split request once the new range has a leader.
 func (t *term) respondWhenServing(r *request, left base.RangeID, right *base.RangeDescriptor) {
 	t.awaitLeader(right, r.waitDeadline(t.now), func(ok bool) {
 		if !ok {
-			r.respond(nil, fault.New(fault.Unavailable, "range %d was split, and range %d has no leader yet",
+			r.respond(nil, fault.New(fault.Unavailable, "range %d was split, but the new range %d has no leader yet",
 				left, right.Range).OnRange(right.Range))
 			return
 		}

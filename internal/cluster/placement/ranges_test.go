@@ -104,9 +104,8 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// Placement may miss the answer to a split, for instance because another node leads the system
-// range now. Then the orderers of both halves tell. What is split off from a range of a deleted
-// topic goes too.
+// Placement may miss the response to a split, for example after a change of leader. It then learns
+// of the split from the leaders of both halves. A range split from a deleted topic is deleted too.
 func TestCatalogueFollowsLeaders(t *testing.T) {
 	p := lead(t)
 	report := reports(t, p)
@@ -146,8 +145,8 @@ func TestCatalogueFollowsLeaders(t *testing.T) {
 	})
 }
 
-// The last replica of a range that was split off from one of a deleted topic cannot be elected, and
-// goes all the same: the other nodes destroyed theirs before they had applied the split.
+// A range was split from a deleted topic, and the other nodes destroyed their replicas before
+// applying the split. The last replica cannot elect a leader, but is still destroyed.
 func TestLastReplicaOfDeletedTopicIsDestroyed(t *testing.T) {
 	p := lead(t)
 	lonely := allocator.Replica{Range: 101, Replica: 2, SpanEpoch: 2, ConfigEpoch: 1}

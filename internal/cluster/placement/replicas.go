@@ -13,27 +13,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Nodes create and destroy replicas when placement calls them. A node that does not answer now
-// gets the same order in the answer to a heartbeat.
+// Placement calls nodes directly to create and destroy replicas. A node that misses such a call
+// receives the same instruction in a heartbeat response.
 
 const (
-	// nodeWaitTimeout is how long a change of topics waits for the nodes once the catalogue holds it.
-	// After that, the answer says which part is still pending.
+	// nodeWaitTimeout is how long a request waits for the nodes to carry out a change that is
+	// already in the catalogue. After that, the response reports which part is still pending.
 	nodeWaitTimeout = 5 * time.Second
 	// replicaTimeout bounds one call that creates or destroys a replica.
 	replicaTimeout = 3 * time.Second
-	// preferredLeaderTimeout is how long the replica that is to lead may keep a majority of the
-	// others waiting for it.
+	// preferredLeaderTimeout is how long a new range waits for its preferred leader's replica once
+	// a majority of its replicas exists.
 	preferredLeaderTimeout = 200 * time.Millisecond
-	// pollInterval is the time between two questions to a replica.
+	// pollInterval is the delay before placement retries a call to a replica or rechecks a
+	// condition.
 	pollInterval = 10 * time.Millisecond
 	// sweepInterval is how often placement asks nodes to destroy their replicas of dropped ranges.
 	sweepInterval = 2 * time.Second
-	// maxSweepRanges is the number of ranges that placement asks about at a time.
+	// maxSweepRanges is the maximum number of dropped ranges handled in one sweep.
 	maxSweepRanges = 16
 )
 
-// waitDeadline returns until when a request waits for nodes that has done so since a moment.
+// waitDeadline returns when a request stops waiting for nodes: nodeWaitTimeout after since, or at
+// the caller's deadline if that is earlier.
 func (r *request) waitDeadline(since clock.Mono) clock.Mono {
 	until := since.Add(nodeWaitTimeout)
 	if r.deadline != 0 {
@@ -42,8 +44,8 @@ func (r *request) waitDeadline(since clock.Mono) clock.Mono {
 	return until
 }
 
-// createRanges creates the replicas of ranges that are new as of a timestamp, and calls done with the
-// number of ranges that have a leader in time.
+// createRanges creates the replicas of ranges that were added to the catalogue at asOf. It calls
+// done with the number of ranges that have a leader by until.
 func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, until clock.Mono, done func(led int)) {
 	count := counter{left: len(ranges), done: done}
 	for i := range ranges {
@@ -53,7 +55,7 @@ func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, 
 	}
 }
 
-// awaitLeader calls done once a range serves, or the time is over.
+// awaitLeader calls done(true) once a range is serving, or done(false) at until.
 func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(ok bool)) {
 	one := func(base.ReplicaDescriptor) bool { return true }
 	t.callReplicas(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
@@ -61,8 +63,9 @@ func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(
 	}, done)
 }
 
-// destroy destroys the replicas of dropped ranges, and calls done with the number of ranges that
-// acknowledge nothing any more: they have ended, or too few of their replicas are left in time.
+// destroy destroys the replicas of dropped ranges. It calls done with the number of ranges that can
+// no longer acknowledge writes, because they are sealed or because enough of their replicas were
+// destroyed by until.
 func (t *term) destroy(
 	ranges []*base.RangeDescriptor, until clock.Mono, ended func(*base.RangeDescriptor) bool, done func(sealed int),
 ) {
@@ -79,7 +82,7 @@ func (t *term) destroy(
 	}
 }
 
-// lost returns the replicas of a range that never come back, because their nodes have lost their
+// lost returns the replicas of a range that are permanently lost, because their nodes lost their
 // stores or were removed.
 func (t *term) lost(d *base.RangeDescriptor) map[base.ReplicaID]bool {
 	lost := make(map[base.ReplicaID]bool)
@@ -91,9 +94,9 @@ func (t *term) lost(d *base.RangeDescriptor) map[base.ReplicaID]bool {
 	return lost
 }
 
-// commits says whether a range could still commit anything once some of its replicas are gone. All
-// of a chain's write path must save a write, and a majority of voters: while these change, a
-// majority of both the old and the new ones.
+// commits reports whether a range could still commit writes without the replicas in gone. A chain
+// needs its entire write path. Raft needs a quorum of voters, and in a joint configuration a quorum
+// of both the old and the new voters.
 func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
 		return !slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -117,8 +120,8 @@ func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	return true
 }
 
-// survives says whether a range can go on once some of its replicas are gone, or a chain once
-// placement has put these out.
+// survives reports whether a range can continue without the replicas in gone. Unlike commits, it
+// assumes that placement will evict those replicas from a chain.
 func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
 		return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -128,7 +131,7 @@ func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	return commits(d, gone)
 }
 
-// counter counts successes until it has heard of all.
+// counter collects a fixed number of results, and then calls done with the number of successes.
 type counter struct {
 	left, ok int
 	done     func(ok int)
@@ -143,8 +146,8 @@ func (c *counter) add(ok bool) {
 	}
 }
 
-// create asks all nodes of a new range to create their replicas. Once a majority has, one of
-// these replicas campaigns: the first in the descriptor, if it is there in time.
+// create asks all nodes of a new range to create their replicas. Once a majority has done so, it
+// asks one replica to campaign: the first in the descriptor, if that one is created in time.
 func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	order := func(to base.NodeID, campaign bool, done func(error)) {
 		t.createOn(to, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf},
@@ -178,8 +181,9 @@ func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	}
 }
 
-// createOn asks one node to create a replica. A node is busy while it creates the same replica on
-// the order in a heartbeat response. That is no failure, so createOn asks again until a deadline.
+// createOn asks one node to create a replica. The node returns Busy if a heartbeat response has
+// already made it start creating the same replica. That is not a failure, so createOn retries until
+// the deadline.
 func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.Mono, done func(error)) {
 	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, order, replicaTimeout, func(err error) {
 		if fault.KindOf(err) == fault.Busy && t.now < until {
@@ -190,8 +194,9 @@ func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.M
 	})
 }
 
-// callReplicas calls all replicas of a range side by side, each again a moment after it failed, until
-// enough calls have succeeded or the time is over. enough is told of each that has.
+// callReplicas calls all replicas of a range in parallel, and retries each failed call after
+// pollInterval. It passes every replica whose call succeeded to enough. It calls done(true) as soon
+// as enough returns true, or done(false) at until.
 func (t *term) callReplicas(
 	d *base.RangeDescriptor, enough func(base.ReplicaDescriptor) bool, until clock.Mono,
 	call func(base.ReplicaDescriptor, func(error)), done func(ok bool),
@@ -230,10 +235,10 @@ func (t *term) removeReplica(
 		timeout, done)
 }
 
-// forgetDropped removes records of dropped ranges that are of no more use. Because of such a
-// record, nodes destroy their replicas, also nodes that were away when the range was dropped.
-// Once every node has said that its replica is gone for good, the record may go: the node's
-// tombstone refuses to create the replica again, however late an order comes.
+// forgetDropped garbage-collects the catalogue records of dropped ranges. Such a record makes nodes
+// destroy their replicas, including nodes that were down when the range was dropped. The record is
+// deleted once every node has confirmed the destruction. From then on, the node's tombstone
+// prevents a delayed request from recreating the replica.
 func (t *term) forgetDropped() {
 	ranges := slices.Collect(t.view.Catalogue.Dropped.In(base.Span{
 		Start: catalogue.DroppedKey(t.swept + 1), End: catalogue.DroppedSpan().End,

@@ -14,11 +14,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// request is a heartbeat or a request of a router.
+// request is a heartbeat or a router's request that placement is handling.
 type request struct {
 	arrived    clock.Mono
-	deadline   clock.Mono // when its caller stops waiting; 0: never
-	serialized bool       // until the writes before it are done
+	deadline   clock.Mono // when the caller stops waiting; 0 for no deadline
+	serialized bool       // the request runs only after all earlier catalogue writes have finished
 	do         func(t *term, r *request)
 	done       rpc.Done
 }
@@ -31,7 +31,8 @@ func (r *request) respond(reply wire.Body, err error) {
 	r.done(reply.Append(nil), nil)
 }
 
-// handle registers what answers a method. Its requests wait for the writes before them, or not.
+// handle registers the handler of an RPC method. If waits is true, its requests run only after all
+// earlier catalogue writes have finished.
 func (p *Placement) handle(
 	m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error,
 ) {
@@ -47,12 +48,12 @@ func (p *Placement) handle(
 			p.submit(r)
 		}) {
 			done(nil, fault.New(fault.Busy, "placement has too many requests waiting").
-				WithRemedy("back off and try again"))
+				WithRemedy("back off and retry"))
 		}
 	})
 }
 
-// submit handles a request, or puts it behind those that wait.
+// submit runs a request immediately, or appends it to the queue if it is serialized.
 func (p *Placement) submit(r *request) {
 	t, err := p.lead()
 	if err != nil {
@@ -67,12 +68,14 @@ func (p *Placement) submit(r *request) {
 	t.next()
 }
 
-// later has a change of placement's own wait for the writes before it.
+// later queues one of placement's own changes, to run after all earlier catalogue writes have
+// finished.
 func (p *Placement) later(do func(t *term)) {
 	p.submit(&request{serialized: true, done: func([]byte, error) {}, do: func(t *term, _ *request) { do(t) }})
 }
 
-// request does what a router asks for. It answers r, unless it returns an error.
+// request dispatches a router's request. Either the handler responds to r, possibly later, or
+// request returns an error.
 func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	req := &wire.PlacementRequest{}
 	if err := req.Decode(body); err != nil {
@@ -144,7 +147,8 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	return nil
 }
 
-// problems returns what placement can't mend by itself, as the asking node can read it.
+// problems returns the problems that placement cannot fix by itself, in a format that the
+// requesting node's version can decode.
 func (t *term) problems(to base.NodeID) []wire.Problem {
 	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished())
 	if n := t.view.Catalogue.Node(to); n == nil || n.Level < command.NamesLevel {
@@ -155,7 +159,7 @@ func (t *term) problems(to base.NodeID) []wire.Problem {
 	return list
 }
 
-// commit writes a change and then answers its request.
+// commit writes a change to the catalogue and then responds to the request.
 func (t *term) commit(r *request, reply *wire.PlacementReply, ops ...mvcc.Op) error {
 	t.write(ops, func(_ base.Timestamp, err error) { r.respond(reply, err) })
 	return nil
@@ -183,21 +187,22 @@ func (t *term) createGroup(r *request, req *wire.CreateGroup) error {
 	return t.commit(r, &wire.PlacementReply{Group: &g}, putCounters(&c), put(key, catalogue.GroupTable.Encode(&g)))
 }
 
-// setGroup changes a group's record. Each change has the next version, so the news that all
-// partitions know of one does not undo a later one. Once they have all forgotten a deleted group,
-// its record goes too.
+// setGroup updates the record of a consumer group. Every change increments the policy version, so a
+// delayed confirmation that all partitions have applied one version cannot undo a later one. The
+// record of a deleted group is removed once all partitions have dropped the group.
 func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	key := catalogue.GroupKey(g.Topic, g.Name)
 	now := t.view.Catalogue.Groups.Get(key)
 	gone := now == nil || now.ID != g.ID
 	switch {
-	case gone && g.Deleted || !gone && *now == *g: // by an earlier try
+	case gone && g.Deleted || !gone && *now == *g: // an earlier attempt already made this change
 		r.respond(&wire.PlacementReply{Group: g}, nil)
 		return nil
 	case gone || now.Deleted && !g.Deleted:
 		return fault.New(fault.NotFound, "group %q does not exist", g.Name)
 	case g.Policy.Version > now.Policy.Version+1 || g.Policy.Version <= now.Policy.Version && !g.Ready:
-		return fault.New(fault.Busy, "group %q was changed meanwhile", g.Name).WithRemedy("look at it, and try again")
+		return fault.New(fault.Busy, "group %q was changed concurrently",
+			g.Name).WithRemedy("check the group's current state, and retry")
 	case g.Policy.Version < now.Policy.Version:
 		r.respond(&wire.PlacementReply{Group: now}, nil)
 		return nil
@@ -207,13 +212,15 @@ func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	return t.commit(r, &wire.PlacementReply{Group: g}, put(key, catalogue.GroupTable.Encode(g)))
 }
 
-// register gives a new instance its id, the same one if it asks twice. A founding node that nobody
-// has met yet takes its place. If another node had that address, it is not there any more: its
-// record loses the address, and other nodes take over its replicas at once. While that node is
-// alive, register refuses the new one.
+// register assigns a node ID to a new instance, and returns the same ID if the instance retries. A
+// founding node that has never registered takes over the record reserved for its address.
+//
+// If the address belonged to another node, that node is considered gone: its record loses the
+// address, and its replicas are replaced immediately. Registration is rejected while that node is
+// still alive.
 func (t *term) register(r *request, n base.NodeDescriptor) error {
 	if n.Peer == "" || n.Address == "" {
-		return fault.New(fault.Invalid, "a node wants to register without saying how it is reached").
+		return fault.New(fault.Invalid, "cannot register a node without a peer address and a client address").
 			WithRemedy("run the same release on all nodes")
 	}
 	reply := &wire.PlacementReply{Bootstrap: t.opts.Bootstrap, Nodes: t.nodes()}
@@ -227,9 +234,10 @@ func (t *term) register(r *request, n base.NodeDescriptor) error {
 		case known.Peer != n.Peer:
 			continue
 		case t.view.Alive(known.Node, t.now):
-			return fault.New(fault.Unavailable, "node %d, which has that peer address, was heard less than %v ago",
+			return fault.New(fault.Unavailable,
+				"the peer address is in use by node %d, which sent a heartbeat less than %v ago",
 				known.Node, t.opts.DeadAfter).
-				WithRemedy("wait a moment; if the node runs elsewhere, give the new one an address of its own")
+				WithRemedy("retry in a moment; if that node is still running, give the new node a different address")
 		case known.Instance == n.Instance:
 			reply.Node = known.Node
 			r.respond(reply, nil)
@@ -246,12 +254,13 @@ func (t *term) register(r *request, n base.NodeDescriptor) error {
 	return t.commit(r, reply, ops...)
 }
 
-// putNode writes a node's record. The node's next heartbeat adds its locality.
+// putNode returns the operation that writes a node's record. The node's next heartbeat adds its
+// locality.
 func putNode(n base.NodeDescriptor) mvcc.Op {
 	return put(catalogue.NodeKey(n.Node), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: n}))
 }
 
-// nodes returns the descriptors of all nodes, by id.
+// nodes returns the descriptors of all nodes in ID order.
 func (t *term) nodes() []base.NodeDescriptor {
 	var list []base.NodeDescriptor
 	for _, n := range t.view.Catalogue.Nodes.All() {

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// fits says whether the cluster has the nodes for a keyspace or topic at some place.
+// fits checks whether the cluster has enough nodes for a keyspace or topic with the given replica
+// count and domains.
 func (t *owners) fits(r *request, at *wire.Place) error {
 	if !t.complete(r) {
 		return nil
@@ -22,15 +23,15 @@ func (t *owners) fits(r *request, at *wire.Place) error {
 	return err
 }
 
-// openRestored gives restored keyspaces and topics their names, in one write. Until then they have
-// names that say what they are, so nobody takes half of one for the whole.
+// openRestored atomically gives restored keyspaces and topics their final names. Until then they
+// have interim names, so that a partial restore is not mistaken for a complete one.
 func (t *owners) openRestored(r *request, list []wire.Restored) error {
 	all, c := t.view.Catalogue, t.view.Catalogue.Counters
 	ops := []mvcc.Op{}
 	for i := range list {
 		o := &list[i]
 		if t.view.Catalogue.Deleting(catalogue.Deletion{Keyspace: o.Keyspace, Topic: o.Topic}) {
-			return fault.New(fault.NotFound, "what was restored for %q is being deleted",
+			return fault.New(fault.NotFound, "the keyspace or topic restored as %q is being deleted",
 				o.Name).WithRemedy("restore it again")
 		}
 		switch k, topic := all.Keyspace(o.Keyspace), all.Topic(o.Topic); {
@@ -50,8 +51,8 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			named := *topic
 			named.Name = o.Name
 			ops = append(ops, put(catalogue.TopicKey(o.Name), catalogue.TopicTable.Encode(&named)))
-			// A group that was created under the interim name has no cursors, and may have a
-			// restored group's id.
+			// Remove groups that were created under the interim name. They have no cursors, and
+			// their IDs may collide with those of restored groups.
 			for early := range all.Groups.In(catalogue.GroupsSpan(topic.ID)) {
 				if !slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Name == early.Name }) {
 					ops = append(ops, remove(base.PointSpan(catalogue.GroupKey(topic.ID, early.Name))))
@@ -59,15 +60,15 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			}
 			for _, g := range o.Groups {
 				g.Topic = topic.ID
-				c.Group = max(c.Group, g.ID+1) // which is unique only within its topic
+				c.Group = max(c.Group, g.ID+1) // keep new group IDs distinct from the restored ones in this topic
 				ops = append(ops, put(catalogue.GroupKey(g.Topic, g.Name), catalogue.GroupTable.Encode(&g)))
 			}
 		case k == nil && topic == nil:
-			return fault.New(fault.NotFound, "what was restored for %q is not there any more",
+			return fault.New(fault.NotFound, "the keyspace or topic restored as %q no longer exists",
 				o.Name).WithRemedy("restore it again")
 		}
 	}
-	if len(ops) == 0 { // an earlier try did it, or the default keyspace has its name already
+	if len(ops) == 0 { // an earlier attempt did the renaming, or this is the `default` keyspace, which needs none
 		r.respond(&wire.PlacementReply{}, nil)
 		return nil
 	}
@@ -75,6 +76,6 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 }
 
 func errNameTaken(what, name string) error {
-	return fault.New(fault.AlreadyExists, "%s %q exists already",
-		what, name).WithRemedy("restore the one in the backup under another name")
+	return fault.New(fault.AlreadyExists, "%s %q already exists",
+		what, name).WithRemedy("restore it from the backup under another name")
 }

@@ -8,27 +8,31 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// defaultArrivals is how many new replicas a node gets at a time, unless a user says otherwise.
+// defaultArrivals is the default number of new replicas that a node receives concurrently.
 const defaultArrivals = 2
 
-// defaultSnapshotRate is how many bytes of snapshots a node sends, and receives, in a second, unless a
-// user says otherwise.
+// defaultSnapshotRate is the default limit on a node's snapshot traffic in each direction, in bytes
+// per second.
 const defaultSnapshotRate = 64 << 20
 
-// settings returns the cluster's settings: those of this process where no user has changed them.
+// settings returns the cluster's settings: this process's defaults, overridden by the values in
+// changed.
 func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
 	s := allocator.Settings{
-		DownAfter: p.opts.DownAfter, Split: p.opts.SplitBytes, Arrivals: defaultArrivals, Snapshots: defaultSnapshotRate,
+		DownAfter: p.opts.DownAfter,
+		Split:     p.opts.SplitBytes,
+		Arrivals:  defaultArrivals,
+		Snapshots: defaultSnapshotRate,
 	}
 	for _, x := range changed {
-		if err := s.Set(x.Name, x.Value); err != nil { // another release knows more of them
-			p.opts.Logger.Warn("a setting has no effect", "err", err)
+		if err := s.Set(x.Name, x.Value); err != nil { // the setting may have been written by a newer release
+			p.opts.Logger.Warn("ignoring an unknown or invalid cluster setting", "err", err)
 		}
 	}
 	return s
 }
 
-// set changes a setting, and answers with all of them.
+// set changes a setting, and responds with all settings.
 func (t *term) set(r *request, req *catalogue.Setting) error {
 	changed := t.view.Settings
 	if err := changed.Set(req.Name, req.Value); err != nil {

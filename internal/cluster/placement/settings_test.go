@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A setting holds at once, and in later terms.
+// A setting takes effect immediately and persists in later terms.
 func TestSettingsPersistAcrossTerms(t *testing.T) {
 	p := lead(t)
 	if _, err := p.do(&wire.PlacementRequest{Set: &catalogue.Setting{Name: "down-after", Value: "1s"}}); fault.KindOf(

@@ -14,29 +14,30 @@ import (
 )
 
 const (
-	// maxSizeSplits is how many ranges split by size at a time.
+	// maxSizeSplits is the maximum number of concurrent size-based splits.
 	maxSizeSplits = 8
-	// splitKeyTimeout bounds the search for the middle of a range.
+	// splitKeyTimeout bounds the search for the key that splits a range in half.
 	splitKeyTimeout = 10 * time.Second
-	// sizeSplitTimeout bounds a split by size. After it, the next look decides anew.
+	// sizeSplitTimeout bounds a size-based split. After a timeout, the next planning pass decides
+	// again.
 	sizeSplitTimeout = 10 * time.Second
 )
 
-// unsplittable is a range that is too large and can't be split.
+// unsplittable describes a range that is too large but cannot be split.
 type unsplittable struct {
-	bytes  uint64 // when that was found out
+	bytes  uint64 // the range's size when the split failed
 	reason string
 }
 
-// sizes has ranges split that are too large.
+// sizes splits ranges that have grown too large.
 type sizes struct {
 	*term
-	halving      map[base.RangeID]bool // being split
+	halving      map[base.RangeID]bool // ranges with a size-based split in progress
 	unsplittable map[base.RangeID]unsplittable
 }
 
-// splitLarge splits ranges that have grown above the size of their policy. It tries one that can't
-// be split again only once that has grown by a quarter.
+// splitLarge splits ranges that exceed the size limit of their policy. A range that could not be
+// split is retried only after it has grown by a quarter.
 func (t *sizes) splitLarge(ranges []allocator.Large) {
 	for _, d := range ranges {
 		if t.halving[d.Range] || d.Bytes < t.unsplittable[d.Range].bytes*5/4 {
@@ -52,7 +53,8 @@ func (t *sizes) splitLarge(ranges []allocator.Large) {
 	}
 }
 
-// halve splits a range at the key that its orderer's node has found.
+// halve splits a range at the key that its leader's node has chosen. err is the error from the
+// search for that key.
 func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 	log := t.opts.Logger.With("range", d.Range, "bytes", d.Bytes)
 	r := &request{deadline: t.now.Add(sizeSplitTimeout), serialized: true}
@@ -66,12 +68,12 @@ func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 		delete(t.unsplittable, d.Range)
 		switch {
 		case err == nil:
-			log.Info("a range has split because of its size")
+			log.Info("split a range because of its size")
 		case fault.KindOf(err) == fault.Invalid:
 			t.unsplittable[d.Range] = unsplittable{d.Bytes, fault.As(err).Text}
 			log.Warn("a range is too large and can't be split", "err", err)
 		default:
-			log.Debug("a range that is too large was not split yet", "err", err)
+			log.Debug("could not split an oversized range; will retry", "err", err)
 		}
 	}
 	if err != nil {
@@ -81,11 +83,13 @@ func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 	t.submit(r)
 }
 
-// problems says which ranges are too large and stay so.
+// problems returns a problem report for each oversized range that will not be split automatically.
 func (t *sizes) problems() (list []wire.Problem) {
 	for _, id := range slices.Sorted(maps.Keys(t.unsplittable)) {
 		if d := t.view.Catalogue.Range(id); d != nil && t.view.Larger(d, t.view.SplitBytes(d), t.now) > 0 {
-			list = append(list, wire.Problem{Text: t.unsplittable[id].reason + "; it can't be split", Ranges: []base.RangeID{id}})
+			list = append(list, wire.Problem{
+				Text: t.unsplittable[id].reason + "; it can't be split", Ranges: []base.RangeID{id},
+			})
 		}
 	}
 	if k := t.view.Catalogue.Keyspace(base.DefaultKeyspace); k == nil || k.SplitBytes != 0 {
@@ -95,8 +99,9 @@ func (t *sizes) problems() (list []wire.Problem) {
 		if n := t.view.Larger(d, t.view.Split, t.now); n > 0 {
 			list = append(list, wire.Problem{Ranges: []base.RangeID{d.Range},
 				Text: fmt.Sprintf(
-					"range %d of keyspace default has %d MiB, and this keyspace does not split by itself; "+
-						"if no client deletes more than 8192 keys at once, let it: almanac keyspace alter default "+
+					"range %d of keyspace default has %d MiB, and this keyspace is not split automatically; "+
+						"if no client deletes more than 8192 keys at once, enable splitting: almanac keyspace alter "+
+						"default "+
 						"--split-size %dMiB", d.Range, n>>20, t.view.Split>>20)})
 		}
 	}

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A range that has grown splits until its parts are small enough, or have only one partition left.
-// Such a partition is named.
+// An oversized range is split until each part is small enough or holds only one partition. An
+// oversized partition is reported as a problem.
 func TestRangesSplitBySize(t *testing.T) {
 	p := lead(t)
 	in(p, func() bool {
@@ -76,7 +76,8 @@ func TestRangesSplitBySize(t *testing.T) {
 	}
 }
 
-// Whoever keeps the keyspace default whole, as an earlier version did, hears that it has grown.
+// If the `default` keyspace is not split automatically, as in clusters from an earlier version, its
+// growth is reported as a problem.
 func TestOversizedDefaultKeyspaceIsReported(t *testing.T) {
 	p := lead(t)
 	poll.True(t, "the level of this version", func() bool {

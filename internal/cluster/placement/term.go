@@ -17,30 +17,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// term is what placement knows while this node leads the system range in one term. It reads the
-// catalogue once, and from then on changes its copy by what it writes.
+// term is placement's state during one term in which this node leads the system range. It reads the
+// catalogue once, and then keeps its copy current by applying its own writes to it.
 //
-// At its beginning it writes the cluster's record anew, and all its later writes require that
-// record to be unchanged. So nothing that an earlier leader decided can take effect after the
-// catalogue was read.
+// A term begins by rewriting the cluster record, whose revision then serves as a fencing token:
+// every later write is conditional on that revision. No decision of an earlier leader can therefore
+// take effect after the catalogue has been read.
 type term struct {
 	*Placement
 	number      uint64
-	ready       bool           // the catalogue was read
-	fence       base.Timestamp // when this term wrote the cluster's record
+	ready       bool           // the catalogue has been read
+	fence       base.Timestamp // the revision at which this term wrote the cluster record
 	asOf        base.Timestamp // when the catalogue last changed
 	nodesAt     base.Timestamp // when a node's record last changed
 	view        *allocator.View
 	waiting     []*request
-	writing     bool                                 // the requests wait for a write
-	changing    map[base.RangeID]bool                // ranges whose orderers were asked to change members
-	splitting   map[base.RangeID]bool                // ranges that are being split, until the catalogue has both halves
-	transfers   map[base.NodeID][]allocator.Transfer // for the next answers to heartbeats
+	writing     bool                                 // a catalogue write is in flight, so queued requests must wait
+	changing    map[base.RangeID]bool                // ranges with a membership or protocol change in flight
+	splitting   map[base.RangeID]bool                // ranges being split, until the catalogue has both halves
+	transfers   map[base.NodeID][]allocator.Transfer // leadership transfers to send in the next heartbeat responses
 	permissions map[base.NodeID]permissionsReport
-	sweepAt     clock.Mono   // when to look at dropped ranges again
-	swept       base.RangeID // the last one that was looked at
+	sweepAt     clock.Mono   // time of the next sweep of dropped ranges
+	swept       base.RangeID // the dropped range after which the next sweep resumes
 
-	// The parts of placement's work, each with what only it must remember.
+	// The components of placement, each with its own per-term state.
 	planner   planner
 	sizes     sizes
 	histories histories
@@ -52,14 +52,16 @@ type term struct {
 // writeTimeout bounds a write to the system range.
 const writeTimeout = 10 * time.Second
 
-// notReady is the error before the catalogue was read: a record that it lacks is unknown, not
-// missing.
+// notReady is the error for requests that arrive before the catalogue has been read. Until then,
+// placement cannot distinguish a missing record from one that it has not loaded.
 func notReady() *fault.Error {
-	return fault.New(fault.Unavailable, "the cluster has a new leader, which does not know its nodes and ranges yet").
-		WithRemedy("try again in a moment; if it stays so, see that a majority of the nodes in --join runs")
+	return fault.New(fault.Unavailable,
+		"the cluster has a new leader, which has not loaded the catalogue of nodes and ranges yet").
+		WithRemedy("retry in a moment; if the error persists, check that a majority of the nodes in --join is running")
 }
 
-// begin takes over the catalogue. The first leader of the system range writes the first records.
+// begin starts a term: it rewrites the cluster record and then reads the catalogue. The first
+// leader of the system range also writes the initial records.
 func (p *Placement) begin(number uint64) {
 	t := &term{
 		Placement:   p,
@@ -114,12 +116,12 @@ func (t *term) read(at base.Timestamp) error {
 	return nil
 }
 
-// end ends the term and refuses the requests that wait. The next tick begins another one if this
-// node still leads.
+// end ends the term and fails all queued requests with reason. The next tick starts a new term if
+// this node still leads the system range.
 func (t *term) end(reason error) {
 	if t.Placement.term == t {
 		t.Placement.term = nil
-		t.opts.Observe.ChainsUnavailable(0) // the next placement counts them
+		t.opts.Observe.ChainsUnavailable(0) // the next placement leader reports this metric
 	}
 	for _, r := range t.waiting {
 		r.respond(nil, reason)
@@ -138,19 +140,19 @@ func (t *term) tick() {
 	}
 }
 
-// rejectIfExpired refuses a request whose caller does not wait any more.
+// rejectIfExpired fails a request whose deadline has passed, and reports whether it did.
 func (t *term) rejectIfExpired(r *request) bool {
 	if r.deadline == 0 || t.now < r.deadline {
 		return false
 	}
-	r.respond(nil, fault.New(fault.Deadline, "the changes of the catalogue before this one took all its time").
-		OnRange(base.SystemRange).WithRemedy("try again"))
+	r.respond(nil, fault.New(fault.Deadline, "the request timed out while waiting for earlier catalogue changes").
+		OnRange(base.SystemRange).WithRemedy("retry the request"))
 	return true
 }
 
-// next handles requests until one of them writes. So each decides with all changes before it in
-// view. A request waits for the system range only. It waits for other ranges and for nodes
-// outside of this order, so that a node that does not answer holds up no other request.
+// next runs queued requests until one of them starts a write, so each request sees all earlier
+// changes. The queue waits only for the system range. Requests wait for other ranges and nodes
+// outside the queue, so that an unresponsive node does not block other requests.
 func (t *term) next() {
 	for !t.writing && len(t.waiting) > 0 {
 		r := t.waiting[0]
@@ -178,13 +180,13 @@ func (t *term) write(ops []mvcc.Op, done func(asOf base.Timestamp, err error)) {
 		}
 		done(res.Timestamp, err)
 		if err != nil {
-			t.end(notReady()) // the copy of the catalogue may be outdated
+			t.end(notReady()) // the in-memory copy of the catalogue may be stale
 		}
 		t.next()
 	})
 }
 
-// apply repeats a change in the copy of the catalogue.
+// apply applies a committed change to the in-memory copy of the catalogue.
 func (t *term) apply(ops []mvcc.Op, at base.Timestamp) error {
 	t.asOf = at
 	for i := range ops {
@@ -201,7 +203,8 @@ func (t *term) apply(ops []mvcc.Op, at base.Timestamp) error {
 	return nil
 }
 
-// propose commits a transaction in the system range. A refusal comes back as an error.
+// propose commits a transaction in the system range. If the state machine rejects the command, done
+// receives the rejection as an error.
 func (t *term) propose(txn *mvcc.Txn, done func(command.Result, error)) {
 	h := command.Header{Kind: command.KindTxn}
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil {
@@ -226,8 +229,8 @@ func put(key, value []byte) mvcc.Op {
 
 func remove(span base.Span) mvcc.Op { return mvcc.Op{Kind: mvcc.OpDelete, Span: span} }
 
-// unchanged is true while a key's newest version is the one with modification revision rev;
-// with rev 0, while the key does not exist.
+// unchanged returns a comparison that holds if the key's modification revision is rev. With rev 0,
+// it holds if the key does not exist.
 func unchanged(key []byte, rev base.Timestamp) mvcc.Compare {
 	return mvcc.Compare{Span: base.PointSpan(key), Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: int64(rev)}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// createTopic makes a topic with its ranges.
+// createTopic creates a topic and its ranges.
 func (t *owners) createTopic(r *request, req *wire.CreateTopic) error {
 	if err := req.Check(); err != nil {
 		return err
@@ -21,7 +21,7 @@ func (t *owners) createTopic(r *request, req *wire.CreateTopic) error {
 			return errBeingDeleted("topic", req.Name)
 		}
 		if !req.IfNotExists {
-			return fault.New(fault.AlreadyExists, "topic %q exists already", req.Name).
+			return fault.New(fault.AlreadyExists, "topic %q already exists", req.Name).
 				WithRemedy("use another name, or --if-not-exists")
 		}
 		r.respond(&wire.PlacementReply{Topic: known}, nil)
@@ -50,7 +50,8 @@ func (t *owners) createTopic(r *request, req *wire.CreateTopic) error {
 	return nil
 }
 
-// alterTopic changes the policy of a topic. Its ranges follow later.
+// alterTopic changes the policy of a topic. Later planning passes bring its ranges in line with the
+// new policy.
 func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 	if err := req.Check(); err != nil {
 		return err
@@ -93,7 +94,8 @@ func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
 }
 
-// topicReady notes that all ranges of a topic know its limits, unless these have changed again.
+// topicReady records that all ranges of a topic have applied its limits, unless the limits have
+// changed again since.
 func (t *owners) topicReady(r *request, ready *catalogue.Topic) error {
 	known := t.view.Catalogue.Topics.Get(catalogue.TopicKey(ready.Name))
 	if known == nil || known.ID != ready.ID {
@@ -109,8 +111,8 @@ func (t *owners) topicReady(r *request, ready *catalogue.Topic) error {
 		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
 }
 
-// complete says whether placement knows which nodes are alive. If not, the request comes again in a
-// moment.
+// complete reports whether placement knows which nodes are alive. If it does not yet, complete
+// resubmits the request after a short delay.
 func (t *term) complete(r *request) bool {
 	if t.view.Complete(t.now) {
 		return true

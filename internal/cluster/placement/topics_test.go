@@ -35,7 +35,7 @@ func stuck(t *testing.T, p *Placement, timeout time.Duration) (ended func() (*wi
 	return ended
 }
 
-// Other changes of the catalogue go on while the replicas of a new topic do not answer.
+// Other catalogue changes proceed while the replicas of a new topic are unresponsive.
 func TestLeaderlessTopicDoesNotBlockOtherChanges(t *testing.T) {
 	p := lead(t)
 	ended := stuck(t, p, time.Second)
@@ -53,7 +53,8 @@ func TestLeaderlessTopicDoesNotBlockOtherChanges(t *testing.T) {
 	}
 }
 
-// A topic exists once its record does: what its ranges lack is said, and is no error.
+// A topic exists once its record is written. Ranges without a leader are reported as pending, not
+// as an error.
 func TestCreateTopicSucceedsWithLeaderlessRanges(t *testing.T) {
 	p := lead(t)
 	reply, err := stuck(t, p, 300*time.Millisecond)()
@@ -63,9 +64,8 @@ func TestCreateTopicSucceedsWithLeaderlessRanges(t *testing.T) {
 	}
 }
 
-// A topic whose ranges have no majority is deleted once their nodes are back, or once a user has
-// removed these. Until then it is neither deleted, as nobody knows what its nodes acknowledge, nor
-// created anew.
+// A topic whose ranges have no quorum is deleted once their nodes return or are removed. Until then
+// it can be neither deleted nor recreated, because those nodes might still acknowledge writes.
 func TestADeletionWaitsForEachRange(t *testing.T) {
 	t.Parallel()
 	p := lead(t)
@@ -110,7 +110,7 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 	}
 }
 
-// Requests behind a write that takes long hear in time that nothing was done for them.
+// Requests queued behind a slow write fail by their deadline, and have no effect.
 func TestQueuedRequestTimesOutWithoutEffect(t *testing.T) {
 	p := lead(t)
 	poll.True(t, "the last change that a new cluster makes by itself", func() bool {
@@ -135,8 +135,8 @@ func TestQueuedRequestTimesOutWithoutEffect(t *testing.T) {
 	}
 }
 
-// A placement that another one has followed changes nothing any more, even if it does not know.
-// If it leads again, it reads what the other one wrote.
+// A superseded placement leader cannot change the catalogue, even before it learns of its
+// successor. If it leads again, it reads the successor's writes.
 func TestSupersededPlacementChangesNothing(t *testing.T) {
 	p := lead(t)
 	node := base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}
@@ -176,8 +176,7 @@ func TestSupersededPlacementChangesNothing(t *testing.T) {
 	}
 }
 
-// A placement that has not read the catalogue knows nothing about nodes: it chooses none, and
-// tells nobody that there are none.
+// Until placement has read the catalogue, it neither chooses nodes nor reports that there are none.
 func TestNothingIsChosenBeforeTheCatalogueIsRead(t *testing.T) {
 	p := found(t, nowhere{})
 	poll.True(t, "a leader", func() bool {
@@ -201,9 +200,8 @@ func TestNothingIsChosenBeforeTheCatalogueIsRead(t *testing.T) {
 	}
 }
 
-// Nodes are asked for their replicas side by side; once a majority has answered, one of
-// them is told to stand for leader: not the one that the descriptor names first if that one
-// is silent.
+// Replicas are created in parallel. Once a majority exists, one of them is asked to campaign,
+// skipping the first in the descriptor if its node is unresponsive.
 func TestReplicasAreCreatedInParallel(t *testing.T) {
 	net := &swallow{}
 	p := leadOver(t, net)
