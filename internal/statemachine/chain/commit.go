@@ -10,24 +10,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// saving is what the host has saved of this replica's log, and what it is saving.
+// saving tracks which part of the log and which epoch the host has persisted or is persisting.
 type saving struct {
-	inFlight       []save // oldest first
-	submitted      uint64 // up to here the log was given to the host
-	saved          uint64 // up to here it is durable
-	epoch          uint64 // the latest epoch that is durable
-	submittedEpoch uint64 // the latest epoch that was given to the host
+	inFlight       []save // saves that have not completed, oldest first
+	submitted      uint64 // the log has been passed to the host up to this index
+	saved          uint64 // the log is durable up to this index
+	epoch          uint64 // the latest durable epoch
+	submittedEpoch uint64 // the latest epoch passed to the host
 }
 
-// save is the part of a Ready that is being saved.
+// save describes the part of one Ready that the host is persisting.
 type save struct {
-	end   uint64 // of the log, as far as it still stands
+	end   uint64 // the last index that it covers; lowered if the log is truncated meanwhile
 	epoch uint64
 	begun clock.Mono
 }
 
-// diskStalledSince returns since when the oldest save is under way, if that is longer than a disk should take;
-// else 0.
+// diskStalledSince returns the start time of the oldest in-flight save if it has taken probeTicks
+// or longer, and 0 otherwise.
 func (m *Machine) diskStalledSince() clock.Mono {
 	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick &&
 		!plant.On(plant.DiskUnblamed) {
@@ -36,7 +36,8 @@ func (m *Machine) diskStalledSince() clock.Mono {
 	return 0
 }
 
-// truncate forgets what was or is being saved above index i, because other entries take its place.
+// truncate stops counting entries above index i as saved or submitted, because other entries will
+// replace them.
 func (s *saving) truncate(i uint64) {
 	s.submitted, s.saved = min(s.submitted, i), min(s.saved, i)
 	for n := range s.inFlight {
@@ -44,11 +45,11 @@ func (s *saving) truncate(i uint64) {
 	}
 }
 
-// applied is the state machine's place in the log.
+// applied tracks how far the range's state machine has applied the log.
 type applied struct {
 	mark    base.LogMark
-	config  replication.Configuration // of the latest configuration entry up to mark
-	configs []configuration           // given to the host and not applied yet
+	config  replication.Configuration // from the latest configuration entry up to mark
+	configs []configuration           // configurations passed to the host but not applied yet
 }
 
 type configuration struct {
@@ -56,7 +57,7 @@ type configuration struct {
 	replication.Configuration
 }
 
-// note notes the configurations among entries that are to be applied.
+// note remembers the configuration entries among the entries that are about to be applied.
 func (a *applied) note(entries []base.Entry) error {
 	for i := range entries {
 		if e := &entries[i]; e.Type == base.EntryConfiguration {
@@ -70,12 +71,12 @@ func (a *applied) note(entries []base.Entry) error {
 	return nil
 }
 
-// Saved says that the oldest save under way is durable.
+// Saved notifies the Machine that the oldest in-flight save is durable.
 func (m *Machine) Saved(now clock.Mono) {
 	m.now = now
 	s := &m.saving
 	if len(s.inFlight) == 0 {
-		m.broken(fault.Internal, "was told of a save that it did not ask for")
+		m.broken(fault.Internal, "Saved was called with no save in flight")
 	}
 	done := s.inFlight[0]
 	s.inFlight = slices.Delete(s.inFlight, 0, 1)
@@ -85,7 +86,7 @@ func (m *Machine) Saved(now clock.Mono) {
 	m.advance()
 }
 
-// Applied says that the state machine holds everything up to mark.
+// Applied notifies the Machine that the range's state machine has applied the log up to mark.
 func (m *Machine) Applied(mark base.LogMark) {
 	a := &m.state
 	a.mark = mark
@@ -95,13 +96,16 @@ func (m *Machine) Applied(mark base.LogMark) {
 	}
 }
 
-// effective says whether the state machine holds all that was committed before this epoch.
+// effective reports whether the replica has applied this epoch's configuration entry, and therefore
+// everything committed before this epoch.
 func (m *Machine) effective() bool { return m.state.config.Epoch >= m.epoch }
 
-// durable returns up to where this replica and all before it have saved what the head ordered.
+// durable returns the index up to which this replica and all its predecessors have persisted the
+// head's log.
 func (m *Machine) durable() uint64 { return m.durableAfter(m.saving.saved) }
 
-// durableAfter returns what durable will return once this replica has saved its log up to an index.
+// durableAfter returns the value that durable will have once this replica has persisted its log up
+// to saved.
 func (m *Machine) durableAfter(saved uint64) uint64 {
 	p := &m.place
 	if saved = min(saved, p.verified); p.isHead() || plant.On(plant.ChainCommitsOnOwnSave) {
@@ -110,7 +114,8 @@ func (m *Machine) durableAfter(saved uint64) uint64 {
 	return min(saved, p.upstreamSaved)
 }
 
-// advance raises the commit index where this replica decides or hears of it.
+// advance raises the commit index at the tail, which decides it, and at a syncing replica, which
+// learns it from the tail.
 func (m *Machine) advance() {
 	p := &m.place
 	switch {

@@ -6,32 +6,32 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// entries is the replica's log. Its newest entries are in memory, until they are saved and
-// committed. The others are where the host saved them.
+// entries is the replica's log. The newest entries stay in memory until they are both saved and
+// committed. Older ones are read from the host's log store.
 type entries struct {
 	stored   replication.Log
-	list     []base.Entry // all from index first on; callers may hold slices, so it is never overwritten
+	list     []base.Entry // entries from index first on; never overwritten, because callers may hold slices
 	first    uint64
-	bytes    int          // of list
-	appended sizes        // of the entries that came since the start
-	last     base.LogMark // the log's end
-	start    base.LogMark // of the latest snapshot: the log begins behind it
+	bytes    int          // memory used by list
+	appended sizes        // statistics of the entries appended since the replica started
+	last     base.LogMark // the last entry of the log
+	start    base.LogMark // the mark of the latest snapshot; the log begins after it
 	broken   func(kind fault.Kind, format string, v ...any)
 }
 
 // sizes adds up the sizes of entries.
 type sizes struct{ count, bytes uint64 }
 
-// mean returns the average size; 0 if there was no entry.
+// mean returns the average entry size in bytes, or 0 if there were no entries.
 func (s sizes) mean() uint64 { return s.bytes / max(1, s.count) }
 
-// overhead is about the memory that an entry takes besides its data, in bytes.
+// overhead is the approximate memory that an entry uses in addition to its data, in bytes.
 const overhead = 64
 
-// before returns the index before the first entry that is held.
+// before returns the index that precedes the first entry in the log.
 func (l *entries) before() uint64 { return max(l.stored.First()-1, l.start.Index) }
 
-// term returns the term of entry i; false if the log does not hold it.
+// term returns the term of entry i, or false if the log does not contain it.
 func (l *entries) term(i uint64) (uint64, bool) {
 	switch {
 	case i == l.last.Index:
@@ -50,16 +50,16 @@ func (l *entries) term(i uint64) (uint64, bool) {
 	return t, true
 }
 
-// mark returns the mark of an entry that the log holds.
+// mark returns the index and term of entry i. It panics if the log does not contain the entry.
 func (l *entries) mark(i uint64) base.LogMark {
 	t, ok := l.term(i)
 	if !ok {
-		l.broken(fault.Internal, "has no entry %d in (%d, %d]", i, l.before(), l.last.Index)
+		l.broken(fault.Internal, "entry %d is outside the log (%d, %d]", i, l.before(), l.last.Index)
 	}
 	return base.LogMark{Index: i, Term: t}
 }
 
-// has says whether the log holds an entry of this term at this index.
+// has reports whether the log contains an entry with the index and term of mark.
 func (l *entries) has(mark base.LogMark) bool {
 	t, ok := l.term(mark.Index)
 	return ok && t == mark.Term
@@ -111,7 +111,8 @@ func (l *entries) truncate(i uint64) {
 	l.list = l.list[:keep:keep]
 }
 
-// release leaves entries up to index i to the host's log.
+// release drops the entries up to index i from memory. They remain available from the host's log
+// store.
 func (l *entries) release(i uint64) {
 	if i < l.first {
 		return
@@ -125,9 +126,9 @@ func (l *entries) release(i uint64) {
 	}
 }
 
-// reset makes the log begin behind a snapshot.
+// reset discards the log and restarts it after a snapshot at mark.
 func (l *entries) reset(mark base.LogMark) {
 	l.list, l.first, l.bytes, l.last, l.start = nil, mark.Index+1, 0, mark, mark
 }
 
-func (l *entries) fail(err error) { l.broken(fault.KindOf(err), "cannot read its log: %v", err) }
+func (l *entries) fail(err error) { l.broken(fault.KindOf(err), "cannot read the log: %v", err) }

@@ -7,50 +7,53 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// place is all that a replica knows and does in one epoch. Every record begins a new one.
+// place holds all of a replica's state for one epoch: its position in the chain and its progress
+// with its neighbours. Installing a configuration record replaces it.
 type place struct {
 	self        base.ReplicaID
 	config      replication.Configuration
-	active      bool // it takes part
+	active      bool // the replica participates in this epoch
 	role        base.Role
 	head, tail  base.ReplicaID
-	predecessor base.ReplicaDescriptor // the neighbour that feeds this replica; zero at the head
-	links       []link                 // those that this replica feeds
+	predecessor base.ReplicaDescriptor // the replica that sends the log to this one; zero at the head
+	links       []link                 // the replicas to which this one sends the log
 
-	verified      uint64 // up to here the log surely equals the head's
-	upstreamSaved uint64 // up to here everyone before this replica has saved it
-	tailCommit    uint64 // the tail's commit index, at a syncing replica
+	verified      uint64 // the log is known to match the head's up to this index
+	upstreamSaved uint64 // all predecessors have persisted the log up to this index
+	tailCommit    uint64 // the tail's commit index; used by syncing replicas
 
-	matched    bool       // an append matched the log, so that verified means something; always at the head
-	helloSince clock.Mono // since when the neighbour before owes an append; 0: it does not
-	// invited says that this neighbour has said that it is there. If it does not hear the answer,
-	// it says so again and again.
+	matched    bool       // an append has matched the log, so verified is valid; always true at the head
+	helloSince clock.Mono // since when a hello has been waiting for an append; 0 if none is
+	// invited is set once the predecessor has sent an invitation. The predecessor repeats the
+	// invitation until it receives a hello.
 	invited bool
-	hello   bool // to be said in the next Ready
-	reply   bool // the same for an acknowledgement
+	hello   bool // the next Ready must send a hello
+	reply   bool // the next Ready must send an acknowledgement
 	lastAck ackState
 
 	down, up    rounds
-	roundWanted bool // a round is to begin once the one under way returned
+	roundWanted bool // start a new round once the one in flight has returned
 
 	saved      bool // the epoch is durable
-	publishing bool // the host's turn shows that
-	// publishedAt is when the host surely had shown it. Only reports that are sent later say that this
-	// replica takes part in the epoch. 0: not yet.
+	publishing bool // the host is publishing the status with the durable epoch in its current iteration
+	// publishedAt is a time by which the host had certainly published that status, or 0 if it has
+	// not yet. Only heartbeats sent after it are known to tell placement that this replica is
+	// active in the epoch.
 	publishedAt clock.Mono
 }
 
-// ackState is what the neighbour before was told last.
+// ackState is the content of an acknowledgement to the predecessor. A new one is sent when it
+// changes.
 type ackState struct {
-	verified uint64 // by a syncing replica
+	verified uint64 // set only by a syncing replica
 	commit   uint64
 	rounds   rounds
 }
 
-// newPlace returns a replica's place in a configuration.
+// newPlace returns the initial state of replica self in a configuration.
 func newPlace(c replication.Configuration, self base.ReplicaID) place {
 	p := place{self: self, config: c}
-	var last base.ReplicaDescriptor // in the write path, so far
+	var last base.ReplicaDescriptor // the last write-path member seen so far
 	own, _ := c.Member(self)
 	p.role = own.Role
 	p.active = p.role.Writes() || p.role == base.RoleSyncing
@@ -81,14 +84,14 @@ func newPlace(c replication.Configuration, self base.ReplicaID) place {
 	return p
 }
 
-// isHead says whether this replica orders in its epoch.
+// isHead reports whether this replica is the active head, which orders writes.
 func (p *place) isHead() bool { return p.active && p.head == p.self }
 
-// isTail says whether this replica commits in its epoch.
+// isTail reports whether this replica is the active tail, which commits writes.
 func (p *place) isTail() bool { return p.active && p.tail == p.self }
 
-// install begins a new epoch with the members of a record. It ignores records that are not newer,
-// and those that no chain can have.
+// install starts a new epoch from a configuration record. It ignores records that are stale or
+// invalid.
 func (m *Machine) install(c replication.Configuration) {
 	if c.Epoch <= m.epoch || checkConfiguration(&c) != nil {
 		return
@@ -100,7 +103,8 @@ func (m *Machine) install(c replication.Configuration) {
 		p.requestAppend(m.now)
 		return
 	}
-	// A term has one head in one life, so that no two entries have the same index and term.
+	// A term has a single head, and does not survive that head's restart. This guarantees that no
+	// two different entries have the same index and term.
 	if c.Term != c.Epoch && !continues && !plant.On(plant.ChainHeadKeepsTerm) {
 		p.active = false
 		return
@@ -111,7 +115,7 @@ func (m *Machine) install(c replication.Configuration) {
 	}
 }
 
-// fence ends this replica's part in an epoch and in all before it.
+// fence stops this replica from participating in epoch and all earlier epochs.
 func (m *Machine) fence(epoch uint64) {
 	if epoch < m.epoch || epoch >= limit {
 		return
@@ -121,7 +125,8 @@ func (m *Machine) fence(epoch uint64) {
 	m.epoch = epoch
 }
 
-// requestAppend has this replica say hello to the neighbour before it, now and until an append comes.
+// requestAppend sends a hello to the predecessor, and repeats it on every tick until an append
+// arrives.
 func (p *place) requestAppend(now clock.Mono) {
 	if p.predecessor.Replica != 0 && p.helloSince == 0 {
 		p.helloSince, p.hello = now, true

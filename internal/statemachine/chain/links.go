@@ -9,64 +9,77 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// link is a neighbour that this replica feeds: the next one in the write path, or a syncing one.
+// link is the replication state for a downstream neighbour: the successor in the write path, or a
+// syncing replica fed by the tail.
 type link struct {
 	to base.ReplicaDescriptor
 
-	// greeted says that the neighbour said hello: its log ends at end and is committed up to from.
+	// greeted is set once the neighbour has sent a hello. end is the last entry of its log, and
+	// from is its commit index.
 	greeted bool
 	end     base.LogMark
 	from    uint64
 
 	begun    bool
-	next     uint64 // it was sent the log up to here
+	next     uint64 // the log has been sent up to this index
 	flights  []flight
-	inFlight int // bytes
+	inFlight int // bytes sent but not yet acknowledged
 	acked    uint64
-	commit   uint64 // its own
-	lastSent body   // what it heard last
+	commit   uint64 // the neighbour's commit index
+	lastSent body   // the body of the last message sent to it
 
-	invited      bool       // it was told lately that this replica is there
-	probe        bool       // it is to answer the next message in any case
-	ticks        int        // since it last gave a sign or was asked for one
-	waitingSince clock.Mono // since when it owes one; 0: it does not
-	stranded     bool       // it lacks entries that this replica no longer has
+	invited      bool       // an invitation was sent recently, or none is needed
+	probe        bool       // the next message must request a reply
+	ticks        int        // ticks since its last response or the last probe
+	waitingSince clock.Mono // since when a response has been outstanding; 0 if none is
+	stranded     bool       // it needs entries that this replica has already truncated
 
-	sending          bool // a snapshot is on its way
-	snapshotCooldown int  // ticks for which no other snapshot follows
+	sending          bool // a snapshot is being sent to it
+	snapshotCooldown int  // ticks until another snapshot may be sent
 }
 
-// flight is a message with entries that was not acknowledged yet.
+// flight describes an append that has not been acknowledged yet.
 type flight struct {
 	end   uint64
 	bytes int
 }
 
-// snapshotInstallTicks is how many ticks a neighbour has to install a snapshot that it received.
+// snapshotInstallTicks is how long a neighbour has to install a received snapshot before another
+// one may be sent.
 const snapshotInstallTicks = 20
 
-// probeTicks is after how many ticks without an answer a neighbour is asked again.
+// probeTicks is the number of ticks without a response after which a neighbour is probed.
 const probeTicks = 2
 
 func (l *link) syncs() bool { return l.to.Role == base.RoleSyncing }
 
-// greet begins a link anew: the neighbour's log ends at end and is committed up to from.
+// greet restarts a link after a hello. end is the last entry of the neighbour's log, and from is
+// its commit index.
 func (l *link) greet(end base.LogMark, from uint64) {
 	was := *l
-	*l = link{to: was.to, greeted: true, end: end, from: from, invited: true, sending: was.sending, snapshotCooldown: was.snapshotCooldown}
+	*l = link{
+		to:               was.to,
+		greeted:          true,
+		end:              end,
+		from:             from,
+		invited:          true,
+		sending:          was.sending,
+		snapshotCooldown: was.snapshotCooldown,
+	}
 	if was.stranded {
 		l.stranded, l.waitingSince = true, was.waitingSince
 	}
 }
 
-// begin decides from where on a neighbour gets the log, and says whether it is decided. It waits
-// until this replica holds all that the other one knows to be committed.
+// begin determines the index from which to send the log to a neighbour, and reports whether sending
+// can proceed. It waits until this replica has verified everything that the neighbour knows to be
+// committed. If the log no longer reaches back far enough, a syncing neighbour gets a snapshot.
 func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	p := &m.place
 	if l.begun && l.next >= m.log.before() {
 		return true
 	}
-	if l.begun { // the log was truncated above what a slow neighbour was sent
+	if l.begun { // the log was truncated past the position of a slow neighbour
 		*l = link{to: l.to, waitingSince: l.waitingSince}
 	}
 	if !l.greeted || !p.matched || p.verified < l.from {
@@ -74,7 +87,7 @@ func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	}
 	next := l.from
 	if l.end.Index <= p.verified && m.log.has(l.end) {
-		next = l.end.Index // its log has nothing else, so it needs no entry again
+		next = l.end.Index // its log is a prefix of ours, so no entry needs to be resent
 	}
 	if next < m.log.before() {
 		l.stranded = !l.syncs()
@@ -92,7 +105,8 @@ func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	return true
 }
 
-// feed sends a neighbour what it does not know yet.
+// feed sends a neighbour the entries and progress updates that it lacks, within the flow-control
+// window.
 func (m *Machine) feed(l *link, out *replication.Ready) {
 	p := &m.place
 	if !m.begin(l, out) {
@@ -122,14 +136,15 @@ func (m *Machine) feed(l *link, out *replication.Ready) {
 	}
 }
 
-// emptyAppend returns a message without entries, which says that the neighbour was sent all up to next.
+// emptyAppend returns an append without entries. Its Prev tells the neighbour that the log has been
+// sent up to l.next, so that it can detect a gap.
 func (m *Machine) emptyAppend(l *link, content *body) replication.Outgoing {
 	msg := m.message(l.to, content)
 	msg.Message.Prev = m.log.mark(l.next)
 	return msg
 }
 
-// hasUpdate says whether the neighbour must hear this even without new entries.
+// hasUpdate reports whether content must be sent to the neighbour even without new entries.
 func (l *link) hasUpdate(content *body) bool {
 	if l.syncs() {
 		return content.commit > l.lastSent.commit
@@ -137,9 +152,9 @@ func (l *link) hasUpdate(content *body) bool {
 	return content.saved > l.lastSent.saved || content.rounds != l.lastSent.rounds
 }
 
-// noteSent notes what the neighbour is told.
+// noteSent records that content was sent to the neighbour.
 func (l *link) noteSent(content *body) {
-	saved := max(l.lastSent.saved, content.saved) // more may have been announced for when a save ends
+	saved := max(l.lastSent.saved, content.saved) // announce may already have queued a higher index to follow a save
 	l.lastSent, l.probe = *content, false
 	l.lastSent.saved = saved
 }
@@ -154,7 +169,8 @@ func (l *link) sent(list []base.Entry) {
 	l.inFlight += f.bytes
 }
 
-// arrived notes that the neighbour holds the log up to an index.
+// arrived records that the neighbour has the log up to index, and frees that part of the
+// flow-control window.
 func (l *link) arrived(index uint64) {
 	l.acked = max(l.acked, index)
 	n := 0
@@ -164,12 +180,12 @@ func (l *link) arrived(index uint64) {
 	l.flights = slices.Delete(l.flights, 0, n)
 }
 
-// responseDue says whether the neighbour is expected to give a sign.
+// responseDue reports whether this replica is waiting for a response from the neighbour.
 func (l *link) responseDue(commit uint64) bool {
 	switch {
 	case !l.begun:
 		return !l.greeted || l.stranded
-	case l.acked < l.next: // even if all is committed, because the window may be full
+	case l.acked < l.next: // even if everything is committed, because the window may be full
 		return true
 	case l.syncs():
 		return l.commit < commit
@@ -177,7 +193,8 @@ func (l *link) responseDue(commit uint64) bool {
 	return commit < l.next
 }
 
-// tick asks a neighbour again that owes an answer, and says whether there is something to send.
+// tick schedules a probe if the neighbour's response is overdue, and reports whether there is
+// something to send.
 func (l *link) tick(now clock.Mono, commit uint64) bool {
 	l.snapshotCooldown = max(0, l.snapshotCooldown-1)
 	switch owes := l.responseDue(commit); {
@@ -196,8 +213,8 @@ func (l *link) tick(now clock.Mono, commit uint64) bool {
 	return true
 }
 
-// snapshotSent notes how the transfer of a snapshot ended. If it failed, the next hello begins
-// another.
+// snapshotSent records the result of a snapshot transfer. After a failure, the neighbour's next
+// hello starts a new transfer.
 func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	for i := range m.place.links {
 		if l := &m.place.links[i]; l.to.Replica == n.To && l.sending {
@@ -209,10 +226,10 @@ func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	}
 }
 
-// tick repeats what got lost.
+// tick retransmits hellos, probes and rounds that may have been lost.
 func (m *Machine) tick() {
 	p := &m.place
-	m.pending = m.pending || m.diskStalledSince() != 0 // so that the host shows it
+	m.pending = m.pending || m.diskStalledSince() != 0 // so that the host publishes the disk stall
 	if !p.active || !p.saved {
 		return
 	}
@@ -228,14 +245,15 @@ func (m *Machine) tick() {
 	}
 }
 
-// quiescent says whether nothing is under way that a tick would repeat.
+// quiescent reports whether nothing is outstanding that a tick would retransmit.
 func (p *place) quiescent(commit uint64) bool {
 	own, echo := p.ownRound()
 	return p.saved && p.helloSince == 0 && (own == nil || *own <= echo) &&
 		!slices.ContainsFunc(p.links, func(l link) bool { return !l.begun || l.responseDue(commit) })
 }
 
-// keep returns the first entry that the next one in the write path may still need; 0: none.
+// keep returns the first log index that the successor in the write path may still need, or 0 if
+// there is no successor.
 func (p *place) keep() uint64 {
 	if len(p.links) == 0 || p.links[0].syncs() {
 		return 0
@@ -243,9 +261,9 @@ func (p *place) keep() uint64 {
 	return p.links[0].acked + 1
 }
 
-// waitsFor returns the neighbour in the write path that owes this replica a sign, and since when. A
-// replica whose own disk saves nothing waits for itself: it still answers, so nobody else would
-// name it.
+// waitsFor returns the neighbour whose response this replica is waiting for, and since when. A
+// replica with a stalled disk returns itself: it still responds to messages, so no neighbour would
+// report it.
 func (m *Machine) waitsFor() (base.ReplicaID, clock.Mono) {
 	p := &m.place
 	if since := m.diskStalledSince(); since != 0 {

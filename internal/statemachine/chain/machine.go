@@ -1,8 +1,11 @@
-// Package chain keeps the logs of a range's replicas equal by chain replication. Writes enter at
-// the head and pass through every member; the tail commits what all have saved. It owns the order
-// of members, what each knows of its neighbours, and the rounds that confirm head and tail. It does
-// not decide who is a member, and does not know the meaning of entries, the place of the log, or
-// how messages travel.
+// Package chain replicates the log of a range by chain replication, with reads at every member as
+// in CRAQ. Writes enter at the head and pass through every member, and the tail commits the entries
+// that all members have persisted.
+//
+// The package implements one replica as a deterministic state machine without I/O. It tracks the
+// order of the members, the progress of its neighbours, and the rounds that confirm head and tail.
+// Placement decides the membership. The host interprets entries, stores the log and transports
+// messages.
 //
 // A Machine is not safe for concurrent use.
 package chain
@@ -21,22 +24,23 @@ type Machine struct {
 	now  clock.Mono
 	log  entries
 
-	epoch     uint64 // of the latest record or fence that this replica took
-	place     place  // in that epoch
-	termStart uint64 // the index of the first entry of the term, at the head
+	epoch     uint64 // the epoch of the latest installed record or fence
+	place     place  // the replica's state in that epoch
+	termStart uint64 // at the head, the index of the term's first entry
 
 	commit     uint64
-	dispatched uint64 // up to here the host was given entries to apply
+	dispatched uint64 // entries up to this index have been passed to the host to apply
 	saving     saving
 	state      applied
 
-	snapshot *replication.SnapshotMeta // taken, and to be returned by Ready
+	snapshot *replication.SnapshotMeta // an accepted snapshot for the next Ready to return
 	pending  bool                      // Ready may have something to return
 	bodies   replication.Bodies
 }
 
-// New returns the machine of a replica, as its host saved it. It takes part in nothing before a
-// notice of a higher epoch comes, because it does not know what it did in the present one.
+// New returns the Machine for a replica, initialized from its persisted state. The replica stays
+// inactive until it receives a configuration with a higher epoch, because it cannot know what it
+// did in the current epoch before it restarted.
 func New(o Options) (*Machine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -57,8 +61,9 @@ func New(o Options) (*Machine, error) {
 		saving: saving{submitted: last, saved: last, epoch: o.HardState.Term, submittedEpoch: o.HardState.Term},
 		state:  applied{mark: base.LogMark{Index: o.Applied, Term: appliedTerm}, config: o.Config},
 	}
-	// A new log is saved with the epoch before its first one, which the replica may have been about
-	// to begin. Nothing is saved yet of a range that a split makes, or that comes with a snapshot.
+	// A new log is persisted with the epoch that precedes its first one. A restarted replica may
+	// already have been entering that first epoch, so it treats the epoch as used. A range created
+	// by a split or from a snapshot has nothing persisted yet.
 	if o.Restarted && o.HardState.Term+1 == o.Config.Epoch {
 		m.epoch = o.Config.Epoch
 	}
@@ -68,7 +73,7 @@ func New(o Options) (*Machine, error) {
 	return m, nil
 }
 
-// Notice takes news from the host.
+// Notice handles a notification from the host.
 func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	m.now = now
 	switch n := n.(type) {
@@ -83,9 +88,9 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	}
 }
 
-// Propose appends an entry to the head's log and returns where it stands. It fails with NotLeader
-// at other replicas, and with Busy while too much is not committed yet; then nothing was appended.
-// The caller must not change data any more.
+// Propose appends an entry to the head's log and returns its index and term. It fails with
+// NotLeader on any other replica, and with Busy while too much data is uncommitted. Nothing is
+// appended on failure. The caller must not modify data afterwards.
 func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0 || t == base.EntryConfiguration:
@@ -95,9 +100,9 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	case !m.place.isHead():
 		return base.LogMark{}, fault.NotLeaderOf(m.opts.Range, 0)
 	case m.log.bytes > m.opts.MaxUncommittedBytes:
-		return base.LogMark{}, fault.New(fault.Busy, "the chain of range %d has %d bytes of writes under way",
+		return base.LogMark{}, fault.New(fault.Busy, "the chain of range %d has too many writes in flight (%d bytes)",
 			m.opts.Range, m.log.bytes).
-			OnRange(m.opts.Range).WithRemedy("try again")
+			OnRange(m.opts.Range).WithRemedy("back off and retry")
 	}
 	return m.order(t, data), nil
 }
@@ -111,10 +116,11 @@ func (m *Machine) order(t base.EntryType, data []byte) base.LogMark {
 	return m.log.last
 }
 
-// Stop is the last call. The machine holds no memory of the node's shares.
+// Stop must be the last call. It does nothing, because the Machine holds none of the node's shared
+// memory.
 func (m *Machine) Stop() {}
 
-// Status describes the machine and its chain.
+// Status returns the state of the replica and its view of the chain.
 func (m *Machine) Status() replication.Status {
 	p := &m.place
 	s := replication.Status{
@@ -150,7 +156,7 @@ func (m *Machine) Status() replication.Status {
 	return s
 }
 
-// broken panics: the machine contradicts itself, or cannot read its log.
+// broken panics because an invariant is violated or the log cannot be read.
 func (m *Machine) broken(kind fault.Kind, format string, v ...any) {
 	panic(fault.New(kind, "chain, replica %d: "+format, append([]any{m.opts.Replica}, v...)...).OnRange(m.opts.Range))
 }

@@ -103,8 +103,8 @@ func (w *world) ticks(n int) (sent []string) {
 	return sent
 }
 
-// All writes of a turn go down the chain in one message before anyone has saved them, and one
-// acknowledgement comes up.
+// All writes of one worker iteration are forwarded in one message before any replica has saved
+// them, and one acknowledgement returns.
 func TestWritesAreBatched(t *testing.T) {
 	w := newChain(t, nil)
 	for range 5 {
@@ -142,7 +142,8 @@ func TestIdleChainSendsNothing(t *testing.T) {
 	}
 }
 
-// A replica that has its data from a snapshot waits for nobody, even if nothing was written since.
+// A replica initialized from a snapshot stops waiting for its predecessor, even if nothing was
+// written since.
 func TestASnapshotOfAnIdleChain(t *testing.T) {
 	w := newChain(t, nil)
 	m, mark := w.peer(3).machine, base.LogMark{Index: 30, Term: firstEpoch}
@@ -164,7 +165,7 @@ func TestASnapshotOfAnIdleChain(t *testing.T) {
 	}
 }
 
-// The tail gives up the log that a replica lacks while it does not reach it. The replica then gets
+// The tail truncates log entries that an unreachable syncing replica lacks. That replica then gets
 // a snapshot.
 func TestSyncingReplicaGetsSnapshotAfterTruncation(t *testing.T) {
 	w := newChain(t, func(o *Options) { o.MaxInflightMessages = 1 })
@@ -199,7 +200,8 @@ func (w *world) demote(id base.ReplicaID) {
 	w.ticks(10)
 }
 
-// A replica that hears the one that feeds it, and is not heard, says for how long that has lasted.
+// A replica that receives its predecessor's messages but cannot reach it reports how long it has
+// been waiting.
 func TestReplicaReportsWaitOnOneWayLink(t *testing.T) {
 	w := newChain(t, nil)
 	w.apart[[2]base.ReplicaID{3, 2}] = true
@@ -209,8 +211,7 @@ func TestReplicaReportsWaitOnOneWayLink(t *testing.T) {
 	}
 }
 
-// A head that goes on through a change of members keeps its term. One that restarted does not order
-// in it.
+// A head keeps its term across a membership change. A restarted head must not lead in its old term.
 func TestTerms(t *testing.T) {
 	w := newChain(t, nil)
 	next := func(change func(*replication.Configuration)) {
@@ -244,8 +245,8 @@ func TestTerms(t *testing.T) {
 	}
 }
 
-// A replica that stops before it took part in its first epoch never does, whatever record comes
-// late.
+// A replica that restarts before joining its first epoch never joins it, even if a delayed record
+// arrives.
 func TestARestartBeforeTheFirstEpoch(t *testing.T) {
 	w := newChain(t, nil)
 	o := w.peer(1).machine.opts
@@ -261,7 +262,8 @@ func TestARestartBeforeTheFirstEpoch(t *testing.T) {
 	}
 }
 
-// A neighbour that is silent is named, gets no more than a window, and bounds what the head takes.
+// An unresponsive neighbour is reported in the status and is sent at most one window of entries.
+// The head then limits the writes that it accepts.
 func TestUnresponsiveNeighbour(t *testing.T) {
 	w := newChain(t, func(o *Options) { o.MaxInflightMessages, o.MaxUncommittedBytes = 4, 1000 })
 	w.crash(w.peer(2))
@@ -290,8 +292,8 @@ func TestUnresponsiveNeighbour(t *testing.T) {
 	}
 }
 
-// The ends speak for the chain by a round if there is no lease, and by a lease only if that answers
-// a report of their epoch.
+// Head and tail confirm their roles by a round if they have no lease. A lease counts only if it was
+// obtained by a heartbeat in their epoch.
 func TestConfirmation(t *testing.T) {
 	w := newChain(t, nil)
 	head, tail := w.peer(1).machine, w.peer(3).machine
@@ -329,8 +331,8 @@ func TestConfirmation(t *testing.T) {
 	}
 }
 
-// A lost acknowledgement is asked for again even if an earlier epoch committed the entries: nothing
-// else would open a full window.
+// A lost acknowledgement is requested again even if an earlier epoch committed the entries, because
+// nothing else would reopen a full window.
 func TestLostAcknowledgement(t *testing.T) {
 	l := link{begun: true, next: 19, acked: 17}
 	if l.tick(1, 19) || !l.tick(2, 19) || !l.probe {
@@ -409,7 +411,7 @@ func TestOptions(t *testing.T) {
 	}
 }
 
-// Placement estimates from the average entry how much data a replica lacks.
+// Placement uses the mean entry size to estimate how much data a replica lacks.
 func TestEntrySize(t *testing.T) {
 	w := newChain(t, nil)
 	for range 9 {
@@ -425,8 +427,8 @@ func TestEntrySize(t *testing.T) {
 	}
 }
 
-// A replica whose disk saves nothing still answers its neighbours, so it names itself. It does so
-// too if the disk hangs before its epoch is saved, or once the chain has put it out.
+// A replica with a stalled disk still responds to its neighbours, so it must report itself. It also
+// does so if the disk stalls before its epoch is saved, or after it has been evicted.
 func TestReplicaReportsItsStalledDisk(t *testing.T) {
 	for what, begin := range map[string]func(w *world, p *peer){
 		"a write": func(_ *world, p *peer) {

@@ -8,35 +8,37 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// kind is a type of message. On the wire; never renumber.
+// kind is the type of a message. The values are sent on the wire; never renumber them.
 type kind byte
 
 const (
-	// Down the chain, and from the tail to syncing replicas:
-	kindAppend   kind = 1 // entries that follow Prev, and what the sender knows
-	kindInvite   kind = 2 // the sender has entered the epoch and asks for a hello
-	kindSnapshot kind = 3 // announces files that came apart
-	// Up the chain:
-	kindHello kind = 4 // asks for what follows; Prev is where the sender's log ends
-	kindAck   kind = 5 // Prev.Index is up to where the sender's log equals the head's
+	// Sent toward the tail, and from the tail to syncing replicas:
+	kindAppend   kind = 1 // the entries that follow Prev, and the sender's progress
+	kindInvite   kind = 2 // the sender has entered the epoch and requests a hello
+	kindSnapshot kind = 3 // describes a snapshot whose files were transferred separately
+	// Sent toward the head:
+	kindHello kind = 4 // requests entries; Prev is the last entry of the sender's log
+	kindAck   kind = 5 // the sender's log matches the head's up to Prev.Index
 )
 
-// body is a chain's own part of a message.
+// body is the chain-specific part of a replication.Message.
 type body struct {
 	kind  kind
-	reply bool // the receiver is to acknowledge even if it has nothing new to say
-	// saved is, in an append, up to where everyone from the head to the sender has saved the log.
+	reply bool // the receiver must acknowledge even if its state has not changed
+	// saved is, in an append, the index up to which every replica from the head to the sender has
+	// persisted the log.
 	saved  uint64
-	commit uint64 // the sender's
+	commit uint64 // the sender's commit index
 	rounds
 }
 
-// rounds are what passes along the chain to confirm its ends. Down go the head's latest round and
-// the echo of the tail's, up go the tail's latest round and the echo of the head's. A round is the
-// time at which its end sent it.
+// rounds carries the round trips by which head and tail confirm their roles. Messages toward the
+// tail carry the head's latest round and the echo of the tail's. Messages toward the head carry the
+// tail's latest round and the echo of the head's. A round is identified by the time at which it was
+// started.
 type rounds struct{ round, echo clock.Mono }
 
-// merge takes over what is newer, and says whether anything is.
+// merge raises round and echo to the values in by, and reports whether either changed.
 func (r *rounds) merge(by rounds) bool {
 	was := *r
 	r.round, r.echo = max(r.round, by.round), max(r.echo, by.echo)
@@ -51,13 +53,13 @@ func (b *body) append(to []byte) []byte {
 	return codec.AppendNumbers(to, b.saved, b.commit, uint64(b.round), uint64(b.echo))
 }
 
-// decode reads an encoding by append; it returns false for any other bytes.
+// decode parses the output of append. It returns false if the input is malformed.
 func (b *body) decode(from []byte) bool {
 	r := codec.NewReader(from)
 	b.kind, b.reply = kind(r.Byte()), r.Bool()
 	b.saved, b.commit = r.Uvarint(), r.Uvarint()
 	b.round, b.echo = clock.Mono(r.Uvarint()), clock.Mono(r.Uvarint())
-	return r.End("a message of a chain") == nil
+	return r.End("a chain message") == nil
 }
 
 // received is a message whose body is decoded.

@@ -33,7 +33,8 @@ func TestBody(t *testing.T) {
 	})
 }
 
-// Bodies come from other nodes: no bytes may do harm, and what parses is written as it was read.
+// Bodies come from other nodes, so no input may cause a panic, and every input that parses must
+// round-trip.
 func FuzzDecode(f *testing.F) {
 	f.Add((&body{kind: kindAppend, reply: true, saved: 300, commit: 1 << 20, rounds: rounds{1 << 50, 7}}).append(nil))
 	f.Fuzz(func(t *testing.T, enc []byte) {

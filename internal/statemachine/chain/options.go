@@ -8,19 +8,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Options say which replica a machine is for, where it left off and how it behaves.
+// Options holds a replica's identity, persisted state and limits.
 type Options struct {
 	replication.Start
 
-	MaxMessageBytes     int // entries in one message, or read at once to be applied; 0 means 1 MiB
-	MaxInflightMessages int // messages on their way to one neighbour; 0 means 256
-	MaxInflightBytes    int // the same in bytes; 0 means 16 MiB
-	MaxUncommittedBytes int // entries that the head takes before they are committed; 0 means 64 MiB
+	MaxMessageBytes     int // limit on the entries in one message or one batch to apply; 0 means 1 MiB
+	MaxInflightMessages int // limit on unacknowledged messages to one neighbour; 0 means 256
+	MaxInflightBytes    int // limit on unacknowledged bytes to one neighbour; 0 means 16 MiB
+	MaxUncommittedBytes int // limit on uncommitted entries at the head; 0 means 64 MiB
 }
 
 const limit = replication.Limit
 
-// Validate fills in defaults and refuses options that can't work.
+// Validate fills in defaults and returns an error if the options are invalid.
 func (o *Options) Validate() error {
 	for _, d := range []struct {
 		field *int
@@ -35,20 +35,20 @@ func (o *Options) Validate() error {
 			*d.field = d.value
 		}
 		if *d.field < 0 {
-			return o.invalid("a limit is negative")
+			return o.invalid("limits must not be negative")
 		}
 	}
 	switch {
 	case o.Range == 0:
-		return o.invalid("no range")
+		return o.invalid("Range must be set")
 	case !validReplica(o.Replica):
-		return o.invalid("replica id %d is out of bounds", o.Replica)
+		return o.invalid("replica ID %d is out of bounds", o.Replica)
 	case o.Log == nil || o.Lease == nil:
-		return o.invalid("no log or no lease")
+		return o.invalid("Log and Lease must be set")
 	case o.Tick <= 0:
-		return o.invalid("tick %v is not positive", o.Tick)
+		return o.invalid("Tick must be positive, got %v", o.Tick)
 	}
-	if len(o.Config.Members) > 0 { // else the replica awaits a snapshot
+	if len(o.Config.Members) > 0 { // a replica that is waiting for a snapshot has no members yet
 		if err := checkConfiguration(&o.Config); err != nil {
 			return err.OnRange(o.Range)
 		}
@@ -62,8 +62,8 @@ func (o *Options) invalid(format string, args ...any) error {
 
 func validReplica(id base.ReplicaID) bool { return id != 0 && uint64(id) < limit }
 
-// checkConfiguration refuses what cannot be a chain: a replica that is named twice or has no role
-// in chains, a head that does not serve, a term of the future.
+// checkConfiguration rejects an invalid chain configuration: a duplicate replica, a role that
+// chains do not use, a head that is not serving, or a term above the epoch.
 func checkConfiguration(c *replication.Configuration) *fault.Error {
 	var head base.Role
 	for i, r := range c.Members {
@@ -71,17 +71,20 @@ func checkConfiguration(c *replication.Configuration) *fault.Error {
 			return o.Replica == r.Replica
 		})
 		if known || !validReplica(r.Replica) || !base.ProtocolChain.Has(r.Role) {
-			return fault.New(fault.Invalid, "a chain with members %v", c.Members)
+			return fault.New(fault.Invalid,
+				"chain members %v contain a duplicate replica, an invalid ID or an invalid role", c.Members)
 		}
 		if head == 0 && r.Role.Writes() {
 			head = r.Role
 		}
 	}
 	if head != base.RoleServing {
-		return fault.New(fault.Invalid, "a chain whose head does not serve: %v", c.Members)
+		return fault.New(fault.Invalid, "the head of a chain must be serving, but the members are %v", c.Members)
 	}
 	if c.Epoch == 0 || c.Epoch >= limit || c.Term > c.Epoch {
-		return fault.New(fault.Invalid, "a chain in term %d at epoch %d", c.Term, c.Epoch)
+		return fault.New(fault.Invalid,
+			"invalid chain term %d or epoch %d: the epoch must be positive, within bounds and at least the term",
+			c.Term, c.Epoch)
 	}
 	return nil
 }

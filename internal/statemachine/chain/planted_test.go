@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// TestPlantedBugs shows that the schedules find what the rules prevent. With -schedules it says how
-// many of these find each bug.
+// TestPlantedBugs checks that the random schedules detect each injected bug. With -schedules it
+// reports how many schedules detect each one.
 func TestPlantedBugs(t *testing.T) {
 	if !plant.Built {
 		t.Skip("needs the build tag plant")

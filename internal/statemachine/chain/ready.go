@@ -10,8 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// notePublished notes when the host has shown that the replica is in its epoch. The host does so at the end
-// of the turn that learns of the save. It returns true if another turn is needed to know that.
+// notePublished tracks when the host has published a status with the replica's durable epoch. The
+// host publishes at the end of the iteration in which the save completes, so only a later iteration
+// can be sure of it. notePublished returns true if it needs that further iteration.
 func (p *place) notePublished(now clock.Mono) bool {
 	switch {
 	case !p.saved || p.publishedAt != 0:
@@ -24,8 +25,8 @@ func (p *place) notePublished(now clock.Mono) bool {
 	return false
 }
 
-// Ready returns the work that the machine has for its host; false if there is none. The caller must
-// not change it.
+// Ready returns the pending work for the host, or false if there is none. The caller must not
+// modify the result.
 func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.now = now
 	if !m.pending {
@@ -33,7 +34,8 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	}
 	m.pending = m.place.notePublished(now)
 	m.save(&out)
-	// An epoch that a crash could undo is not spoken of: the replica would begin it again.
+	// Send nothing until the epoch is durable. Otherwise a crash could make the replica enter the
+	// same epoch twice.
 	if m.place.active && (m.place.saved || plant.On(plant.ChainFenceNotSaved)) {
 		m.replyUpstream(&out)
 		for i := range m.place.links {
@@ -45,7 +47,7 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	return out, out.Save || len(out.Early)+len(out.Committed) > 0
 }
 
-// save gives the host what is not saved yet.
+// save adds any unsaved snapshot, entries and epoch to out.
 func (m *Machine) save(out *replication.Ready) {
 	s := &m.saving
 	if m.snapshot == nil && s.submitted == m.log.last.Index && s.submittedEpoch == m.epoch {
@@ -53,7 +55,8 @@ func (m *Machine) save(out *replication.Ready) {
 	}
 	if out.Snapshot = m.snapshot; out.Snapshot != nil {
 		m.snapshot = nil
-		m.state = applied{mark: out.Snapshot.Mark, config: out.Snapshot.Config} // the host installs it now
+		// the host installs the snapshot with this Ready
+		m.state = applied{mark: out.Snapshot.Mark, config: out.Snapshot.Config}
 	}
 	if s.submitted < m.log.last.Index {
 		out.Entries = m.log.read(s.submitted, m.log.last.Index, math.MaxInt)
@@ -64,7 +67,8 @@ func (m *Machine) save(out *replication.Ready) {
 	s.inFlight = append(s.inFlight, save{end: s.submitted, epoch: m.epoch, begun: m.now})
 }
 
-// announce tells the next one in the write path, once the save ends, that it did.
+// announce queues a message that tells the successor that the save in out is durable. The host
+// sends it as soon as the save completes.
 func (m *Machine) announce(out *replication.Ready) {
 	p := &m.place
 	if !out.Save || len(p.links) == 0 {
@@ -76,10 +80,11 @@ func (m *Machine) announce(out *replication.Ready) {
 		return
 	}
 	l.lastSent.saved = saved
-	out.Late = append(out.Late, m.emptyAppend(l, &body{kind: kindAppend, saved: saved, commit: m.commit, rounds: p.down}))
+	out.Late = append(out.Late, m.emptyAppend(l,
+		&body{kind: kindAppend, saved: saved, commit: m.commit, rounds: p.down}))
 }
 
-// apply gives the host the entries that are committed and saved.
+// apply adds to out the next entries that are both committed and locally durable.
 func (m *Machine) apply(out *replication.Ready) {
 	end := min(m.commit, m.saving.saved)
 	if m.dispatched >= end {
@@ -87,14 +92,14 @@ func (m *Machine) apply(out *replication.Ready) {
 	}
 	out.Committed = m.log.read(m.dispatched, end, m.opts.MaxMessageBytes)
 	if err := m.state.note(out.Committed); err != nil {
-		m.broken(fault.Corrupt, "cannot apply its log: %v", err)
+		m.broken(fault.Corrupt, "cannot apply the log: %v", err)
 	}
 	m.dispatched = out.Committed[len(out.Committed)-1].Index
 	m.log.release(m.dispatched)
 	m.pending = m.pending || m.dispatched < end
 }
 
-// replyUpstream speaks to the neighbour before this replica.
+// replyUpstream adds to out any hello or acknowledgement that is due to the predecessor.
 func (m *Machine) replyUpstream(out *replication.Ready) {
 	p := &m.place
 	if p.predecessor.Replica == 0 {

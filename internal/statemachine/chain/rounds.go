@@ -7,50 +7,53 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A replica of an old epoch does not know that others went on without it. Before head or tail speak
-// for the chain they make sure of that: by their node's lease, or by a round, a time that passes
-// every member of the write path and comes back. Members answer for their own epoch only, and
-// placement leaves out nobody who could still answer.
+// A replica in an old epoch cannot tell that the chain has continued without it. Before the head or
+// tail serves a linearizable read, it must therefore confirm its role, either by its node's lease
+// or by a round. A round is a timestamp that passes through every member of the write path and
+// returns, like the heartbeat round of Raft's read index. Rounds are safe because members respond
+// only within their own epoch, and placement never evicts a replica that could still serve reads.
 
-// Confirm says whether this replica surely was the head at some instant at or after since: by its
-// node's lease, unless byRound leaves that out, or by a round that began then or later. If neither
-// holds a round is under way: ask again after the next Step.
+// Confirm reports whether this replica was certainly the head at some instant at or after since. It
+// relies on the node's lease, unless byRound is set, or on a completed round that started at or
+// after since. If the head has neither, Confirm starts a round and returns false. Call it again
+// after the next Step.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.now = now
 	return m.place.isHead() && (!byRound && m.leased() || m.confirmed(since) || plant.On(plant.ChainHeadWithoutLease))
 }
 
-// Reads says how this replica serves a read of the newest versions that came at since. The tail
-// knows all that is committed. The others know of each entry that might be.
+// Reads returns how this replica should serve a read of the newest versions that arrived at since.
+// The tail knows exactly which entries are committed. Another serving replica has every entry that
+// might be committed, so it can read keys that no unapplied entry touches.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	m.now = now
 	p := &m.place
 	switch {
 	case p.tail != p.self || !p.active:
 		if p.config.Epoch != m.epoch || p.tail == p.self {
-			return replication.Reads{} // the record is not known here
+			return replication.Reads{} // this replica does not know the current configuration
 		}
 		if p.active && p.role == base.RoleServing && m.leased() {
 			return replication.Reads{Way: replication.ReadClean, Replica: p.tail}
 		}
 		return replication.Reads{Way: replication.ReadElsewhere, Replica: p.tail}
 	case !m.effective() && !plant.On(plant.ChainTailAnswersEarly):
-		return replication.Reads{Way: replication.ReadLater} // it may not know yet what was committed before its epoch
+		return replication.Reads{Way: replication.ReadLater} // it may not yet know all commits of earlier epochs
 	case m.leased() || m.confirmed(since) || plant.On(plant.ChainTailWithoutLease):
 		return replication.Reads{Way: replication.ReadHere, Index: m.commit}
 	}
 	return replication.Reads{Way: replication.ReadLater}
 }
 
-// leased says whether the node's lease covers this replica in its epoch.
+// leased reports whether the node's lease covers this replica in its current epoch.
 func (m *Machine) leased() bool {
 	sent, until := m.opts.Lease()
 	after := m.place.leaseAfter()
 	return after != 0 && sent > after && m.now < until
 }
 
-// leaseAfter returns when a report must have been sent, at the earliest, so that the lease that
-// answers it counts here; 0: none counts.
+// leaseAfter returns the time after which a heartbeat must have been sent for the resulting lease
+// to cover this replica. It returns 0 if no lease does yet.
 func (p *place) leaseAfter() clock.Mono {
 	if p.publishedAt != 0 && plant.On(plant.ChainLeaseOfOldReport) {
 		return 1
@@ -58,8 +61,8 @@ func (p *place) leaseAfter() clock.Mono {
 	return p.publishedAt
 }
 
-// confirmed says whether a round of this end came back that began at or after since. If not, one is
-// under way, or follows the one that is.
+// confirmed reports whether a round that this replica started at or after since has returned. If
+// not, it makes sure that such a round is in flight or will follow the current one.
 func (m *Machine) confirmed(since clock.Mono) bool {
 	p := &m.place
 	own, echo := p.ownRound()
@@ -67,7 +70,7 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	case !p.saved:
 		return false
 	case own == nil || echo >= since && echo > 0:
-		return true // a sole member is its own witness
+		return true // the only member of the write path needs no confirmation
 	case *own < since:
 		p.roundWanted = true
 		m.beginRound()
@@ -75,8 +78,8 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	return false
 }
 
-// ownRound returns the latest round of this replica, as head or tail, and its latest echo; nil if
-// nobody else is in the write path.
+// ownRound returns the latest round that this replica started as head or tail, and the latest echo
+// that it received. own is nil if the replica is neither, or is alone in the write path.
 func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	switch {
 	case p.head == p.tail:
@@ -89,8 +92,8 @@ func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	return nil, 0
 }
 
-// beginRound begins another round if one is wanted and none is under way, or the one that is must
-// have got lost.
+// beginRound starts a round if one is wanted, unless the previous round is still in flight and has
+// not timed out.
 func (m *Machine) beginRound() {
 	p := &m.place
 	own, echo := p.ownRound()
@@ -100,7 +103,8 @@ func (m *Machine) beginRound() {
 	p.roundWanted, *own, m.pending = false, m.now, true
 }
 
-// echoRounds sends the round of the other end back. Call it after rounds came.
+// echoRounds makes the head or tail echo the round started by the other end. Call it after
+// receiving a newer round or echo.
 func (m *Machine) echoRounds() {
 	p := &m.place
 	if p.isHead() {

@@ -182,10 +182,10 @@ func run(seed uint64, trace func(string, ...any)) (w *world, wrong string) {
 	return w, ""
 }
 
-// TestSchedules plays chains of real machines through random schedules: crashes, saves apart from
-// the word of them, messages and records that come late, twice or never, and any record that
-// placement may write. All replicas must commit the same, whoever serves must have it, and no read
-// may show less than an earlier one.
+// TestSchedules runs chains of real Machines through random schedules: crashes, saves whose
+// completion is reported late, delayed, duplicated or lost messages and records, and any record
+// that placement may legally write. All replicas must commit the same entries, every serving
+// replica must have them, and no read may return older data than an earlier read.
 func TestSchedules(t *testing.T) {
 	n := uint64(cmp.Or(*schedules, tier.Size(1000, 20_000)))
 	var next atomic.Uint64

@@ -8,13 +8,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Step takes a message of another replica. An error says that it is of another epoch than this
-// replica's, or that no sound replica sent it; then nothing has changed.
+// Step handles a message from another replica. It returns an error if the message belongs to
+// another epoch or could not have come from a correct replica. The Machine is unchanged in that
+// case.
 func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	m.now = now
 	got := received{Message: &msg}
 	if msg.Protocol != base.ProtocolChain || !got.decode(msg.Body) {
-		return got.reject(fault.Invalid, "is none of a chain's")
+		return got.reject(fault.Invalid, "is not a valid chain message")
 	}
 	if err := m.check(&got); err != nil {
 		return err
@@ -24,7 +25,8 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	case kindAppend:
 		return m.handleAppend(&got)
 	case kindInvite:
-		if !p.invited || p.helloSince == 0 { // the neighbour has just arrived, or truncated what follows here
+		// the predecessor has just entered the epoch, or has truncated entries needed here
+		if !p.invited || p.helloSince == 0 {
 			p.invited, p.helloSince = true, m.now
 		}
 		p.hello, m.pending = true, true
@@ -39,11 +41,13 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	return nil
 }
 
-// handleAppend takes over what the neighbour before this replica knows to be the head's log.
+// handleAppend handles an append, which carries entries that the predecessor has verified against
+// the head's log.
 func (m *Machine) handleAppend(msg *received) error {
 	p := &m.place
 	end := msg.Prev.Index + uint64(len(msg.Entries))
-	// Behind a snapshot, the neighbour may answer the hello with nothing new.
+	// After a snapshot, the response to a hello may contain no new entries, and must still be
+	// accepted.
 	if !p.matched || end > p.verified || p.helloSince != 0 && end == p.verified {
 		if !m.log.has(msg.Prev) || !p.matched && msg.Prev.Index < m.commit {
 			p.requestAppend(m.now)
@@ -66,8 +70,8 @@ func (m *Machine) handleAppend(msg *received) error {
 	return nil
 }
 
-// accept adds the entries of an append that this replica lacks. What contradicts them goes: a
-// former head ordered it, and it was never committed.
+// accept appends the entries of msg that this replica lacks. Conflicting local entries are
+// truncated: they came from a former head and were never committed.
 func (m *Machine) accept(msg *received) error {
 	for i := range msg.Entries {
 		e := &msg.Entries[i]
@@ -76,7 +80,7 @@ func (m *Machine) accept(msg *received) error {
 		} else if held && plant.On(plant.ChainNotTruncated) {
 			return nil
 		} else if held && e.Index <= max(m.commit, m.place.verified) {
-			return msg.reject(fault.Corrupt, "contradicts the log where it is final")
+			return msg.reject(fault.Corrupt, "conflicts with a committed or verified log entry")
 		} else if held {
 			m.log.truncate(e.Index - 1)
 			m.saving.truncate(e.Index - 1)
@@ -87,7 +91,8 @@ func (m *Machine) accept(msg *received) error {
 	return nil
 }
 
-// handleSnapshot begins the log anew behind a snapshot, unless this replica holds as much.
+// handleSnapshot restarts the log after a snapshot, unless this replica has already committed that
+// far.
 func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 	p := &m.place
 	if s.Mark.Index <= m.commit {
@@ -102,14 +107,14 @@ func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 	p.requestAppend(m.now)
 }
 
-// handleAck takes the word of a neighbour that this replica feeds. What one in the write path says of
-// the commit index comes from the tail.
+// handleAck handles an acknowledgement from a downstream neighbour. The commit index from a
+// successor in the write path originates at the tail, so this replica adopts it.
 func (m *Machine) handleAck(msg *received) {
 	l := m.place.link(msg.From)
 	l.arrived(msg.Prev.Index)
 	l.commit = max(l.commit, msg.commit)
 	l.waitingSince, l.ticks = 0, 0
-	m.pending = true // the window may be open again
+	m.pending = true // the flow-control window may have reopened
 	if l.syncs() {
 		return
 	}
@@ -119,7 +124,7 @@ func (m *Machine) handleAck(msg *received) {
 	}
 }
 
-// link returns the link to a neighbour that this replica feeds; nil if it is none.
+// link returns the link to a downstream neighbour, or nil if id is not one.
 func (p *place) link(id base.ReplicaID) *link {
 	for i := range p.links {
 		if p.links[i].to.Replica == id {
@@ -129,7 +134,7 @@ func (p *place) link(id base.ReplicaID) *link {
 	return nil
 }
 
-// check refuses messages of other epochs, and those that no sound replica would send.
+// check rejects messages from other epochs, and messages that a correct replica would never send.
 func (m *Machine) check(msg *received) error {
 	p := &m.place
 	switch {
@@ -138,18 +143,18 @@ func (m *Machine) check(msg *received) error {
 	case msg.To != m.opts.Replica:
 		return msg.reject(fault.Invalid, "is for another replica")
 	case (msg.Epoch != m.epoch || !p.active) && !plant.On(plant.ChainEpochUnchecked):
-		return msg.reject(fault.Conflict, "is of another epoch than this replica takes part in")
+		return msg.reject(fault.Conflict, "belongs to an epoch in which this replica is not active")
 	case msg.Prev.Index >= limit || msg.Prev.Term >= limit || msg.saved >= limit || msg.commit >= limit ||
 		msg.round < 0 || msg.echo < 0:
 		return msg.reject(fault.Corrupt, "has a number out of bounds")
 	case len(msg.Entries) > 0 && msg.kind != kindAppend || (msg.Snapshot != nil) != (msg.kind == kindSnapshot):
-		return msg.reject(fault.Corrupt, "carries what its type does not")
+		return msg.reject(fault.Corrupt, "has a payload that does not match its type")
 	}
 	own, _ := p.ownRound()
 	switch msg.kind {
 	case kindAppend, kindInvite, kindSnapshot:
 		if msg.From != p.predecessor.Replica {
-			return msg.reject(fault.Invalid, "comes from a replica that does not feed this one")
+			return msg.reject(fault.Invalid, "does not come from this replica's predecessor")
 		}
 		if p.isTail() && own != nil && msg.echo > *own {
 			return msg.reject(fault.Corrupt, "echoes a round that was never sent")
@@ -161,11 +166,11 @@ func (m *Machine) check(msg *received) error {
 	case kindHello, kindAck:
 		switch l := p.link(msg.From); {
 		case l == nil:
-			return msg.reject(fault.Invalid, "comes from a replica that this one does not feed")
+			return msg.reject(fault.Invalid, "does not come from a downstream neighbour of this replica")
 		case msg.commit > msg.Prev.Index:
-			return msg.reject(fault.Corrupt, "commits more than its sender holds")
+			return msg.reject(fault.Corrupt, "has a commit index beyond the end of the sender's log")
 		case msg.kind == kindAck && msg.Prev.Index > p.verified:
-			return msg.reject(fault.Corrupt, "acknowledges what was never sent")
+			return msg.reject(fault.Corrupt, "acknowledges entries that were never sent")
 		case p.isHead() && own != nil && msg.echo > *own:
 			return msg.reject(fault.Corrupt, "echoes a round that was never sent")
 		}
@@ -184,7 +189,8 @@ func (msg *received) checkEntries() error {
 		}
 		term = e.Term
 		switch e.Type {
-		case base.EntryCommand, base.EntryProtocolSwitch, base.EntryNoop: // raft may have left no-ops
+		case base.EntryCommand, base.EntryProtocolSwitch, base.EntryNoop:
+			// no-ops may remain from a time when the range used Raft
 		case base.EntryConfiguration:
 			if err := new(replication.Configuration).Decode(e.Data); err != nil {
 				return msg.reject(fault.Corrupt, "carries a configuration that does not parse")
@@ -203,7 +209,7 @@ func (m *Machine) checkSnapshot(msg *received) error {
 		return msg.reject(fault.Invalid, "carries a snapshot for a replica that is not syncing")
 	case s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.Epoch ||
 		s.Config.Epoch > msg.Epoch:
-		return msg.reject(fault.Corrupt, "carries no sound snapshot")
+		return msg.reject(fault.Corrupt, "carries a snapshot with an invalid index, term or epoch")
 	}
 	return nil
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Whatever no sound replica sends is refused, and changes nothing.
+// Messages that a correct replica would never send are rejected and change nothing.
 func TestInvalidMessagesAreRejected(t *testing.T) {
 	const last = firstIndex + 1
 	mark := base.LogMark{Index: last, Term: firstEpoch}
@@ -104,7 +104,7 @@ func TestInvalidMessagesAreRejected(t *testing.T) {
 	}
 }
 
-// Messages that lie may make a chain disagree, or stop it. They make no machine panic.
+// Forged messages may make a chain diverge or stall, but must not cause a panic.
 func TestForgedMessagesCauseNoPanic(t *testing.T) {
 	steps := 0
 	for seed := range uint64(300) {
