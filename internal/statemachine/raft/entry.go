@@ -10,19 +10,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Upstream knows three types of entry and only asks whether one is a configuration; any
-// other passes through untouched. It appends its own no-op as an ordinary entry without
-// data, so a command always has data.
+// pbProtocolSwitch is an entry type that Almanac adds to upstream's three. Upstream only checks
+// whether an entry is a configuration change, and passes any other type through unchanged. Its own
+// no-op is a normal entry without data, so a command must always have data.
 const pbProtocolSwitch pb.EntryType = 4
 
-// Entry types are shared: messages and entries are never changed once made.
+// All entries share these type pointers. That is safe because messages and entries are immutable.
 var (
 	pbNormal        = pb.EntryNormal.Enum()
 	pbConfiguration = pb.EntryConfChangeV2.Enum()
 	pbSwitch        = pbProtocolSwitch.Enum()
 )
 
-// pbEntry is an upstream entry with room for the values that its fields point to.
+// pbEntry is an upstream entry together with storage for its pointer fields, which saves
+// allocations.
 type pbEntry struct {
 	entry       pb.Entry
 	index, term uint64
@@ -68,8 +69,9 @@ func fromPB(e *pb.Entry) base.Entry {
 	return out
 }
 
-// converter turns upstream's entries into ours, once for all the places of one Ready
-// that show the same run of entries: the save, each follower's append, the commit.
+// converter converts upstream entries to base.Entry, and caches the results for one Ready. The same
+// run of entries typically appears several times: in the save, in the append to each follower, and
+// among the committed entries.
 type converter struct {
 	runs []run
 }
@@ -84,7 +86,7 @@ func (c *converter) convert(entries []*pb.Entry) []base.Entry {
 		return nil
 	}
 	for _, r := range c.runs {
-		// Indexes in a run are consecutive, so two ends decide.
+		// Indexes in a run are consecutive, so comparing the first and last entries is enough.
 		first := entries[0].GetIndex() - r.to[0].Index
 		last := first + uint64(len(entries)) - 1
 		if last < uint64(len(r.to)) && first <= last && r.from[first] == entries[0] &&
@@ -111,9 +113,9 @@ func snapshotToPB(s *replication.SnapshotMeta) *pb.Snapshot {
 	}}
 }
 
-// The body of a hard state is the replica that got this one's vote in the term, 0 if none
-// did. Without a body nobody knows, so the replica counts as its own voter: it votes for no
-// other one in that term.
+// The Body of a hard state encodes the replica that this one voted for in the term, or 0 if it has
+// not voted. An empty Body means that the vote is unknown. The replica then acts as if it had voted
+// for itself, so it cannot vote twice in that term.
 
 func encodeVote(vote uint64) string { return string(binary.AppendUvarint(nil, vote)) }
 

@@ -7,24 +7,25 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// A planned change of leader asks only a replica that can take over at once. The leader
-// appends nothing until that one leads, or until it has waited too long for it.
+// A planned leadership transfer (handover) targets only a replica that can take over immediately.
+// The leader accepts no proposals until the target has become leader or the transfer has timed out.
 
-// handover is a leader's memory of the replica that it asked last.
+// handover is the leader's state for its most recent leadership transfer.
 type handover struct {
-	ticks  int            // since it was asked
-	failed base.ReplicaID // a replica that did not take over when it was asked; 0: none
+	ticks  int            // ticks since the transfer started
+	failed base.ReplicaID // the target of the last transfer that timed out; 0 if none
 }
 
 const (
-	// handoverTimeoutTicks is how many ticks a successor has: far more than a vote takes.
+	// handoverTimeoutTicks is how long the target has to take over. It is much longer than an
+	// election takes.
 	handoverTimeoutTicks = 3
-	// maxSuccessorLag is how many entries a successor may lack when it is asked; it gets them while
-	// nothing is appended.
+	// maxSuccessorLag is the number of entries by which the target may lag when a transfer starts.
+	// It catches up while proposals are blocked.
 	maxSuccessorLag = 1000
 )
 
-// handOver asks a replica to take over: the one that is wanted, or any if that is 0.
+// handOver starts a leadership transfer to wanted, or to the best candidate if wanted is 0.
 func (m *Machine) handOver(wanted base.ReplicaID) {
 	if !m.status.IsLeader || m.status.Successor != 0 {
 		return
@@ -35,11 +36,13 @@ func (m *Machine) handOver(wanted base.ReplicaID) {
 	}
 }
 
-// successor returns the voter that can take over soonest, or the wanted one if it can; 0 if
-// none can. One that failed to when it was asked last is tried after the others.
+// successor returns the voter that can take over soonest, or 0 if none can take over now. If wanted
+// is not 0, only that replica is considered. The target of the last failed transfer is chosen only
+// if there is no other.
 func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 	match := uint64(0)
-	// Upstream forgets with every check of its quorum which replicas answered lately.
+	// Upstream clears RecentActive at every quorum check, so a recently echoed round also counts as
+	// activity.
 	activeSince := max(0, m.now.Add(-m.voteLease.length))
 	m.node.WithProgress(func(n uint64, typ etcdraft.ProgressType, pr tracker.Progress) {
 		id := base.ReplicaID(n)
@@ -55,9 +58,9 @@ func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 	return best
 }
 
-// transfer asks another voter to take leadership over. With this replica's own id it calls off the
-// transfer that is under way. From the first request on this leader holds no lease for the rest of
-// its term, whether the transfer succeeds or not: a voter that was asked may still stand.
+// transfer asks another voter to take over leadership. If to is this replica, it aborts the
+// transfer in progress. After the first request, this leader holds no lease for the rest of its
+// term, even if the transfer fails, because the target may still campaign.
 func (m *Machine) transfer(to base.ReplicaID) {
 	_, voter := m.rounds.voters.IDs()[uint64(to)]
 	if !m.status.IsLeader || !voter || to == m.opts.Replica && m.status.Successor == 0 {
@@ -69,7 +72,7 @@ func (m *Machine) transfer(to base.ReplicaID) {
 	m.observe()
 }
 
-// watchHandover calls a transfer off that takes too long. It runs with every tick.
+// watchHandover aborts a leadership transfer that has timed out. It runs on every tick.
 func (m *Machine) watchHandover() {
 	if !m.status.IsLeader || m.status.Successor == 0 {
 		return
@@ -79,7 +82,7 @@ func (m *Machine) watchHandover() {
 	}
 	m.handover.failed = m.status.Successor
 	if m.opts.Logger != nil {
-		m.opts.Logger.Warn("a replica did not take its range over", "range", m.opts.Range, "replica",
+		m.opts.Logger.Warn("leadership transfer timed out", "range", m.opts.Range, "replica",
 			m.status.Successor)
 	}
 	m.transfer(m.opts.Replica)

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A leader knows who would ignore the request to take over: a replica that has restarted,
-// as long as it may have promised, and one whose node stops.
+// A leader knows which followers would ignore a transfer: one that is within the vote lease after a
+// restart, and one whose node is shutting down.
 func TestLeaderTracksFollowersThatDecline(t *testing.T) {
 	const answered = 5 * testTick // a heartbeat and its answer
 	declines := func(l *peer, id base.ReplicaID) bool { return l.machine.rounds.declined[id] }
@@ -50,7 +50,8 @@ func TestLeaderTracksFollowersThatDecline(t *testing.T) {
 	}
 }
 
-// A leader of a quiet group knows at any time who is there, and forgets who is gone.
+// The leader of an idle Raft group always knows which followers are active, and notices when one is
+// gone.
 func TestLeaderTracksActiveFollowers(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -67,8 +68,8 @@ func TestLeaderTracksActiveFollowers(t *testing.T) {
 	}
 }
 
-// A transfer that is called off leaves a leader that takes proposals, without a lease: the
-// one that was asked may still stand.
+// After an aborted transfer the leader accepts proposals again but has no lease, because the target
+// may still campaign.
 func TestAbortedTransferLeavesLeaderWithoutLease(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -88,7 +89,7 @@ func TestAbortedTransferLeavesLeaderWithoutLease(t *testing.T) {
 	}
 }
 
-// A leader asks the replica that can take over soonest, and only one that can at once.
+// A leader chooses the replica that can take over soonest, and only one that can do so immediately.
 func TestSuccessorSelection(t *testing.T) {
 	const while = 5 * testTick
 	lag := func(entries int) func(*cluster, *peer) {
@@ -146,8 +147,8 @@ func TestSuccessorSelection(t *testing.T) {
 	})
 }
 
-// A successor that does not take over holds proposals up for a moment only. The next time the
-// leader asks another one first.
+// A target that fails to take over blocks proposals only briefly. The next transfer prefers another
+// replica.
 func TestFailedHandoverIsAborted(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -176,7 +177,7 @@ func TestFailedHandoverIsAborted(t *testing.T) {
 	}
 }
 
-// A leader that handed over names its successor until it hears who leads.
+// After a transfer, the former leader reports its successor until it learns of the new leader.
 func TestAFormerLeaderNamesItsSuccessor(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -200,8 +201,8 @@ func TestAFormerLeaderNamesItsSuccessor(t *testing.T) {
 	}
 }
 
-// A leader that leaves the group hands over as soon as it has applied that. Its successor may not
-// have applied it yet, and stands once it has. The leader need not ask again.
+// A leader that is being removed transfers leadership as soon as it has applied the change. If the
+// target has not applied it yet, it campaigns once it has, without a second request.
 func TestSuccessorCampaignsAfterApplyingMembershipChange(t *testing.T) {
 	c := quiet(t, 3)
 	l, next := c.elect(1), c.peer(2)

@@ -16,20 +16,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Leases. A leader stamps each round of appends or heartbeats with its send time. A
-// replica that handles one promises, from then on for a promise's length, to help no
-// one else to lead: it gives no vote and wins no pre-vote. It echoes the highest round
-// handled in the term. A round that a quorum echoed was sent before each of them
-// promised, so until its send time plus something shorter than a promise every other
-// quorum lacks a replica that would vote.
+// Leader leases. The leader tags each round of appends or heartbeats with its monotonic send time.
+// A follower that handles a round grants a vote lease: for voteLeaseDuration it neither grants
+// votes or pre-votes nor wins a pre-vote itself, so it cannot help to elect another leader. Its
+// responses echo the latest round that it has handled in the term.
 //
-// The promise is kept by monotonic time here, not by upstream's ticks: upstream forgets
-// its leader, and with it its own protection, whenever it meets a higher term. Only
-// votes on behalf of a leadership transfer pass; that leader gave up its lease first.
-// A restarted replica does not know its promises, and acts as if it had just made one.
+// If a quorum has echoed a round, each of its members started a vote lease after the round was
+// sent. Every other quorum includes one of them, so no other leader can be elected until the send
+// time plus voteLeaseDuration. The leader's lease ends somewhat earlier than that.
+//
+// The vote lease is measured in monotonic time, not in upstream's ticks, because upstream forgets
+// its leader, and with it its own protection, whenever it sees a higher term. Only votes for a
+// leadership transfer bypass the vote lease, since the old leader has dropped its lease first. A
+// restarted replica does not remember its vote leases, so it acts as if it had just granted one.
 
-// leaseDuration returns how long a leader relies on a promise: a tenth less than the promise lasts,
-// so that clocks may run apart by as much.
+// leaseDuration returns the length of a leader lease. It is 10 % shorter than a vote lease, to
+// tolerate that much clock drift.
 func leaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	if plant.On(plant.LeaseTooLong) {
 		return voteLeaseDuration(tick, electionTicks) * 2
@@ -37,31 +39,32 @@ func leaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return voteLeaseDuration(tick, electionTicks) / 10 * 9
 }
 
-// voteLeaseDuration is below the election timeout, however the ticks fall, so a promise
-// delays no election.
+// voteLeaseDuration returns the length of a vote lease. It is shorter than the election timeout
+// regardless of tick phase, so it never delays an election.
 func voteLeaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return time.Duration(electionTicks-1) * tick
 }
 
-// rounds is the leader's side for one term, and the follower's.
+// rounds tracks the lease rounds of one term. Only handled is used by a follower. The other fields
+// are the leader's.
 type rounds struct {
 	self   base.ReplicaID
 	voters quorum.JointConfig
 
-	sent        clock.Mono                    // the latest stamp given out in this term
-	begun       clock.Mono                    // when Confirm last began a round; 0: not in this term
-	echoed      map[base.ReplicaID]clock.Mono // the highest stamp that came back
-	quorum      clock.Mono                    // the highest stamp that a quorum echoed
-	transferred bool                          // a transfer was started in this term
-	declined    map[base.ReplicaID]bool       // would not take over, by their latest answers
+	sent        clock.Mono                    // send time of the latest round in this term
+	begun       clock.Mono                    // when Confirm last started a round; 0 if not in this term
+	echoed      map[base.ReplicaID]clock.Mono // the latest round echoed by each replica
+	quorum      clock.Mono                    // the latest round echoed by a quorum
+	transferred bool                          // a leadership transfer was started in this term
+	declined    map[base.ReplicaID]bool       // replicas whose latest response declined leadership
 
-	handled clock.Mono // the highest stamp of the term's leader handled here
+	handled clock.Mono // the latest round received from this term's leader
 }
 
-// always stands for a leader's agreement with itself.
+// always is the round that a leader counts as echoed by itself. It is later than every real round.
 const always = clock.Mono(math.MaxInt64)
 
-// reset starts a term, or a configuration.
+// reset clears the rounds for a new term, or for a configuration installed from a snapshot.
 func (r *rounds) reset(voters quorum.JointConfig) {
 	*r = rounds{self: r.self, voters: voters, echoed: r.echoed, declined: r.declined}
 	clear(r.echoed)
@@ -69,8 +72,8 @@ func (r *rounds) reset(voters quorum.JointConfig) {
 	r.count()
 }
 
-// change counts by other voters from now on. What the replicas promised stands, learners' promises
-// too.
+// change switches to a new set of voters. Vote leases already granted still count, including those
+// granted by learners.
 func (r *rounds) change(voters quorum.JointConfig) {
 	if plant.On(plant.LeaseOfNewVoters) {
 		voters[1] = nil
@@ -79,7 +82,7 @@ func (r *rounds) change(voters quorum.JointConfig) {
 	r.count()
 }
 
-// echo counts a stamp that came back from a replica.
+// echo records that a replica has echoed the round sent at sentAt.
 func (r *rounds) echo(from base.ReplicaID, sentAt clock.Mono) {
 	if sentAt > r.echoed[from] {
 		r.echoed[from] = sentAt
@@ -87,7 +90,7 @@ func (r *rounds) echo(from base.ReplicaID, sentAt clock.Mono) {
 	}
 }
 
-// setDeclined notes whether a replica would take over.
+// setDeclined records whether a replica currently declines to take over leadership.
 func (r *rounds) setDeclined(from base.ReplicaID, declines bool) {
 	switch {
 	case declines:
@@ -110,8 +113,8 @@ func (r *rounds) soleVoter() bool {
 	return self && len(r.voters[0]) == 1 && len(r.voters[1]) == 0
 }
 
-// AckedIndex implements quorum.AckedIndexer: a quorum agrees on a stamp as it does on
-// an index.
+// AckedIndex implements quorum.AckedIndexer. It presents echoed send times as log indexes, so that
+// upstream's commit calculation yields the latest round echoed by a quorum.
 func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	if base.ReplicaID(id) == r.self {
 		return quorum.Index(always), true
@@ -120,8 +123,8 @@ func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	return quorum.Index(sentAt), ok
 }
 
-// leaseUntil returns when this leader's lease ends; 0 when it holds none. A sole
-// voter's lease counts from the last time that the machine was told.
+// leaseUntil returns when this leader's lease expires, or 0 if it holds none. The lease of a sole
+// voter counts from the latest time passed to the Machine.
 func (m *Machine) leaseUntil() clock.Mono {
 	switch {
 	case !m.status.IsLeader || m.rounds.transferred && !plant.On(plant.LeaseAfterTransfer) || m.rounds.quorum == 0:
@@ -132,16 +135,18 @@ func (m *Machine) leaseUntil() clock.Mono {
 	return m.rounds.quorum.Add(m.voteLease.leaderLease)
 }
 
-// leased says whether no other replica can lead now.
+// leased reports whether this replica holds a valid leader lease, so that no other replica can be
+// the leader.
 func (m *Machine) leased() bool {
 	until := m.leaseUntil()
 	return m.now < until && m.opts.Steady.Since(m.rounds.quorum) || plant.On(plant.LeaseExpired) && until != 0
 }
 
-// Confirm says whether this replica surely led at some instant at or after since: because it
-// holds a lease now, unless byRound leaves that out, or because a quorum answered a round that
-// was sent then or later. If neither holds a round is under way: ask again after the next Step.
-// Those that ask during a round for a later instant share the next one.
+// Confirm reports whether this replica was certainly the leader at some instant at or after since.
+// It relies on the leader lease, unless byRound is set, or on a round that was sent at or after
+// since and acknowledged by a quorum. If the leader has neither, Confirm makes sure that a round is
+// in flight and returns false. Call it again after the next Step. Callers that need a later instant
+// than the round in flight share the next round.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.at(now)
 	r := &m.rounds
@@ -154,16 +159,17 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 		return true
 	case r.begun == 0 || r.quorum >= r.begun:
 		r.begun = now
-		// The sender marks it as this replica's own; no such message is taken from outside.
+		// From marks the message as local. Step never accepts MsgBeat from the network.
 		_ = m.node.Step(&pb.Message{Type: pb.MsgBeat.Enum(), From: new(etcdraft.LocalAppendThread)})
 		m.observe()
 	}
 	return false
 }
 
-// Reads says how a read of the newest versions that came at since is served: here by the leader,
-// once it is confirmed, and elsewhere by the replica that leads or was asked to. The index is the
-// commit index as of the last Ready: nobody else can know of a later one yet.
+// Reads returns how to serve a read of the newest versions that arrived at since. The leader serves
+// it once its leadership is confirmed, and a follower redirects it to the leader or to the target
+// of a transfer. The read index is the commit index of the last Ready, because no other replica can
+// know a later one yet.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
 	case m.status.IsLeader && m.readyCommit >= m.status.TermStart && m.Confirm(now, since, false):
@@ -177,28 +183,30 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	return replication.Reads{Way: replication.ReadNowhere}
 }
 
-// at notes the time; it never goes back.
+// at advances the Machine's time to now. The time never moves backwards.
 func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 
-// voteLease keep this replica from helping another one to lead.
+// voteLease keeps this replica from helping another replica to become leader while the current
+// leader may hold a lease.
 type voteLease struct {
-	leaderLease, length time.Duration // how long a leader counts on a promise, and how long it lasts
-	until               clock.Mono    // set by handling a round
-	withheldUntil       clock.Mono    // set at a restart
-	joined              bool          // at the start, the log may have had voters that are not applied yet
+	leaderLease, length time.Duration // durations of a leader lease and of a vote lease
+	until               clock.Mono    // expiry of the vote lease granted with the latest round
+	withheldUntil       clock.Mono    // expiry of the vote lease assumed after a restart
+	joined              bool          // at startup, the log held unapplied changes that may add voters
 }
 
-// voteLeaseActive says whether a promise, or the rule for restarts, keeps this replica from
-// helping anyone to lead now.
+// voteLeaseActive reports whether a vote lease, either granted or assumed after a restart, forbids
+// this replica to help elect a leader now.
 func (m *Machine) voteLeaseActive() bool { return m.now < m.voteLease.until || m.withheld() }
 
-// withheld says whether the rule for restarts holds now; unlike a promise it withstands
-// transfers, and the replica does not even stand. A sole voter promised nothing to anybody.
+// withheld reports whether the vote lease assumed after a restart is still active. Unlike a normal
+// vote lease, it also blocks leadership transfers, and the replica does not campaign at all. A sole
+// voter is exempt, because it cannot have granted a vote lease.
 func (m *Machine) withheld() bool {
 	return m.now < m.voteLease.withheldUntil && (m.voteLease.joined || !m.rounds.soleVoter())
 }
 
-// changesMembers says whether a log changes members above an index.
+// changesMembers reports whether the log contains a membership change above the applied index.
 func changesMembers(log replication.Log, applied uint64) (bool, error) {
 	for lo := applied + 1; lo <= log.Last(); {
 		entries, err := log.Entries(lo, log.Last()+1, 1<<20)

@@ -56,8 +56,8 @@ func TestLeaseIsCountedFromTheSendTime(t *testing.T) {
 	}
 }
 
-// A hypervisor pauses the leader's machine, and its monotonic clock stands still. The wall clock is
-// set right afterwards.
+// A hypervisor pauses the leader's machine, which stops its monotonic clock. The wall clock is
+// corrected afterwards.
 func TestAPausedMachineHoldsNoLease(t *testing.T) {
 	cryptotest.SetGlobalRandom(t, 1)
 	c := newCluster(t, 1, 3)
@@ -136,8 +136,8 @@ func TestConfirm(t *testing.T) {
 	}
 }
 
-// All that ask while no round is under way share the next one; whoever asks for a later instant
-// during a round waits for another, which begins when that one is over.
+// Callers of Confirm share the next round if none is in flight. A caller that needs a later instant
+// than the round in flight waits for the following round.
 func TestRoundsAreShared(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -260,8 +260,8 @@ func TestSoleVoterAlwaysHoldsTheLease(t *testing.T) {
 	}
 }
 
-// TestRestartRule lets a replica forget its promise by a restart: without the rule it
-// would elect a rival while the old leader holds its lease.
+// TestRestartRule restarts a replica, which loses its vote lease. Without the voting delay after a
+// restart, it would elect a rival while the old leader holds its lease.
 func TestRestartRule(t *testing.T) {
 	for _, rule := range []bool{true, false} {
 		c := quiet(t, 3)
@@ -373,7 +373,7 @@ func TestVoteLeaseOutlivesAHigherTerm(t *testing.T) {
 	}
 }
 
-// TestVoteLeaseIgnoresTickBursts has a host tick in a burst right after a leader's round.
+// TestVoteLeaseIgnoresTickBursts delivers a burst of ticks right after a leader's round.
 func TestVoteLeaseIgnoresTickBursts(t *testing.T) {
 	c := quiet(t, 3)
 	c.elect(1)
@@ -413,7 +413,7 @@ func TestVoteLeaseIgnoresTickBursts(t *testing.T) {
 	}
 }
 
-// TestEchoStaysInItsTerm has a follower answer two leaders in one turn.
+// TestEchoStaysInItsTerm has a follower respond to two leaders in one worker iteration.
 func TestEchoStaysInItsTerm(t *testing.T) {
 	c := quiet(t, 3)
 	c.elect(1)

@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// logger routes upstream's log. When upstream reports panic or fatal, an invariant is broken: the
-// logger panics with an error that says where. The error's kind is Corrupt if the log that upstream
-// read is damaged.
+// logger forwards upstream's log messages to slog. A panic or fatal message means that an invariant
+// is violated, so the logger panics with an error that names the range and replica. The error's
+// kind is Corrupt if upstream failed on a corrupt log.
 type logger struct {
 	to      *slog.Logger // may be nil
 	rangeID base.RangeID
@@ -34,7 +34,7 @@ func (l *logger) broken(format string, v []any) {
 	kind := fault.Internal
 	for _, a := range v {
 		if err, ok := a.(error); ok {
-			kind = fault.KindOf(err) // of the log that upstream could not read
+			kind = fault.KindOf(err) // keep the kind of the error from reading the log
 		}
 	}
 	panic(fault.New(kind, "raft, replica %d: %s", l.replica, text(format, v)).OnRange(l.rangeID))
@@ -47,8 +47,8 @@ func text(format string, v []any) string {
 	return fmt.Sprintf(format, v...)
 }
 
-// Upstream's informational lines describe every vote and every election timeout of
-// every range; they are debugging output here.
+// Upstream's info messages describe every vote and election timeout of every range, so they are
+// logged at debug level.
 
 func (l *logger) Debug(v ...any)                   { l.write(slog.LevelDebug, "", v) }
 func (l *logger) Debugf(format string, v ...any)   { l.write(slog.LevelDebug, format, v) }

@@ -6,7 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// What upstream can't go on with is a broken program, unless the log it read is damaged.
+// A panic in upstream is an internal error, unless it was caused by a corrupt log.
 func TestCorruptLogPanicsWithKindCorrupt(t *testing.T) {
 	for want, cause := range map[fault.Kind]any{
 		fault.Internal: 7,

@@ -1,10 +1,11 @@
-// Package raft is a thin face on go.etcd.io/raft. It owns Almanac's additions to a raft group:
-// leases measured in monotonic time, the rule for restarts, marks for proposals, and checks on
-// messages that arrive. It is the only package that sees upstream's types. It does not know the
-// meaning of entries, the place of the log, the way of messages, or the content of snapshots.
+// Package raft is a thin wrapper around go.etcd.io/raft, which the comments call upstream. It adds
+// leader leases measured in monotonic time, a voting delay after restarts, immediate log positions
+// for proposals, and validation of incoming messages. It is the only package that uses upstream's
+// types. The host interprets entries, stores the log, transports messages and provides the contents
+// of snapshots.
 //
-// A Machine is not safe for concurrent use. Upstream's election timeouts are random;
-// nothing else here is.
+// A Machine is not safe for concurrent use. It is deterministic except for upstream's randomized
+// election timeouts.
 package raft
 
 import (
@@ -21,8 +22,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Machine is one replica's raft. Step, Notice and Propose change it. Ready returns work for the
-// host, and the host calls Applied and Saved when the work is done.
+// Machine is the Raft instance of one replica. Step, Notice and Propose change it. Ready returns
+// work for the host, and the host calls Applied and Saved when the work is done.
 type Machine struct {
 	opts    Options
 	node    *etcdraft.RawNode
@@ -31,28 +32,30 @@ type Machine struct {
 	bodies  replication.Bodies
 	offers  offers
 
-	now               clock.Mono
-	status            replication.Status
-	retired           bool
-	rounds            rounds
-	voteLease         voteLease
-	succession        succession
-	handover          handover
-	timeoutNow        *pb.Message // the leader's request to take over, until this replica has applied all changes of members
-	campaignTicksLeft int         // ticks for which the replica goes on to stand
-	deferredTicks     int         // ticks since the leader's last message that upstream has yet to count
-	readyCommit       uint64      // the commit index as of the last Ready
+	now        clock.Mono
+	status     replication.Status
+	retired    bool
+	rounds     rounds
+	voteLease  voteLease
+	succession succession
+	handover   handover
+	// timeoutNow is the leader's request to take over. Upstream ignores it while membership changes
+	// are unapplied, so Applied delivers it again.
+	timeoutNow        *pb.Message
+	campaignTicksLeft int    // remaining ticks on which to retry a requested campaign
+	deferredTicks     int    // ticks since the leader's last message, not yet passed to upstream
+	readyCommit       uint64 // the commit index as of the last Ready
 	logEnd            logEnd
 
-	proposed      []base.Entry // since upstream was last called
+	proposed      []base.Entry // proposals not yet passed to upstream
 	proposedBytes int
-	saves         []save     // under way, oldest first
-	applying      []applying // under way, oldest first
+	saves         []save     // saves in flight, oldest first
+	applying      []applying // batches being applied, oldest first
 	ballot        ballot
-	notices       notices // of a leader's term
+	notices       notices // the leader's delayed commit notices in this term
 }
 
-// New returns the machine of a replica, as its host saved it.
+// New returns the Machine for a replica, initialized from its persisted state.
 func New(o Options) (*Machine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -66,7 +69,7 @@ func New(o Options) (*Machine, error) {
 	if err != nil {
 		return nil, err
 	}
-	vote, _ := decodeVote(o.HardState.Body, o.Replica) // it is valid
+	vote, _ := decodeVote(o.HardState.Body, o.Replica) // Validate has checked the encoding
 	m := &Machine{
 		opts: o,
 		now:  o.Started,
@@ -104,12 +107,13 @@ func New(o Options) (*Machine, error) {
 		PreVote:                   true,
 		StepDownOnRemoval:         true,
 		DisableProposalForwarding: true,
-		// Propose validates changes of members. Upstream would append another entry instead.
+		// Propose validates membership changes itself. Upstream would silently replace an invalid
+		// one with an empty entry.
 		DisableConfChangeValidation: true,
 		Logger:                      &logger{to: o.Logger, rangeID: o.Range, replica: o.Replica},
 	})
 	if err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "raft options").OnRange(o.Range)
+		return nil, fault.Wrap(fault.Invalid, err, "invalid raft options").OnRange(o.Range)
 	}
 	m.rounds.reset(m.node.Status().Config.Voters)
 	if m.rounds.soleVoter() {
@@ -119,12 +123,12 @@ func New(o Options) (*Machine, error) {
 	}
 	m.observe()
 	if m.rounds.soleVoter() {
-		m.deferredTicks = 2 * o.ElectionTicks // nobody else can lead, so it stands at the first tick
+		m.deferredTicks = 2 * o.ElectionTicks // no other replica can lead, so campaign on the first tick
 	}
 	return m, nil
 }
 
-// observe takes over upstream's state. Call it whenever that may have changed.
+// observe copies upstream's state into m.status. Call it whenever that state may have changed.
 func (m *Machine) observe() {
 	st := m.node.BasicStatus()
 	led, was := m.status.IsLeader, m.status.Term
@@ -133,7 +137,7 @@ func (m *Machine) observe() {
 	s.Leader, s.IsLeader = base.ReplicaID(st.Lead), st.RaftState == etcdraft.StateLeader
 	s.Pending = len(m.proposed) > 0 || m.node.HasReady()
 	if s.IsLeader || s.Leader != 0 {
-		s.Successor = base.ReplicaID(st.LeadTransferee) // none at a follower
+		s.Successor = base.ReplicaID(st.LeadTransferee) // always 0 on a follower
 	}
 	if s.Term != was {
 		m.rounds.reset(m.rounds.voters)
@@ -146,8 +150,8 @@ func (m *Machine) observe() {
 	case !s.IsLeader:
 		s.TermStart = 0
 	case !led || s.Term != was:
-		// A new leader knows its own match, the log's end before the no-op of the
-		// term, which it has just appended.
+		// A new leader has just appended the term's no-op entry. Its own Match is still the index
+		// before that entry.
 		m.node.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {
 			if id == uint64(m.opts.Replica) {
 				s.TermStart = pr.Match + 1
@@ -158,7 +162,7 @@ func (m *Machine) observe() {
 	}
 }
 
-// Notice takes news from the host.
+// Notice handles a notification from the host.
 func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	m.at(now)
 	switch n := n.(type) {
@@ -188,12 +192,13 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 func (m *Machine) tick() {
 	m.deferredTicks++
 	if m.withheld() {
-		return // but if it hears of no leader until then, it need not wait as long again
+		return // the tick is deferred, so the wait after a restart counts toward the election timeout
 	}
 	m.storage.tick()
 	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.voteLease.until {
-		// Most ticks find a follower whose leader lives. Nothing comes of them, so upstream gets
-		// them only once the leader has been silent for as long as a promise lasts.
+		// Most ticks reach a follower whose leader is alive, and have no effect. They are therefore
+		// deferred, and passed to upstream only after the vote lease has expired without a message
+		// from the leader.
 		m.campaignTicksLeft = 0
 		return
 	}
@@ -213,26 +218,27 @@ func (m *Machine) tick() {
 	}
 }
 
-// campaignRetryTicks is for how many ticks a replica that was asked to stand does so again, while
-// nobody leads: the other replicas of a new range may not be there yet.
+// campaignRetryTicks is the number of ticks on which a requested campaign is retried while there is
+// no leader. The other replicas of a new range may not exist yet.
 const campaignRetryTicks = 20
 
-// campaign makes the replica stand for election now, unless a lease may be in the way.
+// campaign starts an election now, unless a vote lease is active.
 func (m *Machine) campaign() {
 	if m.voteLeaseActive() {
 		return
 	}
 	m.flush()
-	_ = m.node.Campaign() // refusals are no errors: another replica leads, or will
+	_ = m.node.Campaign() // a rejection is harmless: another replica leads or will lead
 	m.observe()
 }
 
-// Propose appends an entry to the leader's log and returns where it stands. It fails with
-// NotLeader, also while leadership is being handed over; then nothing was appended. The caller must
-// not change data any more. The data of a configuration entry is an replication.Change.
+// Propose appends an entry to the leader's log and returns its index and term. It fails with
+// NotLeader on a follower and during a leadership transfer. Nothing is appended on failure. The
+// caller must not modify data afterwards. The data of a configuration entry is an encoded
+// replication.Change.
 //
-// Proposals reach upstream together, before anything else does: each call there costs a
-// message to every follower.
+// Proposals are buffered and passed to upstream as one batch before any other input, because each
+// proposal call to upstream sends a message to every follower.
 func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0:
@@ -242,9 +248,10 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	case !m.status.IsLeader:
 		return base.LogMark{}, fault.NotLeaderOf(m.opts.Range, 0)
 	case m.status.Successor != 0:
-		return base.LogMark{}, fault.New(fault.NotLeader, "range %d is being handed over to another replica",
+		return base.LogMark{}, fault.New(fault.NotLeader,
+			"the leadership of range %d is being transferred to another replica",
 			m.opts.Range).
-			OnRange(m.opts.Range).WithRemedy("try again")
+			OnRange(m.opts.Range).WithRemedy("retry the request")
 	}
 	if t == base.EntryConfiguration {
 		s := &m.storage.members
@@ -266,7 +273,8 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	return base.LogMark{Index: m.status.LastIndex, Term: m.status.Term}, nil
 }
 
-// flush hands proposals to upstream. Every method that may change upstream's state calls it first.
+// flush passes the buffered proposals to upstream. Every method that may change upstream's state
+// must call it first.
 func (m *Machine) flush() {
 	if len(m.proposed) == 0 {
 		return
@@ -275,19 +283,20 @@ func (m *Machine) flush() {
 		Type: pb.MsgProp.Enum(), From: new(uint64(m.opts.Replica)), Entries: toPB(m.proposed),
 	})
 	if err != nil {
-		m.broken("a leader's proposals were refused: %v", err)
+		m.broken("the Raft library rejected the leader's proposals: %v", err)
 	}
 	clear(m.proposed)
 	m.proposed, m.proposedBytes = m.proposed[:0], 0
 }
 
-// declines says whether this replica would ignore the request to take leadership over.
+// declines reports whether this replica would ignore a request to take over leadership.
 func (m *Machine) declines() bool { return m.retired || m.withheld() }
 
-// Stop returns the memory of recent entries to the node's share. Don't use the machine any more.
+// Stop returns the entry cache's memory to the node's shared budget. The Machine must not be used
+// afterwards.
 func (m *Machine) Stop() { m.storage.recent.Forget() }
 
-// Status describes the machine and its group.
+// Status returns the state of the replica and its view of the Raft group.
 func (m *Machine) Status() replication.Status {
 	s := m.status
 	s.Epoch, s.Standing, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 && s.Leader == 0, m.notices.until
@@ -295,7 +304,7 @@ func (m *Machine) Status() replication.Status {
 	return s
 }
 
-// broken panics: the machine contradicts itself.
+// broken panics because an invariant is violated.
 func (m *Machine) broken(format string, v ...any) {
 	panic(fault.New(fault.Internal, "raft, replica %d: %s",
 		m.opts.Replica, fmt.Sprintf(format, v...)).OnRange(m.opts.Range))

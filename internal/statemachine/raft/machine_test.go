@@ -94,8 +94,7 @@ func TestNoProposalsDuringAHandover(t *testing.T) {
 	}
 }
 
-// A state machine that stands still gets no more than a bounded amount of entries, and all the
-// others once it goes on.
+// A stalled state machine is given a bounded amount of entries, and the rest once it resumes.
 func TestApplyingLater(t *testing.T) {
 	c := newCluster(t, 1, 1)
 	c.options = func(o *Options) { o.MaxMessageBytes = 1000 }
@@ -150,7 +149,7 @@ func TestSnapshot(t *testing.T) {
 	c.converged()
 }
 
-// TestEarlyAndLate checks what may leave before the save, and MustSync.
+// TestEarlyAndLate checks which messages may be sent before the save, and when MustSync is set.
 func TestEarlyAndLate(t *testing.T) {
 	c := quiet(t, 3)
 	c.latency = func() time.Duration { return -1 }
@@ -302,8 +301,8 @@ func TestOptions(t *testing.T) {
 	}
 }
 
-// TestAnyMessage steps messages, sound, mutated and random, and carries out what the
-// machines want done. None may panic.
+// TestAnyMessage steps valid, mutated and random messages, and processes the resulting Readys. No
+// Machine may panic.
 func TestAnyMessage(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		c := newCluster(t, 3, 3).startAll()
@@ -461,8 +460,8 @@ func benchRound(b *testing.B, c *cluster) {
 	}
 }
 
-// TestInvalidMessagesAreRejected checks that what no sound replica sends is refused with an error
-// and leaves the machine as it was.
+// TestInvalidMessagesAreRejected checks that messages that a correct replica would never send
+// return an error and leave the Machine unchanged.
 func TestInvalidMessagesAreRejected(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -568,8 +567,8 @@ func TestInvalidMessagesAreRejected(t *testing.T) {
 	}
 }
 
-// TestForgottenAcknowledgement checks that a replica whose leader counts on what it does not
-// hold ends with an error of damage: no message would ever bring it further.
+// TestForgottenAcknowledgement checks that a replica that has lost acknowledged entries panics with
+// a corruption error, because no message would ever repair its log.
 func TestForgottenAcknowledgement(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -584,7 +583,7 @@ func TestForgottenAcknowledgement(t *testing.T) {
 	defer func() {
 		f, ok := recover().(*fault.Error)
 		if !ok || f.Kind != fault.Corrupt || f.Range != testRange ||
-			!strings.Contains(f.Text, "the log's end is lost") {
+			!strings.Contains(f.Text, "acknowledged entries have been lost") {
 			t.Errorf("it panics with %v", f)
 		}
 	}()
@@ -593,7 +592,7 @@ func TestForgottenAcknowledgement(t *testing.T) {
 	t.Errorf("it goes on: %v", err)
 }
 
-// TestBrokenInvariant checks that upstream's panics stay panics that say where.
+// TestBrokenInvariant checks that upstream's panics remain panics, and name where they happened.
 func TestBrokenInvariant(t *testing.T) {
 	defer func() {
 		err, ok := recover().(*fault.Error)
@@ -604,7 +603,8 @@ func TestBrokenInvariant(t *testing.T) {
 	(&logger{rangeID: testRange, replica: 1}).Panicf("entry %d", 7)
 }
 
-// TestHeartbeatAfterTruncation has a heartbeat commit what an append of the same turn cut off.
+// TestHeartbeatAfterTruncation sends a heartbeat whose commit index covers entries that an append
+// in the same worker iteration truncated.
 func TestHeartbeatAfterTruncation(t *testing.T) {
 	c := quiet(t, 3)
 	p, m := c.peer(2), c.peer(2).machine

@@ -9,21 +9,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Changes of members. A change is an entry of the log, and a replica follows it from when it has
-// applied the entry. replication.Configuration.After says which changes there are and when one is
-// void; the state machine asks it too, so both agree.
+// Membership changes. A change is a log entry, and takes effect on a replica when that replica
+// applies it. replication.Configuration.After defines which changes are valid and which are
+// ignored. The range's state machine calls the same function, so the two always agree.
 
-// members is a replica's configuration, with the changes that are under way.
+// members is a replica's current configuration, together with the membership changes in progress.
 type members struct {
 	replication.Configuration
-	changed   uint64       // where this term's latest change stands, at the leader
-	committed []base.Entry // changes that are not applied yet
-	// unknownSender is the last sender that is no member as far as this replica knows. It may be a new
-	// one.
+	changed   uint64       // on the leader, the log index of the latest change in this term
+	committed []base.Entry // changes that are committed but not applied yet
+	// unknownSender is the most recent sender that is not in the configuration. It may be a new
+	// member, so its node is remembered for responses.
 	unknownSender base.ReplicaDescriptor
 }
 
-// nodeOf returns the node of a replica; 0 if it is unknown.
+// nodeOf returns the node of a replica, or 0 if it is unknown.
 func (s *members) nodeOf(id base.ReplicaID) base.NodeID {
 	if node := s.NodeOf(id); node != 0 || id != s.unknownSender.Replica {
 		return node
@@ -31,15 +31,15 @@ func (s *members) nodeOf(id base.ReplicaID) base.NodeID {
 	return s.unknownSender.Node
 }
 
-// stays says whether a replica votes once the changes under way are done.
+// stays reports whether a replica will be a voter once the change in progress has completed.
 func (s *members) stays(id base.ReplicaID) bool {
 	r, _ := s.Member(id)
 	return r.Role.Stays()
 }
 
-// check refuses a change that would be void, or that a leader must not make. There is one at a
-// time, so everything up to idle must be applied: the change before, and all that earlier leaders
-// may have left.
+// check rejects a membership change that is invalid or that the leader must not propose now. Only
+// one change may be in progress, so the log must be applied up to idle, which covers the previous
+// change and all entries of earlier leaders.
 func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64) *fault.Error {
 	var change replication.Change
 	err := change.Decode(data)
@@ -47,18 +47,21 @@ func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64
 	case err != nil:
 		return fault.As(err)
 	case applied < idle:
-		return fault.New(fault.Busy, "its members are being changed").WithRemedy("try again")
+		return fault.New(fault.Busy, "another membership change of the range is in progress").
+			WithRemedy("retry when that change has finished")
 	case s.Joint() && !s.stays(leader):
-		// The others may lack the end of this replica's log. Once it has left the group, they would
-		// need its vote and not get it.
-		return fault.New(fault.Busy, "replica %d leaves the group, and must hand over before", leader)
+		// The other replicas may lack the end of the leader's log. If it left the Raft group now,
+		// they could need its vote and never get it.
+		return fault.New(fault.Busy, "replica %d must transfer leadership before it leaves the Raft group", leader)
 	case !ok:
-		return fault.New(fault.Invalid, "members %v cannot follow %v at epoch %d", change.Members, s.Members, s.Epoch)
+		return fault.New(fault.Invalid, "invalid membership change to %v from %v at epoch %d",
+			change.Members, s.Members, s.Epoch)
 	}
 	return nil
 }
 
-// note notes the changes among committed entries, and says whether there are any.
+// note remembers the membership changes among committed entries, and reports whether there were
+// any.
 func (s *members) note(committed []base.Entry) bool {
 	before := len(s.committed)
 	for i := range committed {
@@ -69,9 +72,9 @@ func (s *members) note(committed []base.Entry) bool {
 	return len(s.committed) > before
 }
 
-// persistCommit has the commit index saved, because a change of members was committed. Replicas that
-// left the group may soon be gone for good, and with them the votes that a restarted replica would
-// need if it knew only the members before.
+// persistCommit makes out sync the commit index, because a membership change was committed. Removed
+// replicas may be destroyed soon. A replica that restarted with only the old configuration could
+// then wait forever for their votes.
 func (m *Machine) persistCommit(out *replication.Ready) {
 	if out.HardState.Term == 0 {
 		out.HardState = replication.HardState{Term: m.status.Term, Commit: m.status.Commit, Body: m.ballot.body}
@@ -82,7 +85,7 @@ func (m *Machine) persistCommit(out *replication.Ready) {
 	}
 }
 
-// install follows the changes of members that are applied now.
+// install applies to upstream the committed membership changes up to the applied index.
 func (m *Machine) install(applied uint64) {
 	for s := &m.storage.members; len(s.committed) > 0 &&
 		s.committed[0].Index <= applied; s.committed = s.committed[1:] {
@@ -99,11 +102,11 @@ func (m *Machine) install(applied uint64) {
 	}
 }
 
-// confChange returns a change in upstream's words.
+// confChange converts the difference between two configurations to upstream's format.
 func confChange(from, to replication.Configuration) *pb.ConfChangeV2 {
 	cc := &pb.ConfChangeV2{}
 	if from.Joint() {
-		return cc // which leaves the joint configuration
+		return cc // an empty change leaves the joint configuration
 	}
 	add := func(t pb.ConfChangeType, id base.ReplicaID) {
 		cc.Changes = append(cc.Changes, &pb.ConfChangeSingle{Type: t.Enum(), NodeId: new(uint64(id))})
@@ -131,7 +134,7 @@ func confChange(from, to replication.Configuration) *pb.ConfChangeV2 {
 	return cc
 }
 
-// confState returns a configuration in upstream's words.
+// confState converts a configuration to upstream's format.
 func confState(c replication.Configuration) *pb.ConfState {
 	cs := &pb.ConfState{AutoLeave: new(false)}
 	joint := c.Joint()
@@ -154,18 +157,18 @@ func confState(c replication.Configuration) *pb.ConfState {
 	return cs
 }
 
-// Upstream reads the data of an entry that changes members when a leader appends it, as one of its
-// own messages. So the data goes into a field of such a message.
+// When a leader appends a configuration entry, upstream parses its data as a ConfChangeV2 protobuf.
+// Almanac's own encoding is therefore wrapped in that message's context field.
 
-const contextField = 3<<3 | 2 // of a ConfChangeV2
+const contextField = 3<<3 | 2 // protobuf tag of ConfChangeV2.context: field 3, length-delimited
 
 func wrapChange(data []byte) []byte { return codec.AppendBytes([]byte{contextField}, data) }
 
-// decodeWrapped returns the data that wrapChange got; nil for any other bytes.
+// decodeWrapped reverses wrapChange. It returns nil if b is malformed.
 func decodeWrapped(b []byte) []byte {
 	r := codec.NewReader(b)
 	field, data := r.Byte(), r.Bytes()
-	if field != contextField || r.End("a change of members") != nil {
+	if field != contextField || r.End("a membership change") != nil {
 		return nil
 	}
 	return data

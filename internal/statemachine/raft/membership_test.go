@@ -97,7 +97,7 @@ func (c *cluster) anyMembers(p *peer) []base.ReplicaDescriptor {
 	return with(p, roles)
 }
 
-// A replica is replaced without a moment in which fewer replicas than before hold the log.
+// While a replica is replaced, the number of replicas that hold the log never drops.
 func TestReplaceAReplica(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -155,8 +155,8 @@ func TestReplaceAReplica(t *testing.T) {
 	}
 }
 
-// Once a replica has left the group, it may be destroyed. The others must not need its vote,
-// although they restart with an old state.
+// A removed replica may be destroyed. The others must not need its vote, even if they restart from
+// an old state.
 func TestRestartAfterMembersAreGone(t *testing.T) {
 	c := quiet(t, 2)
 	l := c.elect(1)
@@ -181,8 +181,8 @@ func TestRestartAfterMembersAreGone(t *testing.T) {
 	}
 }
 
-// A majority of the new voters is no lease: replicas that know only the old ones may elect another
-// leader.
+// A quorum of only the new voters gives no lease, because replicas that know only the old voters
+// may elect another leader.
 func TestLeaseNeedsOldAndNewVoters(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
@@ -222,8 +222,8 @@ func ids(list []base.ReplicaDescriptor) (ids []base.ReplicaID) {
 	return ids
 }
 
-// A group of one gets two more voters. The first one may have to forget at a restart that it needed
-// nobody: its log says so, also if its state is older.
+// A sole voter gains two more voters. After a restart it must observe the voting delay, because its
+// log shows the new voters even if its applied state does not.
 func TestFormerSoleVoterKeepsVoteLeaseAfterRestart(t *testing.T) {
 	c := quiet(t, 1)
 	l := c.elect(1)
@@ -255,8 +255,8 @@ func TestFormerSoleVoterKeepsVoteLeaseAfterRestart(t *testing.T) {
 
 var memberSeeds = flag.Int("memberseeds", 30, "how many random schedules change members")
 
-// Members change in random order while messages get lost. A leader that leaves must not take the
-// end of the log with it: the others need its vote to go on.
+// Membership changes at random while messages are lost. A departing leader must not be the only
+// holder of the end of the log, or the others would need its vote.
 func TestRandomMembers(t *testing.T) {
 	seeds := *memberSeeds
 	epochs, replicas := 0, 0

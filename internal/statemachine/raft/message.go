@@ -10,25 +10,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// body is raft's own part of a message.
+// body is the Raft-specific part of a replication.Message.
 type body struct {
 	kind pb.MessageType
 	term uint64
-	// commit is the sender's commit index, as far as the receiver holds the log.
+	// commit is the sender's commit index, capped at the part of the log that the receiver has.
 	commit uint64
-	hint   uint64 // in a refusal of an append: up to where the logs may be equal
-	// round is the sender's monotonic send time on a leader's messages (appends,
-	// heartbeats). In the answers it is the highest round that the sender has handled in the
-	// term. 0 means none. Leases are counted from it.
+	hint   uint64 // in a rejection of an append, the highest index at which the logs may match
+	// round is the leader's monotonic send time in an append or heartbeat. In a response, it is the
+	// latest round that the sender has handled in the term. 0 means none. Leader leases are
+	// measured from it.
 	round    clock.Mono
 	reject   bool
-	transfer bool // this vote is asked for because a leader wished it
-	// declines says, in an answer to a leader, that the sender would not take leadership over
-	// now: it restarted a moment ago, or its node stops.
+	transfer bool // the vote request is part of a leadership transfer
+	// declines is set in a response to the leader if the sender would not accept leadership now,
+	// because it has just restarted or its node is shutting down.
 	declines bool
 }
 
-// Flags of an encoded body. On the wire; never renumber.
+// Flags of an encoded body. The values are sent on the wire; never renumber them.
 const (
 	isReject = 1 << iota
 	isTransfer
@@ -57,14 +57,14 @@ func (b *body) append(to []byte) []byte {
 	return to
 }
 
-// decode reads an encoding by append; it returns false for any other bytes.
+// decode parses the output of append. It returns false if the input is malformed.
 func (b *body) decode(from []byte) bool {
 	r := codec.NewReader(from)
 	b.kind = pb.MessageType(r.Byte())
 	flags := r.Byte()
 	b.reject, b.transfer, b.declines = flags&isReject != 0, flags&isTransfer != 0, flags&isDeclining != 0
 	b.term, b.commit, b.hint, b.round = r.Uvarint(), r.Uvarint(), r.Uvarint(), clock.Mono(r.Uvarint())
-	return flags <= knownFlags && r.End("a message of raft") == nil
+	return flags <= knownFlags && r.End("a Raft message") == nil
 }
 
 // received is a message whose body is decoded.

@@ -72,8 +72,8 @@ func TestBody(t *testing.T) {
 	})
 }
 
-// Bodies come from other nodes, votes from the disk: no bytes may do harm, and what parses is
-// written as it was read.
+// Bodies come from other nodes and votes from disk, so no input may cause a panic, and every input
+// that parses must round-trip.
 func FuzzDecode(f *testing.F) {
 	f.Add((&body{kind: pb.MsgApp, term: 7, commit: 1 << 20, round: 1 << 50, declines: true}).append(nil))
 	f.Add([]byte(encodeVote(300)))
@@ -94,7 +94,8 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-// Bodies of one turn must not show through one another: messages leave later.
+// Bodies encoded in one worker iteration must not overwrite each other, because the messages are
+// sent later.
 func TestMessageBodiesAreNotOverwritten(t *testing.T) {
 	var e replication.Bodies
 	var all [][]byte
@@ -123,8 +124,8 @@ func TestVote(t *testing.T) {
 	}
 }
 
-// A replica hears members that learned of a change of members later or earlier than it did, and
-// members that it does not know yet. It does not hear former ones.
+// A replica accepts messages from members in an older or newer epoch, and from members that it does
+// not know yet. It rejects those of removed members.
 func TestMessagesOfAnotherEpoch(t *testing.T) {
 	c := quiet(t, 3)
 	p, m := c.peer(2), c.peer(2).machine

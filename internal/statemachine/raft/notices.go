@@ -11,25 +11,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// maxNoticeDelay is how long a leader may keep to itself that more is committed.
+// maxNoticeDelay is the longest time for which a leader delays a commit notice.
 const maxNoticeDelay = 10 * time.Millisecond
 
-// notices are a leader's messages that say nothing but that more is committed. Mostly the next
-// entries follow soon and say so too. So a notice waits a moment for them, unless somebody waits
-// for the followers to apply. That spares a busy range half of its messages, and followers apply
-// more entries at once.
+// notices delays commit notices, which are empty appends that only advance a follower's commit
+// index. The next entries usually follow soon and carry the commit index anyway, so a notice waits
+// briefly for them, unless a request is waiting for the followers to apply. This halves the
+// messages of a busy range, and followers apply larger batches.
 type notices struct {
-	to      map[uint64]*notice // for each follower
-	until   clock.Mono         // when those that are held must leave; 0: none is held
-	awaited uint64             // somebody waits for the followers to apply up to this index
+	to      map[uint64]*notice // by follower ID
+	until   clock.Mono         // when the delayed notices must be sent; 0 if there are none
+	awaited uint64             // a request is waiting for the followers to apply up to this index
 }
 
 type notice struct {
-	sentCommit uint64      // the commit index that the follower was told last
-	held       *pb.Message // nil: none
+	sentCommit uint64      // the commit index last sent to the follower
+	held       *pb.Message // the delayed notice; nil if there is none
 }
 
-// hold says whether a message to a follower stays here for now.
+// hold delays msg if it is a commit notice that can wait, and reports whether it did.
 func (n *notices) hold(now clock.Mono, msg *pb.Message) bool {
 	if msg.GetType() != pb.MsgApp {
 		return false
@@ -42,7 +42,7 @@ func (n *notices) hold(now clock.Mono, msg *pb.Message) bool {
 		}
 		n.to[msg.GetTo()] = f
 	}
-	f.held = nil // this one says as much
+	f.held = nil // msg supersedes any delayed notice
 	if len(msg.Entries) > 0 || msg.GetCommit() <= f.sentCommit || f.sentCommit < n.awaited {
 		f.sentCommit = max(f.sentCommit, msg.GetCommit())
 		return false
@@ -55,7 +55,7 @@ func (n *notices) hold(now clock.Mono, msg *pb.Message) bool {
 
 func (n *notices) due(now clock.Mono) bool { return n.until != 0 && n.until <= now }
 
-// release returns the notices that were held for long enough.
+// release returns the delayed notices once they are due.
 func (n *notices) release(now clock.Mono) (out []*pb.Message) {
 	if !n.due(now) {
 		return nil
@@ -70,7 +70,8 @@ func (n *notices) release(now clock.Mono) (out []*pb.Message) {
 	return out
 }
 
-// await makes the followers hear at once what is committed up to an index, now and once more is.
+// await makes the delayed notices due now, and disables the delay until followers have been sent a
+// commit index of at least a.Index.
 func (n *notices) await(now clock.Mono, a replication.Awaited) {
 	if n.awaited = max(n.awaited, a.Index); n.until != 0 {
 		n.until = now

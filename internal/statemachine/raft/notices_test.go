@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Followers hear that an entry is committed with the next one, or a moment later, or at once if
-// somebody waits for them.
+// Followers learn of a commit with the next append, after a short delay, or immediately if a
+// request is waiting for them.
 func TestFollowersAreNotifiedOfCommits(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)

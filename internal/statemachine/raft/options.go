@@ -14,27 +14,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Options say which replica a machine is for, where it left off and how it behaves.
+// Options holds a replica's identity, persisted state and limits.
 //
-// A restarted replica may have promised or voted in its earlier life: it gives no vote and does
-// not campaign for one lease from the start of the process on, unless it is the sole voter.
+// A restarted replica may have granted a vote lease before the restart. It therefore neither votes
+// nor campaigns until one vote lease after the start of the process, unless it is the sole voter.
 type Options struct {
 	replication.Start
 
 	HeartbeatTicks int              // ticks between a leader's heartbeats; 0 means 3
-	Cache          entrycache.Share // memory for the recent entries of all ranges; nil: no limit
-	CacheBytes     int              // recent entries of this range kept in memory; 0 means 1 MiB
+	Cache          entrycache.Share // memory budget shared by the entry caches of all ranges; nil means unlimited
+	CacheBytes     int              // limit on this range's entry cache; 0 means 1 MiB
 
-	MaxMessageBytes     int // entries in one message or one Ready; 0 means 1 MiB
-	MaxInflightMessages int // appends on their way to one follower; 0 means 256
-	MaxInflightBytes    int // the same in bytes; 0 means 16 MiB
+	MaxMessageBytes     int // limit on the entries in one message or one Ready; 0 means 1 MiB
+	MaxInflightMessages int // limit on unacknowledged appends to one follower; 0 means 256
+	MaxInflightBytes    int // limit on unacknowledged bytes to one follower; 0 means 16 MiB
 
-	Logger *slog.Logger // nil means silence
+	Logger *slog.Logger // nil disables logging
 }
 
 const limit = replication.Limit
 
-// Validate fills in defaults and refuses options that can't work.
+// Validate fills in defaults and returns an error if the options are invalid.
 func (o *Options) Validate() error {
 	for _, d := range []struct {
 		field *int
@@ -50,24 +50,25 @@ func (o *Options) Validate() error {
 			*d.field = d.value
 		}
 		if *d.field < 0 {
-			return o.invalid("a limit is negative")
+			return o.invalid("limits must not be negative")
 		}
 	}
 	switch {
 	case o.Range == 0:
-		return o.invalid("no range")
+		return o.invalid("Range must be set")
 	case !validReplica(o.Replica):
-		return o.invalid("replica id %d is out of bounds", o.Replica)
+		return o.invalid("replica ID %d is out of bounds", o.Replica)
 	case o.Log == nil:
-		return o.invalid("no log")
+		return o.invalid("Log must be set")
 	case o.Tick <= 0:
-		return o.invalid("tick %v is not positive", o.Tick)
+		return o.invalid("Tick must be positive, got %v", o.Tick)
 	case o.HeartbeatTicks < 1 || o.ElectionTicks <= o.HeartbeatTicks || o.ElectionTicks < 3:
-		return o.invalid("election timeout of %d ticks with a heartbeat every %d", o.ElectionTicks, o.HeartbeatTicks)
+		return o.invalid("ElectionTicks (%d) must be at least 3 and greater than HeartbeatTicks (%d)",
+			o.ElectionTicks, o.HeartbeatTicks)
 	case o.ElectionTicks > math.MaxInt32 || o.Tick > time.Hour:
-		return o.invalid("election timeout of %d ticks of %v", o.ElectionTicks, o.Tick)
+		return o.invalid("an election timeout of %d ticks of %v is too long", o.ElectionTicks, o.Tick)
 	case o.MaxInflightBytes < o.MaxMessageBytes:
-		return o.invalid("inflight bytes below the size of a message")
+		return o.invalid("MaxInflightBytes must be at least MaxMessageBytes")
 	}
 	if err := checkConfiguration(o.Config); err != nil {
 		return err.OnRange(o.Range)
@@ -89,8 +90,8 @@ func validReplica(id base.ReplicaID) bool {
 	return uint64(id) != etcdraft.None && uint64(id) < limit
 }
 
-// checkConfiguration refuses a configuration that names an impossible replica, names one twice, or
-// has no voters. An empty configuration is valid: it belongs to a replica that awaits a snapshot.
+// checkConfiguration rejects a configuration that has an invalid or duplicate replica, or has no
+// voters. An empty configuration is valid: it belongs to a replica that is waiting for a snapshot.
 func checkConfiguration(c replication.Configuration) *fault.Error {
 	voters := 0
 	for i, member := range c.Members {
@@ -98,14 +99,15 @@ func checkConfiguration(c replication.Configuration) *fault.Error {
 			return m.Replica == member.Replica
 		})
 		if known || !validReplica(member.Replica) || member.Role == 0 || member.Role > base.RoleDemoting {
-			return fault.New(fault.Invalid, "configuration with members %v", c.Members)
+			return fault.New(fault.Invalid,
+				"Raft members %v contain a duplicate replica, an invalid ID or an invalid role", c.Members)
 		}
 		if member.Role.Stays() {
 			voters++
 		}
 	}
 	if voters == 0 && len(c.Members) > 0 {
-		return fault.New(fault.Invalid, "configuration without a voter: %v", c.Members)
+		return fault.New(fault.Invalid, "a Raft configuration must have a voter, but the members are %v", c.Members)
 	}
 	return nil
 }

@@ -12,21 +12,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// save is the data that a Ready asked to save, and the messages that upstream gets after that.
+// save is the data that a Ready asked the host to persist, and the messages to deliver to upstream
+// once it is durable.
 type save struct {
 	entries  []*pb.Entry
 	snapshot *replication.SnapshotMeta
 	then     []*pb.Message
 }
 
-// applying is the committed entries of a Ready that the state machine may not hold yet.
+// applying is a batch of committed entries that the host has not finished applying.
 type applying struct {
-	last uint64      // the index of the last one
-	then *pb.Message // for upstream, once they are applied
+	last uint64      // the index of the batch's last entry
+	then *pb.Message // the message to deliver to upstream once the batch is applied
 }
 
-// Ready returns the work that the machine has for its host; false if there is none. The caller must
-// not change it. A leader's appends and heartbeats in it count as sent at now.
+// Ready returns the pending work for the host, or false if there is none. The caller must not
+// modify the result. For the leader lease, the appends and heartbeats in it count as sent at now.
 func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.at(now)
 	if !m.status.Pending {
@@ -47,7 +48,8 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	}
 	if !etcdraft.IsEmptySnap(rd.Snapshot) {
 		if out.Snapshot = m.offers.taken(rd.Snapshot); out.Snapshot == nil {
-			m.broken("took a snapshot at index %d that no replica sent", rd.Snapshot.GetMetadata().GetIndex())
+			m.broken("the Raft library accepted a snapshot at index %d that was never received",
+				rd.Snapshot.GetMetadata().GetIndex())
 		}
 		out.MustSync = true
 		m.storage.members.Configuration = out.Snapshot.Config
@@ -64,7 +66,7 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	return out, true
 }
 
-// ballot is the vote as a hard state holds it; empty before the first Ready with one.
+// ballot caches the current vote and its encoding as a hard state Body.
 type ballot struct {
 	vote uint64
 	body string
@@ -78,10 +80,11 @@ func (b *ballot) hardState(hs *pb.HardState) replication.HardState {
 	return replication.HardState{Term: hs.GetTerm(), Commit: hs.GetCommit(), Body: b.body}
 }
 
-// offers describe the snapshots that have come since the last Ready.
+// offers holds the metadata of the snapshots received since the last Ready.
 type offers []*replication.SnapshotMeta
 
-// taken returns the description of the snapshot that upstream took; nil if there is none.
+// taken returns the metadata of the snapshot that upstream accepted, or nil if it is not among the
+// offers.
 func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
 	i := slices.IndexFunc(o, func(meta *replication.SnapshotMeta) bool {
 		return meta.Mark == base.LogMark{Index: s.GetMetadata().GetIndex(), Term: s.GetMetadata().GetTerm()}
@@ -92,7 +95,7 @@ func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
 	return o[i]
 }
 
-// end notes where the log ends, which upstream shows only in a Ready.
+// end records the last index and term of the log, which upstream exposes only through a Ready.
 func (m *Machine) end(rd *replication.Ready) {
 	end := base.LogMark{Index: m.status.LastIndex, Term: m.status.LastTerm}
 	if rd.Snapshot != nil {
@@ -102,16 +105,16 @@ func (m *Machine) end(rd *replication.Ready) {
 		end = base.LogMark{Index: rd.Entries[n-1].Index, Term: rd.Entries[n-1].Term}
 	}
 	if m.status.IsLeader && (end.Index != m.status.LastIndex || end.Term != m.status.LastTerm) {
-		m.broken("the log ends at %d in term %d, but proposals were told %d in term %d",
+		m.broken("the log ends at %d in term %d, but Propose returned index %d in term %d",
 			end.Index, end.Term, m.status.LastIndex, m.status.LastTerm)
 	}
 	m.status.LastIndex, m.status.LastTerm = end.Index, end.Term
 	m.logEnd = logEnd{end.Index, end.Index}
 }
 
-// messages sorts upstream's messages into those that may leave before the save and those that
-// must not. Some are to upstream itself: the machine hands them back once the host has saved or
-// applied.
+// messages divides upstream's messages into those that may be sent before the save (Early) and
+// those that must wait for it (Late). Messages that upstream addresses to itself are kept, and
+// delivered once the host has saved or applied the entries.
 func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 	if n := len(rd.Messages); n > 0 {
 		out.Early = make([]replication.Outgoing, 0, n)
@@ -131,17 +134,18 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 	}
 }
 
-// release sends the notices that need not wait any longer.
+// release adds the commit notices that are due to out.
 func (m *Machine) release(out *replication.Ready) {
 	for _, msg := range m.notices.release(m.now) {
-		// it may have left the group meanwhile
+		// The follower may have been removed while the notice was delayed.
 		if _, member := m.storage.members.Member(base.ReplicaID(msg.GetTo())); member {
 			out.Early = append(out.Early, m.message(msg))
 		}
 	}
 }
 
-// saving notes a save, unless no message waits for it and nothing but the commit index changed.
+// saving registers the save requested by msg. The save is skipped if only the commit index changed
+// and no message depends on it.
 func (m *Machine) saving(msg *pb.Message, rd *etcdraft.Ready, out *replication.Ready) {
 	s := save{entries: rd.Entries, snapshot: out.Snapshot}
 	for _, r := range msg.GetResponses() {
@@ -170,7 +174,7 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 	var snapshot *replication.SnapshotMeta
 	switch own.kind {
 	case pb.MsgApp, pb.MsgHeartbeat:
-		// A message that was queued in an earlier term proves nothing about this one.
+		// A message queued in an earlier term must not count toward this term's lease.
 		if current && m.status.IsLeader {
 			m.rounds.sent = max(m.rounds.sent, m.now)
 			own.round = m.now
@@ -181,8 +185,8 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 			own.declines = m.declines()
 		}
 	case pb.MsgSnap:
-		// The host streams the state as of this Ready. More may be applied now than when
-		// upstream asked.
+		// The host streams the state as of this Ready, which may be newer than when upstream
+		// requested the snapshot.
 		snapshot = &replication.SnapshotMeta{Mark: m.storage.applied, Config: m.storage.members.Configuration}
 	}
 	return replication.Outgoing{Node: m.storage.members.nodeOf(to), Message: replication.Message{
@@ -195,10 +199,10 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 	}}
 }
 
-// Saved says that the oldest save under way is durable.
+// Saved notifies the Machine that the oldest in-flight save is durable.
 func (m *Machine) Saved(now clock.Mono) {
 	if len(m.saves) == 0 {
-		m.broken("told of a save that was not asked for")
+		m.broken("Saved was called with no save in flight")
 	}
 	m.at(now)
 	m.flush()
@@ -206,17 +210,17 @@ func (m *Machine) Saved(now clock.Mono) {
 	m.saves = slices.Delete(m.saves, 0, 1)
 	if s.snapshot != nil {
 		m.storage.recent.Forget()
-		m.Applied(s.snapshot.Mark) // it stands for entries that were not applied yet
+		m.Applied(s.snapshot.Mark) // the snapshot supersedes entries that were not applied yet
 	}
 	m.storage.saved(s.entries)
 	for _, msg := range s.then {
-		// Upstream drops messages of a term that is over.
+		// The error can be ignored: upstream drops messages from an earlier term.
 		_ = m.node.Step(msg)
 	}
 	m.observe()
 }
 
-// Applied says that the state machine holds everything up to mark.
+// Applied notifies the Machine that the range's state machine has applied the log up to mark.
 func (m *Machine) Applied(mark base.LogMark) {
 	m.flush()
 	m.storage.applied = mark

@@ -183,9 +183,9 @@ func TestRandomSchedules(t *testing.T) {
 	}
 }
 
-// TestPlantedBugs shows that the schedules find what the rules prevent. The rule for
-// restarts and the promise have scripts of their own: their violations are rarer. The search begins
-// with a seed that has found the bug before.
+// TestPlantedBugs checks that the random schedules detect each injected bug. Violations of the vote
+// lease and of the voting delay after a restart are rarer, so they have scripted tests instead. The
+// search starts with a seed that is known to detect the bug.
 func TestPlantedBugs(t *testing.T) {
 	for name, bug := range map[string]struct {
 		seed  int

@@ -13,17 +13,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// transferContext marks votes asked for at a leader's wish; upstream's word.
+// transferContext is the context with which upstream marks vote requests for a leadership transfer.
 const transferContext = "CampaignTransfer"
 
-// Step takes in a message from another replica. The error says why a message can't have
-// come from a sound one; the machine is then unchanged. Step drops a message without an error if
-// the message is only late, or if a promise forbids to act on it.
+// Step handles a message from another replica. It returns an error if the message could not have
+// come from a correct replica, and the Machine is unchanged in that case. Messages that are merely
+// stale, or that a vote lease forbids acting on, are dropped without an error.
 func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	m.at(now)
 	got := received{Message: &msg}
 	if msg.Protocol != base.ProtocolRaft || !got.decode(msg.Body) {
-		return got.errInvalid(fault.Invalid, "is none of raft's")
+		return got.errInvalid(fault.Invalid, "is not a valid Raft message")
 	}
 	if err := m.check(&got); err != nil {
 		return err
@@ -40,20 +40,20 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 		m.yield(msg.From)
 	}
 	in := m.incoming(&got)
-	// it left the group
+	// ErrStepPeerNotFound only means that the sender has left the Raft group.
 	if err := m.node.Step(&in.message); err != nil && !errors.Is(err, etcdraft.ErrStepPeerNotFound) {
 		return got.errInvalid(fault.Invalid, err.Error())
 	}
 	m.observe()
-	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term { // it does not stand yet
+	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term { // upstream has not started the campaign yet
 		m.timeoutNow = &in.message
 	}
 	m.afterStep(&got)
 	return nil
 }
 
-// mustIgnore says whether a message would make this replica help someone to lead while
-// it is bound not to.
+// mustIgnore reports whether handling a message would violate a vote lease, or would make this
+// replica take over leadership while it declines to.
 func (m *Machine) mustIgnore(msg *received) bool {
 	switch msg.kind {
 	case pb.MsgVote:
@@ -68,7 +68,8 @@ func (m *Machine) mustIgnore(msg *received) bool {
 	return false
 }
 
-// afterStep counts rounds: those handled here for a leader, those echoed to this one.
+// afterStep does the lease accounting for a handled message. A follower records the leader's round
+// and renews its vote lease, and a leader records the follower's echo.
 func (m *Machine) afterStep(msg *received) {
 	if msg.term != m.status.Term {
 		return
@@ -78,11 +79,11 @@ func (m *Machine) afterStep(msg *received) {
 		if m.status.Leader == msg.From && msg.round > 0 {
 			m.rounds.handled = max(m.rounds.handled, msg.round)
 			m.voteLease.until = m.now.Add(m.voteLease.length)
-			m.succession = succession{} // it lives, or another one leads
+			m.succession = succession{} // the leader is alive, or a new one has been elected
 			m.deferredTicks = 0
 		}
 	case pb.MsgAppResp, pb.MsgHeartbeatResp:
-		// A refused append was handled too.
+		// A follower grants a vote lease even when it rejects the append.
 		if m.status.IsLeader {
 			m.rounds.echo(msg.From, msg.round)
 			m.rounds.setDeclined(msg.From, msg.declines)
@@ -90,7 +91,7 @@ func (m *Machine) afterStep(msg *received) {
 	}
 }
 
-// check refuses messages that no sound replica would send, so that upstream never sees them.
+// check rejects messages that a correct replica would never send, so that upstream never sees them.
 func (m *Machine) check(msg *received) error {
 	switch {
 	case msg.Range != m.opts.Range:
@@ -98,16 +99,17 @@ func (m *Machine) check(msg *received) error {
 	case msg.To != m.opts.Replica:
 		return msg.errInvalid(fault.Invalid, "is for another replica")
 	case !validReplica(msg.From) || msg.From == m.opts.Replica:
-		return msg.errInvalid(fault.Invalid, "has no sound sender")
+		return msg.errInvalid(fault.Invalid, "has an invalid sender")
 	case msg.Epoch < m.storage.members.Epoch && m.storage.members.NodeOf(msg.From) == 0:
-		// Members learn of a change at different times, and must reach each other meanwhile.
+		// Only removed members are rejected. Current members learn of a change at different times,
+		// and must be able to communicate across epochs.
 		return msg.errInvalid(fault.Invalid, "comes from a former member")
 	case msg.term == 0 || msg.term >= limit || msg.Prev.Term > msg.term && msg.kind != pb.MsgAppResp ||
 		msg.Prev.Term >= limit || msg.Prev.Index >= limit || msg.hint >= limit || msg.commit >= limit || msg.round < 0:
 		return msg.errInvalid(fault.Corrupt, "has a number out of bounds")
 	}
 	if len(msg.Entries) > 0 && msg.kind != pb.MsgApp || msg.Snapshot != nil && msg.kind != pb.MsgSnap {
-		return msg.errInvalid(fault.Corrupt, "carries what its type does not")
+		return msg.errInvalid(fault.Corrupt, "has a payload that does not match its type")
 	}
 	switch msg.kind {
 	case pb.MsgApp, pb.MsgHeartbeat, pb.MsgSnap:
@@ -115,7 +117,7 @@ func (m *Machine) check(msg *received) error {
 	case pb.MsgAppResp:
 		if m.status.IsLeader && msg.term == m.status.Term &&
 			(msg.Prev.Index > m.status.LastIndex || msg.reject && msg.hint > msg.Prev.Index) {
-			return msg.errInvalid(fault.Corrupt, "acknowledges what was never sent")
+			return msg.errInvalid(fault.Corrupt, "acknowledges entries that were never sent")
 		}
 		fallthrough
 	case pb.MsgHeartbeatResp:
@@ -132,13 +134,14 @@ func (m *Machine) check(msg *received) error {
 // checkLeader checks messages that only a leader sends.
 func (m *Machine) checkLeader(msg *received) error {
 	if msg.term == m.status.Term && m.status.Leader != 0 && m.status.Leader != msg.From {
-		return msg.errInvalid(fault.Corrupt, "comes from a second leader of its term")
+		return msg.errInvalid(fault.Corrupt, "comes from a second leader in the same term")
 	}
 	switch msg.kind {
 	case pb.MsgApp:
 		return msg.checkEntries()
 	case pb.MsgHeartbeat:
-		// A leader names only entries that this replica saved and then acknowledged in the term.
+		// A heartbeat's commit index covers only entries that this replica has persisted and
+		// acknowledged in the term.
 		if msg.term >= m.status.Term && msg.commit > m.logEnd.max {
 			msg.panicLostLog(m.logEnd.max)
 		}
@@ -148,12 +151,14 @@ func (m *Machine) checkLeader(msg *received) error {
 	return nil
 }
 
-// panicLostLog panics, because entries that this replica had saved are lost. A log that lost its end
-// looks like a shorter log, so only the leader can tell: it relies on those entries. It will not
-// send it again: the replica could neither go on nor say why.
+// panicLostLog panics because entries that this replica had persisted are missing. A log that lost
+// its tail looks like a shorter valid log, so only the leader's commit index reveals the loss. The
+// leader will not resend those entries, so the replica would otherwise be stuck without reporting
+// an error.
 func (msg *received) panicLostLog(last uint64) {
 	panic(fault.New(fault.Corrupt,
-		"raft, replica %d: it acknowledged index %d to replica %d, but its log ends at %d: the log's end is lost",
+		"raft, replica %d: it acknowledged index %d to replica %d, but its log ends at %d: acknowledged entries have "+
+			"been lost",
 		msg.To, msg.commit, msg.From, last).OnRange(msg.Range))
 }
 
@@ -177,7 +182,7 @@ func (msg *received) checkEntries() error {
 			}
 		case base.EntryConfiguration:
 			if err := new(replication.Change).Decode(e.Data); err != nil {
-				return msg.errInvalid(fault.Corrupt, "carries a change of members that does not parse")
+				return msg.errInvalid(fault.Corrupt, "carries a membership change that does not parse")
 			}
 		case base.EntryProtocolSwitch:
 		default:
@@ -190,13 +195,13 @@ func (msg *received) checkEntries() error {
 func (msg *received) checkSnapshot() error {
 	s := msg.Snapshot
 	if s == nil || s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.term {
-		return msg.errInvalid(fault.Corrupt, "carries no sound snapshot")
+		return msg.errInvalid(fault.Corrupt, "has a missing or invalid snapshot")
 	}
 	if err := checkConfiguration(s.Config); err != nil || len(s.Config.Members) == 0 || s.Config.Epoch != msg.Epoch {
-		return msg.errInvalid(fault.Corrupt, "carries a snapshot without a sound configuration")
+		return msg.errInvalid(fault.Corrupt, "carries a snapshot with an invalid configuration")
 	}
 	if !slices.ContainsFunc(s.Config.Members, func(r base.ReplicaDescriptor) bool { return r.Replica == msg.To }) {
-		return msg.errInvalid(fault.Invalid, "carries a snapshot of a group that this replica is no part of")
+		return msg.errInvalid(fault.Invalid, "carries a snapshot whose configuration does not include this replica")
 	}
 	return nil
 }
@@ -206,7 +211,8 @@ func (msg *received) errInvalid(kind fault.Kind, reason string) error {
 		msg.kind, msg.From, msg.To, msg.term, reason).OnRange(msg.Range)
 }
 
-// incoming is an upstream message with room for the values that its fields point to.
+// incoming is an upstream message together with storage for its pointer fields, which saves
+// allocations.
 type incoming struct {
 	message                                      pb.Message
 	kind                                         pb.MessageType
@@ -214,8 +220,8 @@ type incoming struct {
 	reject                                       bool
 }
 
-// incoming turns a checked message into upstream's, and keeps account of where the log
-// may end after it.
+// incoming converts a validated message to upstream's format, and updates the bounds on the log's
+// last index.
 func (m *Machine) incoming(msg *received) *incoming {
 	in := &incoming{
 		kind: msg.kind,
@@ -228,8 +234,9 @@ func (m *Machine) incoming(msg *received) *incoming {
 		m.logEnd.mayBe(msg.Prev.Index + uint64(len(msg.Entries)))
 		in.message.Entries = toPB(msg.Entries)
 	case pb.MsgHeartbeat:
-		// Only a lower bound of the log's end is known when appends of this turn may
-		// have cut it short. The next message carries the commit index again.
+		// Appends since the last Ready may have truncated the log, so only a lower bound on its
+		// last index is known. Capping the commit index is harmless, because the next message
+		// carries it again.
 		in.commit = min(in.commit, max(m.logEnd.min, m.status.Commit))
 	case pb.MsgSnap:
 		m.logEnd.mayBe(msg.Snapshot.Mark.Index)
@@ -246,7 +253,7 @@ func (m *Machine) incoming(msg *received) *incoming {
 	return in
 }
 
-// logEnd bounds where the log ends, which upstream shows only in a Ready.
+// logEnd holds bounds on the log's last index, which upstream exposes only through a Ready.
 type logEnd struct{ min, max uint64 }
 
 func (e *logEnd) mayBe(i uint64) { e.min, e.max = min(e.min, i), max(e.max, i) }

@@ -9,15 +9,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// storage shows the durable log to upstream. It keeps the newest entries in memory. The leader
-// sends and commits entries that were saved a moment ago, so they are neither read back nor
-// converted again.
+// storage implements upstream's Storage on top of the host's durable log, with a cache of the
+// newest entries. The leader mostly sends and commits entries that it has just saved, so these need
+// not be read back or converted again.
 type storage struct {
 	log     replication.Log
-	hard    replication.HardState // as saved before the start
-	vote    uint64                // the same
+	hard    replication.HardState // the hard state loaded at startup
+	vote    uint64                // the vote loaded at startup
 	members members
-	applied base.LogMark // the last entry that a snapshot taken now holds
+	applied base.LogMark // the last applied entry, at which a snapshot would be taken
 
 	recent entrycache.Cache[*pb.Entry]
 	idle   int // ticks since the last entry was saved
@@ -29,19 +29,19 @@ func newRecent(share entrycache.Share, maxBytes int) entrycache.Cache[*pb.Entry]
 	return entrycache.New(share, maxBytes, func(e *pb.Entry) int { return len(e.Data) })
 }
 
-// idleTicks is after how many ticks without a new entry the recent ones are forgotten: by then all
-// replicas have them, or lack so many that they get them from the log. So idle ranges leave the
-// memory to others.
+// idleTicks is the number of ticks without a new entry after which the cache is emptied, so that
+// idle ranges release its memory. By then each follower either has the entries or lags so far that
+// it is served from the log.
 const idleTicks = 50
 
-// tick forgets the recent entries of an idle range.
+// tick empties the cache of an idle range.
 func (s *storage) tick() {
 	if s.idle++; s.idle == idleTicks {
 		s.recent.Forget()
 	}
 }
 
-// saved adds entries that the host has saved.
+// saved caches entries that the host has persisted.
 func (s *storage) saved(entries []*pb.Entry) {
 	if len(entries) > 0 {
 		s.idle = 0
@@ -109,7 +109,8 @@ func (s *storage) FirstIndex() (uint64, error) { return s.log.First(), nil }
 // LastIndex implements etcdraft.Storage.
 func (s *storage) LastIndex() (uint64, error) { return s.log.Last(), nil }
 
-// Snapshot implements etcdraft.Storage: it names the applied state. The host streams it.
+// Snapshot implements etcdraft.Storage. It returns only the metadata of the applied state. The host
+// streams the data.
 func (s *storage) Snapshot() (*pb.Snapshot, error) {
 	if s.applied.Index == 0 || s.applied.Term == 0 {
 		return nil, etcdraft.ErrSnapshotTemporarilyUnavailable

@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// TestStorage compares what upstream sees with the log itself, whatever is in memory,
-// and checks that slices handed out never change.
+// TestStorage compares upstream's view with the log itself, regardless of what is cached, and
+// checks that returned slices never change.
 func TestStorage(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		log := &memLog{before: base.LogMark{Index: 10, Term: 1}}

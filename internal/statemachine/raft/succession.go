@@ -2,24 +2,26 @@ package raft
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Succession. Only silence tells a follower that its leader died and is not merely slow. The
-// follower waits a random time on top, so that followers do not stand against each other. If its
-// host says that the leader's process is gone, it need not guess: it forgets the leader and
-// stands as soon as its promise has run out, in the order of replica ids. Promises and leases
-// last as long as ever, because the host may be wrong: a leader that is alive corrects that with
-// its next message, and replicas that heard from it lately help nobody.
+// Fast failover. Normally a follower detects a dead leader only by the election timeout, which is
+// randomized to avoid split votes. If the host reports that the leader's process is gone
+// (PeerGone), the followers skip that timeout. They forget the leader and campaign in replica ID
+// order as soon as their vote leases have expired.
+//
+// Vote leases and leader leases are not shortened, because the host may be wrong. A live leader
+// cancels the failover with its next message, and replicas that have recently received one do not
+// vote.
 
-// candidateSpacingTicks is how long a replica that stands has until the next one in order does: longer
-// than an election takes, and than the ticks of two replicas lie apart.
+// candidateSpacingTicks is the time that one candidate gets before the next in order campaigns. It
+// is longer than an election, and than the offset between the ticks of two replicas.
 const candidateSpacingTicks = 2
 
 // succession is a follower's plan for replacing a leader whose process is gone.
 type succession struct {
-	gone base.ReplicaID // 0: nothing is known
-	wait int            // ticks until this replica stands, counted while nothing binds it
+	gone base.ReplicaID // the leader reported as gone; 0 if there is none
+	wait int            // ticks until this replica campaigns; counts down only while no vote lease is active
 }
 
-// leaderGone notes that the process of a replica no longer runs, if that replica leads.
+// leaderGone starts a fast failover if id, whose process is reported gone, is the current leader.
 func (m *Machine) leaderGone(id base.ReplicaID) {
 	if id == 0 || id != m.status.Leader || id == m.opts.Replica || id == m.succession.gone {
 		return
@@ -29,8 +31,8 @@ func (m *Machine) leaderGone(id base.ReplicaID) {
 	m.succession.wait = place * candidateSpacingTicks
 }
 
-// order returns how many voters may succeed the leader that is gone, and how many of them
-// stand between after and this one; after 0: before this one.
+// order returns the number of voters other than gone, and how many of them come between after and
+// this replica in cyclic ID order. If after is 0, it counts those that come before this replica.
 func (r *rounds) order(gone, after base.ReplicaID) (candidates, between int) {
 	for v := range r.voters.IDs() {
 		switch id := base.ReplicaID(v); {
@@ -44,7 +46,7 @@ func (r *rounds) order(gone, after base.ReplicaID) (candidates, between int) {
 	return candidates, between
 }
 
-// succeed stands for election when it is this replica's turn. It runs with every tick.
+// succeed campaigns when this replica is next in the failover order. It runs on every tick.
 func (m *Machine) succeed() {
 	s := &m.succession
 	switch {
@@ -56,15 +58,16 @@ func (m *Machine) succeed() {
 		s.wait--
 	default:
 		m.forgetLeader()
-		// All others have their turn before this one's next. Two that stood at the same
-		// time do not do so again.
+		// Let every other candidate campaign before this one retries. Adding the position keeps two
+		// replicas that collided from colliding again.
 		candidates, place := m.rounds.order(m.succession.gone, 0)
 		s.wait = candidates*candidateSpacingTicks + place
 		m.campaign()
 	}
 }
 
-// yield leaves time to another replica that stands, and to those between it and this one.
+// yield postpones this replica's campaign when another replica (to) is campaigning. It leaves time
+// for that candidate, and for those between it and this replica in the failover order.
 func (m *Machine) yield(to base.ReplicaID) {
 	if s := &m.succession; s.gone != 0 {
 		_, between := m.rounds.order(s.gone, to)
@@ -72,11 +75,11 @@ func (m *Machine) yield(to base.ReplicaID) {
 	}
 }
 
-// forgetLeader makes upstream believe that there is no leader, if the leader is gone and
-// nothing binds this replica; else upstream would help nobody for some ticks more.
+// forgetLeader makes upstream forget a leader that is gone, once the vote lease has expired.
+// Otherwise upstream would ignore vote requests for several more ticks.
 func (m *Machine) forgetLeader() {
 	if s := &m.succession; s.gone != 0 && s.gone == m.status.Leader && !m.voteLeaseActive() {
-		_ = m.node.ForgetLeader() // never fails without upstream's lease reads
+		_ = m.node.ForgetLeader() // fails only with upstream's lease-based reads, which are not used
 		m.observe()
 	}
 }

@@ -33,8 +33,8 @@ func (c *cluster) successor(gone base.ReplicaID) (next *peer, took time.Duration
 	return c.leader(), c.now - at
 }
 
-// A leader that died is followed as soon as promises to it have run out, not earlier, and
-// without a vote that is split: whenever it died, and however the others' ticks lie.
+// A dead leader is replaced as soon as the vote leases have expired, not earlier, and without a
+// split vote. This holds for any time of death and any tick phases.
 func TestDeadLeaderIsReplacedWhenVoteLeasesExpire(t *testing.T) {
 	const seeds = 200
 	second, late := 0, 0
@@ -74,7 +74,7 @@ func TestDeadLeaderIsReplacedWhenVoteLeasesExpire(t *testing.T) {
 	}
 }
 
-// Who is first may be dead too, or lack what is committed: then the next one leads.
+// If the first candidate is also dead or lacks committed entries, the next one becomes leader.
 func TestNextCandidateCampaignsIfFirstCannotLead(t *testing.T) {
 	t.Run("dead", func(t *testing.T) {
 		c := quiet(t, 5)
@@ -101,7 +101,7 @@ func TestNextCandidateCampaignsIfFirstCannotLead(t *testing.T) {
 	})
 }
 
-// A leader that is alive stays, whatever others are told of it, and wherever it is cut off
+// A live leader keeps its role even if followers are told that it is gone, or it is partitioned
 // from some of them.
 func TestLiveLeaderSurvivesFalsePeerGone(t *testing.T) {
 	for _, cut := range [][]base.ReplicaID{nil, {2}, {3}} {
@@ -124,7 +124,7 @@ func TestLiveLeaderSurvivesFalsePeerGone(t *testing.T) {
 	}
 }
 
-// Without being told, silence alone tells, for a whole election timeout at least.
+// Without PeerGone, a follower waits at least a full election timeout.
 func TestFollowerWaitsElectionTimeoutWithoutPeerGone(t *testing.T) {
 	for seed := uint64(1); seed <= 20; seed++ {
 		cryptotest.SetGlobalRandom(t, seed)
@@ -142,8 +142,8 @@ func TestFollowerWaitsElectionTimeoutWithoutPeerGone(t *testing.T) {
 	}
 }
 
-// Replicas that all restart elect a leader soon after the time for which they may have promised
-// something, and one alone leads at its first tick.
+// After all replicas restart, they elect a leader soon after the voting delay. A sole voter leads
+// on its first tick.
 func TestElectionAfterAllReplicasRestart(t *testing.T) {
 	for n, most := range map[int]time.Duration{1: 2 * testTick, 3: testPromise + testElection*testTick} {
 		c := quiet(t, n)
