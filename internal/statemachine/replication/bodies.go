@@ -1,12 +1,13 @@
 package replication
 
-// Bodies holds the encoded bodies of messages. Many share one allocation.
+// Bodies is an arena for encoded message bodies, so that many bodies share one allocation.
 type Bodies struct{ chunk []byte }
 
-// bodiesChunk is enough for some twenty messages, in bytes.
+// bodiesChunk is the size of one allocation in bytes, enough for about twenty messages.
 const bodiesChunk = 512
 
-// Room returns an empty slice with room for n bytes. Encode a body there, and Keep it.
+// Room returns an empty slice with capacity for n bytes. Append a body to it, and pass the result
+// to Keep.
 func (e *Bodies) Room(n int) []byte {
 	if cap(e.chunk)-len(e.chunk) < n {
 		e.chunk = make([]byte, 0, max(n, bodiesChunk))
@@ -14,7 +15,8 @@ func (e *Bodies) Room(n int) []byte {
 	return e.chunk[len(e.chunk):]
 }
 
-// Keep returns what was appended to the last Room. Nothing overwrites it.
+// Keep reserves a body that was appended to the result of the last Room call, and returns it. Later
+// calls never overwrite it.
 func (e *Bodies) Keep(body []byte) []byte {
 	e.chunk = e.chunk[:len(e.chunk)+len(body)]
 	return body[:len(body):len(body)]

@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Configuration lists the members of a group, with their nodes and roles.
+// Configuration lists the replicas of a range, with their nodes and roles.
 type Configuration struct {
 	Epoch   uint64 // rises with every change
-	Term    uint64 // in which a chain's head orders; raft elects by terms of its own
+	Term    uint64 // the term of a chain's head; Raft elections keep their own terms
 	Members []base.ReplicaDescriptor
 }
 
@@ -20,7 +20,7 @@ func ConfigurationOf(d *base.RangeDescriptor) Configuration {
 	return Configuration{Epoch: d.ConfigEpoch, Term: d.Term, Members: d.Replicas}
 }
 
-// Install makes the configuration that of a range.
+// Install writes the configuration into a range's descriptor.
 func (c *Configuration) Install(d *base.RangeDescriptor) {
 	d.ConfigEpoch, d.Term, d.Replicas = c.Epoch, c.Term, c.Members
 	for _, r := range c.Members {
@@ -28,7 +28,7 @@ func (c *Configuration) Install(d *base.RangeDescriptor) {
 	}
 }
 
-// Member returns a member of the group; false if the replica is none.
+// Member returns the member with the given ID, or false if there is none.
 func (c *Configuration) Member(id base.ReplicaID) (base.ReplicaDescriptor, bool) {
 	for _, r := range c.Members {
 		if r.Replica == id {
@@ -38,18 +38,20 @@ func (c *Configuration) Member(id base.ReplicaID) (base.ReplicaDescriptor, bool)
 	return base.ReplicaDescriptor{}, false
 }
 
-// NodeOf returns the node of a member; 0 if the replica is none.
+// NodeOf returns the node of a member, or 0 if the replica is not a member.
 func (c *Configuration) NodeOf(id base.ReplicaID) base.NodeID {
 	r, _ := c.Member(id)
 	return r.Node
 }
 
-// Joint says whether the old voters and the new ones must both agree.
+// Joint reports whether this is a joint configuration, in which decisions need a quorum of both the
+// old and the new voters.
 func (c *Configuration) Joint() bool {
 	return slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() })
 }
 
-// Settled returns the members that follow a joint configuration.
+// Settled returns the members that remain after leaving the joint configuration, with their final
+// roles.
 func (c *Configuration) Settled() []base.ReplicaDescriptor {
 	var members []base.ReplicaDescriptor
 	for _, r := range c.Members {
@@ -66,8 +68,8 @@ func (c *Configuration) Settled() []base.ReplicaDescriptor {
 	return members
 }
 
-// Append appends the encoding of the configuration. In a chain it is the data of a configuration
-// entry.
+// Append appends the encoded configuration to b. In a chain, this encoding is the data of a
+// configuration entry.
 func (c *Configuration) Append(b []byte) []byte {
 	return codec.AppendList(codec.AppendNumbers(b, c.Epoch, c.Term), c.Members, codec.AppendReplica)
 }
@@ -78,25 +80,26 @@ func (c *Configuration) Read(r *codec.Reader) {
 	c.Members = codec.List(r, codec.MinReplica, (*codec.Reader).Replica)
 }
 
-// Decode reads the configuration of a chain. Errors are faults of kind Corrupt.
+// Decode parses and validates the configuration of a chain. Errors have kind Corrupt.
 func (c *Configuration) Decode(data []byte) error {
 	r := codec.NewReader(data)
 	if c.Read(&r); !r.Failed() && !c.validChain() {
-		r.Fail("epoch %d has no head that serves, or members that no chain has", c.Epoch)
+		r.Fail("epoch %d has no serving head, or has duplicate or invalid members", c.Epoch)
 	}
 	return r.End("a chain's configuration")
 }
 
-// validChain says whether the members make a chain, whose first replica in the write path serves.
+// validChain reports whether the members are distinct, all have chain roles, and the head is
+// serving.
 func (c *Configuration) validChain() bool {
 	head := slices.IndexFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Writes() })
 	return c.distinct() && head >= 0 && c.Members[head].Role == base.RoleServing &&
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolChain.Has(r.Role) })
 }
 
-// Change is a change of members under raft, as the data of a configuration entry. It replaces the
-// members of the configuration with the epoch Epoch. If a replica is in another one when it applies
-// the entry, the change is void.
+// Change is a Raft membership change, stored as the data of a configuration entry. It replaces the
+// members of the configuration whose epoch is Epoch. If the range is at another epoch when the
+// entry is applied, the change is ignored.
 type Change struct {
 	Epoch   uint64
 	Members []base.ReplicaDescriptor
@@ -107,19 +110,20 @@ func (x *Change) Append(b []byte) []byte {
 	return codec.AppendList(binary.AppendUvarint(b, x.Epoch), x.Members, codec.AppendReplica)
 }
 
-// Decode reads the data of a configuration entry. Errors are faults of kind Corrupt.
+// Decode parses the data of a configuration entry. Errors have kind Corrupt.
 func (x *Change) Decode(data []byte) error {
 	r := codec.NewReader(data)
 	x.Epoch = r.Uvarint()
 	x.Members = codec.List(&r, codec.MinReplica, (*codec.Reader).Replica)
-	return r.End("a change of members")
+	return r.End("a membership change")
 }
 
-// Next returns the configuration that a range has after a configuration entry with this data; false
-// if the entry is void. All replicas judge alike. Errors are faults of kind Corrupt.
+// Next returns a range's configuration after applying a configuration entry with this data. ok is
+// false if the entry must be ignored. The result is deterministic, so all replicas agree. Errors
+// have kind Corrupt.
 //
-// Under raft the replicas themselves judge a change. A chain's configuration was judged before the
-// record of it was written, and is taken as it is.
+// Under Raft, the replicas validate the change themselves. A chain's configuration was validated by
+// placement before its record was written, so it is accepted if its epoch is newer.
 func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, err error) {
 	before := ConfigurationOf(d)
 	if d.Protocol == base.ProtocolChain {
@@ -134,11 +138,11 @@ func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, er
 	return next, ok, nil
 }
 
-// After returns the configuration that a change leads to; false if the change is void. All
-// replicas judge alike.
+// After returns the configuration that results from a change. ok is false if the change is invalid
+// or stale and must be ignored. The result is deterministic, so all replicas agree.
 //
-// One change adds or removes one learner, or begins a joint configuration, or ends it. The replicas
-// that a joint configuration makes voters were learners before, so that they have the log.
+// A valid change adds or removes one learner, enters a joint configuration, or leaves it. A joint
+// configuration can promote only learners, so that new voters already have the log.
 func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 	next = Configuration{Epoch: c.Epoch + 1, Members: x.Members}
 	switch {
@@ -176,13 +180,16 @@ func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 	return next, learners == 1
 }
 
-// validRaft says whether each replica and each node has one place, and some replicas vote in the end.
+// validRaft reports whether the members are distinct, all have Raft roles, and at least one will
+// remain a voter.
 func (c *Configuration) validRaft() bool {
-	return c.distinct() && slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Stays() }) &&
+	return c.distinct() && slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool {
+		return r.Role.Stays()
+	}) &&
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolRaft.Has(r.Role) })
 }
 
-// distinct says whether each replica and each node has one place.
+// distinct reports whether all replica IDs are nonzero, and no replica ID or node appears twice.
 func (c *Configuration) distinct() bool {
 	for i, r := range c.Members {
 		if r.Replica == 0 || slices.ContainsFunc(c.Members[:i], func(o base.ReplicaDescriptor) bool {

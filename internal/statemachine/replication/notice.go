@@ -2,43 +2,43 @@ package replication
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Notice is news from a host to its machine, besides the messages of other replicas. A
-// machine ignores a notice that means nothing to its protocol.
+// Notice is an input from the host to a replication state machine, other than a message from
+// another replica. A state machine ignores notices that do not apply to its protocol.
 type Notice interface{ notice() }
 
-// Tick says that one tick passed. A host does not make up for late ticks.
+// Tick signals that one tick interval has passed. The host does not make up for missed ticks.
 type Tick struct{}
 
-// Stand asks the replica to order, if no other one does.
+// Stand asks the replica to campaign for leadership if the range has no leader.
 type Stand struct{}
 
-// HandOver asks the orderer to let another replica order: To, or any if that is 0. The
-// machine asks only a replica that can take over at once; Status names it. If there is none,
-// nothing happens.
+// HandOver asks the leader to transfer leadership to To, or to any replica if To is 0. The transfer
+// starts only if the target can take over immediately, and Status.Successor then names it.
+// Otherwise nothing happens.
 type HandOver struct{ To base.ReplicaID }
 
-// Retire says that the node is about to stop: the replica must not begin to order any more.
+// Retire signals that the node is shutting down, so the replica must not take over leadership.
 type Retire struct{}
 
-// PeerGone says that the process of another replica no longer runs, as far as the host can
-// see.
+// PeerGone signals that the process of another replica appears to have exited. It is a hint and may
+// be wrong.
 type PeerGone struct{ Replica base.ReplicaID }
 
-// SnapshotSent says how the transfer of a snapshot to another replica ended.
+// SnapshotSent reports the result of sending a snapshot to another replica.
 type SnapshotSent struct {
 	To base.ReplicaID
 	OK bool
 }
 
-// Awaited says that somebody waits for other replicas to apply up to an index, so that they should
-// soon hear that it is committed.
+// Awaited signals that a request is waiting for followers to apply up to Index, so they should be
+// notified without delay when it is committed.
 type Awaited struct{ Index uint64 }
 
-// Configure says that placement wrote a new record of a chain: the replica installs the
-// configuration, if its epoch is higher than the installed one.
+// Configure delivers a chain configuration that placement has written. The replica installs it if
+// its epoch is higher than the current one.
 type Configure struct{ Configuration }
 
-// Fence asks a chain's replica to take no part in the configuration of Epoch, nor in earlier ones.
+// Fence asks a chain replica to stop participating in Epoch and all earlier epochs.
 type Fence struct{ Epoch uint64 }
 
 func (Tick) notice()         {}

@@ -1,22 +1,24 @@
-// Package replication is the language between a machine that replicates a log and its host. The
-// machine returns effects: entries to save, messages to send, entries to apply. The host carries
-// them out and gives notice of events. Nothing here depends on the protocol.
+// Package replication defines the interface between a log replication protocol (Raft or chain
+// replication) and its host, the replica that performs the I/O. As in etcd's Raft library, the
+// protocol is a state machine that returns its effects in a Ready: entries to persist, messages to
+// send and entries to apply. The host carries them out, and reports events as Notices. Both
+// protocols use the same types.
 package replication
 
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// HardState is the part of its state that a replica must remember besides its log.
+// HardState is the state that a replica must persist in addition to its log.
 type HardState struct {
 	Term   uint64
 	Commit uint64
-	// Body is the protocol's own memory of Term, in an encoding of its own. It is
-	// empty if the protocol never saved anything in Term, or if that was lost.
+	// Body is protocol-specific state for Term, such as Raft's vote, in the protocol's own
+	// encoding. It is empty if the protocol has saved nothing in Term, or if that state was lost.
 	Body string
 }
 
-// SnapshotMeta names the state that a snapshot holds: everything up to Mark.
+// SnapshotMeta describes a snapshot, which holds the state after applying the log up to Mark.
 type SnapshotMeta struct {
 	Mark   base.LogMark
 	Config Configuration
@@ -26,40 +28,42 @@ type SnapshotMeta struct {
 type Message struct {
 	Range    base.RangeID
 	From, To base.ReplicaID
-	Node     base.NodeID // of From, as the receiver's node knows it
+	Node     base.NodeID // the sender's node, as identified by the receiving node
 	Protocol base.Protocol
-	Epoch    uint64 // the configuration epoch that the sender is in
+	Epoch    uint64 // the sender's configuration epoch
 	// Prev is the mark of the entry before Entries. In a message without entries the protocol
 	// may use it for another mark.
 	Prev     base.LogMark
 	Entries  []base.Entry
-	Snapshot *SnapshotMeta // set if the message follows the files of a snapshot
-	// Body is the protocol's own part; the protocol's package encodes and decodes it.
+	Snapshot *SnapshotMeta // set if the files of a snapshot were transferred before this message
+	// Body is the protocol-specific part, which the protocol's package encodes and decodes.
 	Body []byte
 }
 
 // Outgoing is a message to be sent.
 type Outgoing struct {
-	Node    base.NodeID // where the installed configuration places the receiver; 0: nowhere
+	Node    base.NodeID // the receiver's node in the installed configuration; 0 if unknown
 	Message Message
 }
 
-// Ready is all that a group's machine wants done since the last time. The host installs
-// Snapshot, sends Early, and hands Committed to apply; it says with Applied that this was
-// done. If Save is set it also saves HardState and Entries, sends Late once they are
-// durable, and then tells the machine with Saved. Saves end in the order of their Readys,
-// and the machine may be asked for the next Ready before they do.
+// Ready is the work that a replication state machine has accumulated for its host since the
+// previous Ready.
+//
+// The host installs Snapshot, sends Early, applies Committed, and then calls Applied. If Save is
+// set, it also persists HardState and Entries, sends Late once they are durable, and then calls
+// Saved. Saves are asynchronous: the host may fetch the next Ready while they are in flight, but
+// must complete them in order.
 type Ready struct {
 	HardState HardState // zero if unchanged
 	Entries   []base.Entry
 	Snapshot  *SnapshotMeta // to be installed before Entries are saved
-	// Save asks for a call of Saved. Even with nothing to save, it comes after the saves
-	// before it, because messages in Late may depend on their data.
+	// Save requires the host to call Saved. Even an empty save must complete after the earlier
+	// ones, because the messages in Late may depend on their data.
 	Save bool
-	// MustSync is false when nothing but the commit index changed; then no save is
-	// needed for its own sake (S4).
+	// MustSync is false if only the commit index changed, which by itself need not be made durable
+	// (S4).
 	MustSync  bool
-	Early     []Outgoing // may leave before the save
-	Late      []Outgoing // votes, and acknowledgements of appends: only after the save
+	Early     []Outgoing // messages that may be sent before the save
+	Late      []Outgoing // messages to send only after the save, such as votes and append acknowledgements
 	Committed []base.Entry
 }

@@ -5,9 +5,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Seal is the data of the entry with which a range's log ends before the range changes its
-// protocol. The entries behind it are void. If the range has other epochs when a replica applies
-// the entry, the entry itself is void, and the log goes on.
+// Seal is the data of the final log entry before a range changes its replication protocol. Entries
+// after it are ignored. If the range's epochs differ from the seal's when it is applied, the seal
+// itself is ignored and the log continues.
 type Seal struct {
 	To                     base.Protocol
 	SpanEpoch, ConfigEpoch uint64
@@ -18,14 +18,14 @@ func (x *Seal) Append(b []byte) []byte {
 	return codec.AppendNumbers(append(b, byte(x.To)), x.SpanEpoch, x.ConfigEpoch)
 }
 
-// Decode reads the data of an entry. Errors are faults of kind Corrupt.
+// Decode parses the data of a seal entry. Errors have kind Corrupt.
 func (x *Seal) Decode(data []byte) error {
 	r := codec.NewReader(data)
 	x.To, x.SpanEpoch, x.ConfigEpoch = base.Protocol(r.Byte()), r.Uvarint(), r.Uvarint()
 	return r.End("the seal of a log")
 }
 
-// Ends says whether the log of a range ends with the seal.
+// Ends reports whether the seal takes effect on range d and so ends its log.
 func (x *Seal) Ends(d *base.RangeDescriptor) bool {
 	c := ConfigurationOf(d)
 	return x.To != 0 && x.To != d.Protocol && x.SpanEpoch == d.SpanEpoch && x.ConfigEpoch == d.ConfigEpoch && !c.Joint()

@@ -8,45 +8,48 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Start identifies the replica that a machine is for, and holds its saved state.
+// Start holds what a replication state machine needs at startup: the replica's identity, its
+// persisted state and its timing parameters.
 type Start struct {
 	Range   base.RangeID
 	Replica base.ReplicaID
 
-	Config    Configuration // as of Applied
-	HardState HardState     // as saved, after rule S4
-	Applied   uint64        // index of the last entry that the state machine holds
+	Config    Configuration // the configuration at index Applied
+	HardState HardState     // as persisted, and reconciled with the applied state by recovery (S4)
+	Applied   uint64        // index of the last entry applied to the range's state
 	Log       Log
 
-	// Tick is the time between the host's notices that one passed. Once ElectionTicks passed
-	// without a word of the orderer, another replica may take its place. Both are the same for
-	// all replicas.
+	// Tick is the interval between Tick notices. After ElectionTicks ticks without a message from
+	// the leader, another replica may replace it. Both values must be the same on all replicas.
 	Tick          time.Duration
 	ElectionTicks int
 
-	// Lease returns the node's lease, as far as it covers the range: when the report was sent that
-	// it answers, and when it ends. Both are 0 if there is none.
+	// Lease returns the node lease from placement, if it covers this range. sent is when the
+	// heartbeat that obtained the lease was sent, and until is when the lease expires. Both are 0
+	// if there is no such lease.
 	Lease func() (sent, until clock.Mono)
-	// Steady judges other leases: those that the group's replicas grant each other.
+	// Steady detects clock pauses, which invalidate the Raft leader leases that replicas grant each
+	// other.
 	Steady clock.Steady
 
-	// Restarted says that the replica may have made promises in an earlier life, which it no
-	// longer knows. It is true unless the replica was just created.
+	// Restarted is true unless the replica was just created. A restarted replica may have granted
+	// vote leases that it no longer remembers.
 	Restarted bool
-	// Started is when the process started. No promise of an earlier life is younger.
+	// Started is the start time of the process. Every forgotten vote lease was granted before it.
 	Started clock.Mono
 }
 
-// Limit bounds terms, epochs and indexes from outside, so that arithmetic on them never wraps.
+// Limit is the upper bound on terms, epochs and indexes read from the network or disk, so that
+// arithmetic on them never overflows.
 const Limit = uint64(1) << 62
 
-// CheckLog checks that saved state and log fit together, as rule S4 leaves them, and fills in the
-// hard state of a log that starts above zero with nothing saved yet. Its errors name the protocol.
-// They are faults of kind Corrupt, or those of the log.
+// CheckLog verifies that the persisted state is consistent with the log, as recovery guarantees
+// (S4). If no hard state has been saved yet, it derives one from the start of the log. It returns
+// either an error of kind Corrupt that names protocol p, or an error from reading the log.
 func (s *Start) CheckLog(p base.Protocol) error {
 	first, last := s.Log.First(), s.Log.Last()
 	if first == 0 || last+1 < first || last >= Limit || s.HardState.Term >= Limit {
-		return s.Corrupt(p, "log [%d, %d], term %d is out of bounds", first, last, s.HardState.Term)
+		return s.Corrupt(p, "log [%d, %d] or term %d is out of bounds", first, last, s.HardState.Term)
 	}
 	if s.HardState == (HardState{}) {
 		t, err := s.Log.Term(first - 1)
@@ -72,20 +75,20 @@ func (s *Start) CheckLog(p base.Protocol) error {
 	return nil
 }
 
-// Corrupt returns the fault of a replica whose saved state contradicts itself.
+// Corrupt returns the error for a replica whose persisted state is inconsistent.
 func (s *Start) Corrupt(p base.Protocol, format string, args ...any) error {
 	return fault.New(fault.Corrupt, "saved "+p.String()+" state: "+format, args...).OnRange(s.Range)
 }
 
-// Log is the durable log that the host keeps. A machine reads it from within its own methods
-// only. An error from Entries, or from Term within bounds, leaves the machine unable to go on:
-// it panics with the error, as for every failure of the log (S6).
+// Log is the durable log, which the host maintains. A replication state machine reads it only from
+// within its own methods. It cannot continue after an error from Entries, or from Term with an
+// index in bounds, and panics with that error, as for every log failure (S6).
 type Log interface {
-	First() uint64 // first index held: the truncated index + 1
-	Last() uint64  // last index held; First − 1 if there is none
+	First() uint64 // the first index in the log: the truncated index + 1
+	Last() uint64  // the last index in the log; First − 1 if the log is empty
 	// Term returns the term of entry i, which lies in [First − 1, Last].
 	Term(i uint64) (uint64, error)
-	// Entries returns consecutive entries of [lo, hi) from lo on: at least one, and no
-	// more than maxBytes of them otherwise. The caller owns the slice.
+	// Entries returns a prefix of the entries in [lo, hi). It returns at least one entry, and
+	// otherwise at most maxBytes. The caller owns the slice.
 	Entries(lo, hi uint64, maxBytes int) ([]base.Entry, error)
 }

@@ -5,58 +5,60 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Status describes a machine and its group, as far as the machine knows.
+// Status describes a replica's replication state and its view of the range.
 type Status struct {
-	Epoch    uint64 // of the installed configuration; a chain shows it once it is saved
+	Epoch    uint64 // the installed configuration's epoch; a chain reports it only once it is durable
 	Term     uint64
-	IsLeader bool           // this replica orders the range's commands in Term
-	Leader   base.ReplicaID // the replica that orders in Term; 0 if unknown
-	Standing bool           // this replica was asked to order, and nobody does yet
-	// Successor is the replica that this one asked to order in its place, until it is known
-	// which one does; 0: none. An orderer appends nothing meanwhile.
+	IsLeader bool           // this replica is the Raft leader or chain head in Term
+	Leader   base.ReplicaID // the leader in Term; 0 if unknown
+	Standing bool           // this replica was asked to campaign, and there is no leader yet
+	// Successor is the target of this replica's leadership transfer, or 0 if there is none. It
+	// stays set until the new leader is known. A leader accepts no proposals while it is set.
 	Successor base.ReplicaID
-	// LastIndex and LastTerm are the end of the log. At an orderer they include all proposals;
-	// elsewhere they are as of the last Ready.
+	// LastIndex and LastTerm identify the last log entry. On a leader they include all proposals.
+	// On other replicas they are as of the last Ready.
 	LastIndex uint64
 	LastTerm  uint64
-	// TermStart is the index of the first entry of Term, at the orderer; else 0. An
-	// orderer serves nothing before it has applied that entry (K4).
+	// TermStart is the index of the first entry of Term on the leader, and 0 on other replicas. A
+	// leader serves no requests until it has applied that entry (K4).
 	TermStart uint64
 	Commit    uint64
 	Applied   uint64
 	Pending   bool       // Ready has something to return
-	Quiescent bool       // ticks change nothing until something else comes
-	ReadyAt   clock.Mono // Ready has something to return from then on; 0: only after other calls
+	Quiescent bool       // ticks have no effect until other input arrives
+	ReadyAt   clock.Mono // when a timer makes Ready return work; 0 if none is set
 
-	// What placement must know of a chain's replica; zero with other protocols.
+	// The remaining fields describe a chain replica, mainly for placement. They are zero under
+	// Raft.
 
-	Role      base.Role // in Epoch
-	Active    bool      // it takes part in Epoch; once it does not, it never will again
-	Fenced    bool      // it takes part in no epoch, and applies nothing more until another one begins
+	Role      base.Role // the replica's role in Epoch
+	Active    bool      // it participates in Epoch; once it stops, it never resumes in that epoch
+	Fenced    bool      // it participates in no epoch, and applies nothing more until a new one begins
 	Effective bool      // it has applied the configuration entry of Epoch
-	Saved     uint64    // the end of the log that is durable
-	EntrySize uint64    // the average of the log's entries since the start, in bytes
-	// Keep is the first index of the log that the next replica may still need from this one; 0:
-	// none.
+	Saved     uint64    // the log is durable up to this index
+	EntrySize uint64    // mean size in bytes of the entries appended since startup
+	// Keep is the first log index that the successor may still need from this replica, or 0 if
+	// there is none. The host must not truncate it.
 	Keep uint64
-	// Commits is the replica that learns first what is committed, and so knows up to where a read
-	// of the newest versions must wait; 0: the Leader does.
+	// Commits is the replica that is first to learn the commit index (the tail), and can therefore
+	// provide the read index for a read of the newest versions. 0 means Leader.
 	Commits base.ReplicaID
-	// WaitsFor is the neighbour that owes this replica an answer since Since, or the replica itself
-	// if its disk saves nothing; 0: none.
+	// WaitsFor is the neighbour whose response this replica has been waiting for since the time
+	// Since. It is the replica itself if its disk is stalled, and 0 if it is not waiting.
 	WaitsFor base.ReplicaID
 	Since    clock.Mono
-	// LeaseAfter is when the host had shown this status with Epoch. While the node has a lease that
-	// answers a later report, the replica may serve reads of the newest versions as its store is,
-	// if no entry that it accepted and has not applied touches the keys. 0: it may not.
+	// LeaseAfter is the time by which the host had published a status with Epoch. A node lease
+	// covers this replica only if it was obtained by a later heartbeat. Under such a lease, the
+	// replica may read the newest versions from its local store, provided that no unapplied entry
+	// in its log touches the keys. 0 means that it may not.
 	LeaseAfter clock.Mono
 }
 
-// Reads says how a replica serves a read of the newest versions.
+// Reads describes how a replica serves a read of the newest versions.
 type Reads struct {
 	Way     Way
-	Index   uint64         // with ReadHere: apply up to it first
-	Replica base.ReplicaID // with ReadElsewhere and ReadClean: the one to ask
+	Index   uint64         // for ReadHere, the index to apply before reading
+	Replica base.ReplicaID // for ReadElsewhere and ReadClean, the replica to contact
 }
 
 // Way is one of the ways to serve a read.
@@ -64,11 +66,12 @@ type Way uint8
 
 // The ways to serve a read.
 const (
-	ReadNowhere   Way = iota // no replica is known that could serve it
-	ReadHere                 // this replica serves it, once it has applied up to Index
-	ReadLater                // ask again after the next Step: others are being asked
-	ReadElsewhere            // Replica serves it
-	// ReadClean: this replica serves it as its store is, if no entry that it accepted and has not
-	// applied touches the keys. Else it asks Replica up to where it must apply first.
+	ReadNowhere   Way = iota // no known replica can serve the read
+	ReadHere                 // this replica serves the read once it has applied up to Index
+	ReadLater                // a confirmation or election is pending; retry after the next Step
+	ReadElsewhere            // Replica serves the read
+	// ReadClean means that this replica serves the read from its local store if the keys are clean,
+	// that is, if no unapplied entry in its log touches them. Otherwise it first gets a read index
+	// from Replica.
 	ReadClean
 )
