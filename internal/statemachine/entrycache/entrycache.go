@@ -1,13 +1,13 @@
-// Package entrycache keeps the newest entries of a log in memory. A replica mostly sends and
-// applies entries that it saved a moment ago, so it need not read them from disk. The package
-// does not know what an entry contains.
+// Package entrycache caches the newest entries of a replicated log in memory. A replica mostly
+// sends and applies entries that it has just saved, so the cache avoids most disk reads. Entries
+// are opaque to this package.
 package entrycache
 
-// Share is a part of a node's memory that the logs of all its ranges use together.
+// Share is a memory budget that the entry caches of all ranges on a node have in common.
 type Share interface {
-	// Take takes n bytes. It returns false if there are not enough.
+	// Take reserves n bytes. It returns false if the budget has too few left.
 	Take(n int) bool
-	// Put returns n bytes.
+	// Put releases n bytes.
 	Put(n int)
 }
 
@@ -17,8 +17,8 @@ type unlimited struct{}
 func (unlimited) Take(int) bool { return true }
 func (unlimited) Put(int)       {}
 
-// Cache holds consecutive entries, up to a number of bytes. E is the form in which a
-// machine keeps them.
+// Cache holds a run of consecutive log entries, up to a size limit. E is the replication protocol's
+// entry type.
 type Cache[E any] struct {
 	share    Share
 	maxBytes int
@@ -29,11 +29,11 @@ type Cache[E any] struct {
 	bytes int
 }
 
-// overhead is about the memory that an entry takes besides its data, in bytes.
+// overhead is the approximate memory that an entry uses in addition to its data, in bytes.
 const overhead = 128
 
-// New returns an empty memory, which takes at most maxBytes from the share. Without a share, only
-// maxBytes limits it. size returns the length of an entry's data.
+// New returns an empty cache that takes at most maxBytes from share. If share is nil, only maxBytes
+// limits it. size returns the length of an entry's data.
 func New[E any](share Share, maxBytes int, size func(E) int) Cache[E] {
 	if share == nil {
 		share = unlimited{}
@@ -41,8 +41,8 @@ func New[E any](share Share, maxBytes int, size func(E) int) Cache[E] {
 	return Cache[E]{share: share, maxBytes: maxBytes, size: size}
 }
 
-// Put adds saved entries, the first of which has index first. They replace the entries at
-// that index and above; the oldest entries go if there is no room for all.
+// Put adds persisted entries, starting at index first. They replace any cached entries at or above
+// that index. The oldest entries are evicted if the cache would exceed its budget.
 func (r *Cache[E]) Put(first uint64, entries []E) {
 	switch {
 	case len(entries) == 0:
@@ -56,7 +56,7 @@ func (r *Cache[E]) Put(first uint64, entries []E) {
 		r.list = r.list[:keep:keep] // callers may hold slices of the replaced entries, so don't overwrite those
 	}
 	r.list = append(r.list, entries...)
-	held, need := len(r.list)-len(entries), 0 // the new ones have no memory yet
+	held, need := len(r.list)-len(entries), 0 // no memory is reserved for the new entries yet
 	for _, e := range entries {
 		need += r.cost(e)
 	}
@@ -72,13 +72,14 @@ func (r *Cache[E]) Put(first uint64, entries []E) {
 	r.bytes += need
 }
 
-// Forget drops all entries. A machine calls it before the log changes below them.
+// Forget drops all entries. Call it when the underlying log changes other than through Put, as when
+// a snapshot is installed.
 func (r *Cache[E]) Forget() {
 	r.share.Put(r.bytes)
 	r.list, r.bytes = nil, 0
 }
 
-// free returns the memory of entries that are dropped.
+// free releases the memory of dropped entries.
 func (r *Cache[E]) free(dropped []E) {
 	for _, e := range dropped {
 		r.bytes -= r.cost(e)
@@ -86,8 +87,8 @@ func (r *Cache[E]) free(dropped []E) {
 	}
 }
 
-// From returns the entries from index i on; nil if that one is not held. The caller must not
-// change the slice, and nobody else will.
+// From returns the cached entries from index i on, or nil if entry i is not cached. The caller must
+// not modify the slice, and the cache never does.
 func (r *Cache[E]) From(i uint64) []E {
 	if i < r.first || i >= r.end() {
 		return nil
@@ -95,7 +96,7 @@ func (r *Cache[E]) From(i uint64) []E {
 	return r.list[i-r.first : len(r.list) : len(r.list)]
 }
 
-// First returns the index of the oldest entry held; false if there is none.
+// First returns the index of the oldest cached entry, or false if the cache is empty.
 func (r *Cache[E]) First() (uint64, bool) { return r.first, len(r.list) > 0 }
 
 func (r *Cache[E]) end() uint64 { return r.first + uint64(len(r.list)) }

@@ -16,8 +16,8 @@ func newEntries(maxBytes int) Cache[entry] {
 	return New(nil, maxBytes, func(e entry) int { return e.size })
 }
 
-// TestEntries compares the memory with the log itself: what it holds is the log's end, within
-// its bounds, and slices that it returned never change.
+// TestEntries compares the cache with the log itself. The cache must hold a suffix of the log and
+// stay within its limit, and returned slices must never change.
 func TestEntries(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		maxBytes := rapid.IntRange(0, 2000).Draw(rt, "max")
@@ -76,7 +76,7 @@ func TestEntries(t *testing.T) {
 	})
 }
 
-// A log that goes on elsewhere, as after a snapshot, leaves nothing of what was held.
+// If the log continues after a gap, as after a snapshot, all earlier entries are dropped.
 func TestEntriesAfterAGap(t *testing.T) {
 	for name, at := range map[string]uint64{"above": 20, "below": 5} {
 		r := newEntries(1000)
@@ -101,7 +101,8 @@ func (s *share) Take(n int) bool {
 
 func (s *share) Put(n int) { s.used -= n }
 
-// The logs of many ranges stay within one share, keep their newest entries, and return everything.
+// The caches of many ranges stay within one shared budget, keep their newest entries, and release
+// all memory.
 func TestEntriesOfManyRangesShareMemory(t *testing.T) {
 	const ranges = 1000
 	s := &share{limit: 100_000}
