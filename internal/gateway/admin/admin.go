@@ -1,7 +1,9 @@
-// Package admin serves a node's health, readiness and metrics over HTTP, and passes requests for
-// the API on. It defines all metrics. Interceptors for gRPC servers and listeners for the node
-// count what happens. Other values are read from the replicas when somebody asks for the metrics.
-// Package node passes in everything that this package reads.
+// Package admin serves a node's health checks, readiness checks and metrics over HTTP, and forwards
+// API requests to the HTTP API's handler.
+//
+// It defines all metrics, which are of two kinds. Some are updated when an event happens, by gRPC
+// interceptors and by listeners on the node. The others are read from the replicas on each scrape.
+// Package node supplies everything that this package reads.
 package admin
 
 import (
@@ -22,48 +24,50 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Options are the settings of a Server. Several requests may call the functions at the same
-// time, and the functions must return soon. If a function is nil, its metrics are left out.
+// Options are the settings of a Server. The functions may be called concurrently and must return
+// quickly. If a function is nil, its metrics are omitted.
 type Options struct {
 	Version string
-	Logger  *slog.Logger // default: no log
-	// Address returns the client address that the node advertises. Remedies mention it.
+	Logger  *slog.Logger // nil discards the log
+	// Address returns the client address that the node advertises. Error messages use it in the
+	// commands that they suggest.
 	Address func() string
-	// Failed returns why the node has failed, or nil.
+	// Failed returns the error that made the node fail, or nil if it has not failed.
 	Failed func() error
 	// Memory is the memory budget of the process in bytes. 0 means no limit.
 	Memory int64
-	// Parts returns the shares of the memory budget.
+	// Parts returns how the memory budget is divided among the components of the node.
 	Parts func() []MemoryPart
 	// Disk returns the size and the free space of the file system with the data directory, in
 	// bytes.
 	Disk func() (size, free uint64)
-	// Pages shows the cluster to people, at / and below /ui/. nil if there are no pages.
+	// Pages serves the web dashboard at / and under /ui/. It is nil if there is no dashboard.
 	Pages http.Handler
-	// Groups is for how many groups there are metrics of their own.
+	// Groups is the maximum number of consumer groups that get their own metric series.
 	Groups int
 	// LogDropped returns the number of dropped log lines.
 	LogDropped func() uint64
-	// AuditLost returns the number of lines that the audit has lost.
+	// AuditLost returns the number of lines that could not be written to the audit log.
 	AuditLost func() uint64
-	// CertificateEnds returns when the node's certificate ends; the zero time if the node has none.
+	// CertificateEnds returns when the node's certificate expires, or the zero time if the node has
+	// no certificate.
 	CertificateEnds func() time.Time
 	// StoreBytes returns the size of the state store on disk.
 	StoreBytes func() uint64
 }
 
-// MemoryPart is a share of the memory budget, in bytes.
+// MemoryPart is one component's share of the memory budget, in bytes.
 type MemoryPart struct {
 	Name    string
 	Budget  int64
 	Used    int64
-	Counted bool // Used is measured
+	Counted bool // whether usage is measured; if not, Used is meaningless
 }
 
-// Server answers health checks and serves metrics. It is safe for concurrent use.
+// Server serves health checks and metrics. It is safe for concurrent use.
 type Server struct {
 	opts       Options
-	member     atomic.Value                    // a Member; nothing until the node belongs to a cluster
+	member     atomic.Value                    // holds a Member once the node has joined a cluster
 	api        atomic.Pointer[http.Handler]    // nil until SetAPI
 	authorizer atomic.Pointer[auth.Authorizer] // nil until SetAuthorizer
 	withheld   atomic.Bool                     // see Withhold
@@ -75,7 +79,7 @@ type Server struct {
 	http       *http.Server
 }
 
-// New returns a server for a node that belongs to no cluster yet.
+// New returns a server for a node that has not joined a cluster yet.
 func New(o Options) *Server {
 	o.Logger = cmp.Or(o.Logger, slog.New(slog.DiscardHandler))
 	if o.Address == nil {
@@ -109,27 +113,28 @@ func New(o Options) *Server {
 	return s
 }
 
-// SetMember says that the node has joined its cluster. Before that it is not ready.
+// SetMember records that the node has joined its cluster. Until then, the node is not ready.
 func (s *Server) SetMember(m Member) { s.member.Store(m) }
 
-// SetAPI says who answers clients of the database, at /v1/ and /almanac.v1.*. It replaces the
-// handler that was set before.
+// SetAPI sets the handler for client requests under /v1/ and /almanac.v1.*, replacing any previous
+// handler.
 func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
 
-// SetAuthorizer says who decides who may see metrics and profiles. Before, everybody may.
+// SetAuthorizer sets the authorizer that controls access to metrics and profiles. Until it is
+// called, they are open to all callers, unless Withhold has been called.
 func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.authorizer.Store(g) }
 
-// Withhold rejects requests for metrics and profiles until SetAuthorizer. It is for a node that
-// starts in a cluster with access control.
+// Withhold makes the server reject requests for metrics and profiles until SetAuthorizer is called.
+// A node calls it when it starts in a cluster that has access control enabled.
 func (s *Server) Withhold() { s.withheld.Store(true) }
 
-// Judges says whether rights are looked at.
+// Judges reports whether access control is enabled, so that each request is authorized.
 func (s *Server) Judges() bool {
 	g := s.authorizer.Load()
 	return g != nil && !g.Open()
 }
 
-// requireGrant answers only callers who have a grant.
+// requireGrant wraps next so that it serves only callers that have the given grant.
 func (s *Server) requireGrant(need rbac.Grant, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch g := s.authorizer.Load(); {
@@ -148,7 +153,7 @@ func (s *Server) requireGrant(need rbac.Grant, next http.Handler) http.Handler {
 	})
 }
 
-// deniedStatus returns the HTTP status for an error of the guard.
+// deniedStatus returns the HTTP status for an error from the authorizer.
 func deniedStatus(err error) int {
 	switch fault.KindOf(err) {
 	case fault.Unauthenticated:
@@ -160,15 +165,15 @@ func deniedStatus(err error) int {
 	}
 }
 
-// Stopping says that the node is shutting down. It is then alive but not ready, so that load
-// balancers stop using it.
+// Stopping marks the node as shutting down. From then on it reports itself healthy but not ready,
+// so that load balancers stop sending requests to it.
 func (s *Server) Stopping() { s.stopping.Store(true) }
 
 // Handler returns the handler for all paths.
 func (s *Server) Handler() http.Handler { return s.http.Handler }
 
-// HTTPServer returns the HTTP server, with limits against slow and greedy clients. It always
-// returns the same one. The caller runs and closes it.
+// HTTPServer returns the HTTP server, which has timeouts and a header size limit to protect it from
+// slow or abusive clients. Every call returns the same server. The caller runs and closes it.
 func (s *Server) HTTPServer() *http.Server { return s.http }
 
 func (s *Server) routes() http.Handler {
@@ -182,7 +187,8 @@ func (s *Server) routes() http.Handler {
 	for path, profile := range map[string]http.HandlerFunc{
 		"": pprof.Index, "profile": pprof.Profile, "trace": pprof.Trace,
 	} {
-		mux.Handle("GET /debug/pprof/"+path, s.requireGrant(rbac.OnCluster(rbac.Admin), profile)) // they show users' data
+		// Profiles can reveal user data, so they require the admin permission.
+		mux.Handle("GET /debug/pprof/"+path, s.requireGrant(rbac.OnCluster(rbac.Admin), profile))
 	}
 	mux.Handle("GET /metrics", s.requireGrant(rbac.OnCluster(rbac.View),
 		promhttp.HandlerFor(s.registry, promhttp.HandlerOpts{
@@ -194,7 +200,7 @@ func (s *Server) routes() http.Handler {
 	return mux
 }
 
-// withAPI passes the requests of the database's clients to their handler, and others to next.
+// withAPI routes API requests to the handler set by SetAPI, and all other requests to next.
 func (s *Server) withAPI(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		api := s.api.Load()
@@ -203,22 +209,24 @@ func (s *Server) withAPI(next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 		case api == nil:
 			writeText(w, http.StatusServiceUnavailable,
-				"this node does not serve the API over HTTP: it is starting, or runs with --http-api=false")
+				"this node does not serve the API over HTTP: it is still starting, or was started with "+
+					"--http-api=false")
 		default:
 			(*api).ServeHTTP(w, r)
 		}
 	})
 }
 
-// joined returns the member, or nil before the node has joined.
+// joined returns the Member set by SetMember, or nil if the node has not joined a cluster yet.
 func (s *Server) joined() Member {
 	m, _ := s.member.Load().(Member)
 	return m
 }
 
-// oracleNow estimates oracle time since 1970. It uses the last fetched timestamp plus monotonic
-// time, or the wall clock if there was none. The result is never ahead of oracle time, because
-// a timestamp is rounded down and counts as of its receipt.
+// oracleNow estimates the timestamp oracle's current time, as a duration since the Unix epoch. It
+// adds the elapsed monotonic time to the last timestamp fetched from the oracle. That estimate is
+// never ahead of oracle time, because the timestamp is rounded down and the elapsed time is
+// measured from its receipt. If no timestamp has been fetched yet, oracleNow uses the wall clock.
 func oracleNow(m Member) time.Duration {
 	if ms, at, ok := m.OracleAnchor(); ok {
 		return time.Duration(ms)*time.Millisecond + m.Clock().Mono().Sub(at)

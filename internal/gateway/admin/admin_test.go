@@ -126,21 +126,23 @@ func TestReady(t *testing.T) {
 		want   string // empty: ready
 	}{
 		{name: "uninitialised",
-			want: "this node belongs to no cluster yet; form one with: almanac init --endpoints 10.0.0.1:7400"},
+			want: "this node has not joined a cluster yet; create one with: almanac init --endpoints 10.0.0.1:7400"},
 		{name: "ready", member: newCluster(replicaOf(1, 2), replicaOf(2, 1))},
 		{name: "holds nothing", member: newCluster()},
 		{name: "system range", member: newCluster(replicaOf(1, 0), replicaOf(2, 1)),
-			want: "the system range has no known leader; a majority of its nodes must be up and reach one another"},
+			want: "the system range has no known leader; a majority of its nodes must be up and able to reach " +
+				"each other"},
 		{name: "one range", member: newCluster(replicaOf(1, 2), replicaOf(5, 0)), want: "range 5 has no known leader"},
 		{name: "two ranges", member: newCluster(replicaOf(5, 0), replicaOf(6, 0)),
 			want: "ranges 5, 6 have no known leader"},
 		{name: "many ranges", member: many,
 			want: "1998 ranges have no known leader, among them 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"},
 		{name: "all at once", member: noOracle,
-			want: "the system range has no known leader; a majority of its nodes must be up and reach one another\n" +
-				"range 2 has no known leader\nthe oracle issues no timestamps: no quorum; start more nodes"},
+			want: "the system range has no known leader; a majority of its nodes must be up and able to reach each " +
+				"other\n" +
+				"range 2 has no known leader\nthe timestamp oracle is unavailable: no quorum; start more nodes"},
 		{name: "oracle alone", member: &cluster{fetch: unavailable},
-			want: "the oracle issues no timestamps: no quorum; start more nodes"},
+			want: "the timestamp oracle is unavailable: no quorum; start more nodes"},
 		{name: "failed", member: newCluster(), failed: errors.New("disk gone"),
 			want: "the node has failed and must be restarted: disk gone"},
 		{name: "shutting down", member: newCluster(), stop: true, want: "the node is shutting down"},
@@ -166,7 +168,7 @@ func TestReady(t *testing.T) {
 	}
 }
 
-// A readiness check must return although the oracle never answers, and a late answer must not
+// A readiness check must return even if the oracle never responds, and a late response must not
 // block.
 func TestReadyWithUnresponsiveOracle(t *testing.T) {
 	var late func(base.Timestamp, error)
@@ -177,7 +179,7 @@ func TestReadyWithUnresponsiveOracle(t *testing.T) {
 	s.SetMember(m)
 	w := httptest.NewRecorder()
 	s.Handler().ServeHTTP(w, httptest.NewRequest("GET", "/readyz", nil).WithContext(ctx))
-	if want := "the oracle issues no timestamps: it did not answer within 1s\n"; w.Code != 503 ||
+	if want := "the timestamp oracle is unavailable: it did not respond within 1s\n"; w.Code != 503 ||
 		w.Body.String() != want {
 		t.Errorf("got %d %q, want %q", w.Code, w.Body, want)
 	}

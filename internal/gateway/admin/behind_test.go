@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// A node whose replica is far behind is ready as long as reads through it succeed.
+// A node with a lagging replica stays ready as long as reads through the node succeed.
 func TestReadyWithLaggingReplica(t *testing.T) {
 	v := replicaOf(7, 2)
 	v.Clean, v.Applied.Index, v.Term = new(replica.Clean), 100, 3

@@ -10,24 +10,25 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 )
 
-// Checks answers gRPC's health checks by the same rules as /readyz.
+// Checks implements the gRPC health service, using the same rules as /readyz.
 type Checks struct {
-	*health.Server  // keeps the last answer, and tells it to those who watch
+	*health.Server  // stores the latest status and notifies watchers
 	notReadyReasons func(context.Context) []string
 
 	mu        sync.Mutex
-	checkedAt time.Time // of the last look
+	checkedAt time.Time // when readiness was last evaluated
 }
 
-// statusTTL is how old an answer may be.
+// statusTTL is how long a readiness result is cached.
 const statusTTL = 500 * time.Millisecond
 
-// Checks returns a service that answers health checks.
+// Checks returns the gRPC health service for this server.
 func (s *Server) Checks() *Checks {
 	return &Checks{Server: health.NewServer(), notReadyReasons: s.notReadyReasons}
 }
 
-// refresh finds out whether the node is ready. Callers share the answer, so it does not depend on ctx.
+// refresh re-evaluates readiness unless the cached result is still fresh. All callers share the
+// result, so the evaluation ignores the cancellation of ctx.
 func (c *Checks) refresh(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -9,29 +9,31 @@ import (
 	"github.com/almanacdb/almanac/internal/route/events"
 )
 
-// maxTrackedGroups is of how many groups a node remembers the last hour. Others begin when one of these
-// has been idle for that long.
+// maxTrackedGroups is the maximum number of consumer groups for which a node keeps the last hour of
+// statistics. At the limit, a further group is tracked only after a tracked one has been idle for
+// an hour.
 const maxTrackedGroups = 180
 
-// minutesPerHour is how many points the last hour of a group has.
+// minutesPerHour is the number of data points kept for each consumer group, one per minute.
 const minutesPerHour = 60
 
 type groupName struct{ topic, group string }
 
-// groupHours have the last hour of groups.
+// groupHours holds the last hour of per-minute statistics for each tracked consumer group.
 type groupHours struct {
 	mu     sync.Mutex
-	minute int64 // number of the last one that has ended; only Sample changes it
+	minute int64 // the last completed minute, counted from the Unix epoch; only Sample changes it
 	byName map[groupName]*groupHour
 }
 
-// groupHour is that of one group.
+// groupHour holds the last hour of statistics for one consumer group.
 type groupHour struct {
 	current wire.GroupMinute
-	ended   [minutesPerHour]wire.GroupMinute // the oldest first
+	ended   [minutesPerHour]wire.GroupMinute // completed minutes, oldest first
 }
 
-// get returns the hour of a group; nil if there is no room for one more. h.mu is held.
+// get returns the statistics of a group, creating them if necessary. It returns nil if the group is
+// not tracked and maxTrackedGroups is reached. The caller must hold h.mu.
 func (h *groupHours) get(name groupName) *groupHour {
 	g := h.byName[name]
 	if g == nil && len(h.byName) < maxTrackedGroups {
@@ -41,7 +43,7 @@ func (h *groupHours) get(name groupName) *groupHour {
 	return g
 }
 
-// add counts what a client did.
+// add records deliveries and acks for a group in the current minute.
 func (h *groupHours) add(name groupName, delivered, acked int, late time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -52,7 +54,8 @@ func (h *groupHours) add(name groupName, delivered, acked int, late time.Duratio
 	}
 }
 
-// finishMinute ends a minute, after which groups had this much to do.
+// finishMinute closes the given minute. lags is the backlog of each group at the end of that
+// minute.
 func (h *groupHours) finishMinute(minute int64, lags []events.Backlog) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -64,9 +67,9 @@ func (h *groupHours) finishMinute(minute int64, lags []events.Backlog) {
 			g.current.Lag = clampUint32(int64(b.Lag))
 		}
 	}
-	passed := minute - h.minute // above 1 if the machine slept
+	passed := minute - h.minute // more than 1 if the machine was suspended
 	if passed < 1 || passed > minutesPerHour {
-		passed = minutesPerHour // this is the first sample, or time was corrected
+		passed = minutesPerHour // first sample, or the clock was corrected: discard older points
 	}
 	for name, g := range h.byName {
 		copy(g.ended[:], g.ended[passed:])
@@ -81,7 +84,8 @@ func (h *groupHours) finishMinute(minute int64, lags []events.Backlog) {
 
 func clampUint32(n int64) uint32 { return uint32(min(max(0, n), math.MaxUint32)) }
 
-// GroupHour returns the last hour of a group at this node, or of all groups of a topic.
+// GroupHour returns this node's statistics for the last hour of one consumer group. If the request
+// names no group, it returns the aggregate over all groups of the topic.
 func (s *Server) GroupHour(of *wire.GroupHourRequest) *wire.GroupHour {
 	h := &s.groups
 	h.mu.Lock()

@@ -13,8 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A node remembers what its clients did in a group, and what the group still had to do, for each
-// minute of an hour.
+// A node records a consumer group's deliveries, acks and lag for each minute of the last hour.
 func TestGroupHourRecordsEachMinute(t *testing.T) {
 	s, c := New(Options{}), newCluster()
 	s.SetMember(c)
@@ -47,7 +46,8 @@ func TestGroupHourRecordsEachMinute(t *testing.T) {
 		{Delivered: 2, Acked: 3, Lag: 3, LateMS: 72},
 	}
 	for _, ask := range []*wire.GroupHourRequest{{Topic: "t", Group: "g"}, {Topic: "t"}} {
-		if got := s.GroupHour(ask); len(got.Minutes) != minutesPerHour || !slices.Equal(got.Minutes[minutesPerHour-4:], want) {
+		if got := s.GroupHour(ask); len(got.Minutes) != minutesPerHour ||
+			!slices.Equal(got.Minutes[minutesPerHour-4:], want) {
 			t.Errorf("%+v: %+v", ask, got)
 		}
 	}
@@ -62,7 +62,7 @@ func TestGroupHourRecordsEachMinute(t *testing.T) {
 	}
 }
 
-// However many groups there are, a node remembers 256 KiB of them and of its charts.
+// The per-group statistics and the charts use at most 256 KiB, however many groups exist.
 func TestLastHourMemoryIsBounded(t *testing.T) {
 	s := New(Options{})
 	for i := range 10_000 {

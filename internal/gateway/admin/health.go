@@ -14,15 +14,15 @@ import (
 )
 
 const (
-	// how long a readiness check waits for the oracle
+	// oracleTimeout is how long a readiness check waits for a timestamp from the oracle.
 	oracleTimeout = time.Second
-	// how long it waits for a read that another node must serve
+	// readTimeout is how long a readiness check waits for a read that another node must serve.
 	readTimeout = time.Second
-	// how many ranges a reason names
+	// maxListedRanges is the maximum number of range IDs in one "not ready" message.
 	maxListedRanges = 10
 )
 
-// index answers a browser with a page, and other programs with the list of paths.
+// index serves the dashboard to browsers, and a plain list of paths to other clients.
 func (s *Server) index(w http.ResponseWriter, r *http.Request) {
 	if s.opts.Pages != nil && strings.Contains(r.Header.Get("Accept"), "text/html") {
 		s.opts.Pages.ServeHTTP(w, r)
@@ -35,7 +35,7 @@ func (s *Server) index(w http.ResponseWriter, r *http.Request) {
 	writeText(w, http.StatusOK, append([]string{"almanac " + s.opts.Version, ""}, paths...)...)
 }
 
-// healthz answers 200 as long as the process can serve at all.
+// healthz is the liveness check. It responds with 200 unless the node has failed.
 func (s *Server) healthz(w http.ResponseWriter, _ *http.Request) {
 	if err := s.opts.Failed(); err != nil {
 		writeText(w, http.StatusServiceUnavailable, failureMessage(err))
@@ -43,8 +43,8 @@ func (s *Server) healthz(w http.ResponseWriter, _ *http.Request) {
 	}
 	lines := []string{"ok"}
 	if c := s.disk(); c.Scarce() {
-		lines = append(lines, fmt.Sprintf("the disk of the data directory has %d MiB left and keeps %d MiB in "+
-			"reserve; the ranges led here take no new data until it has more",
+		lines = append(lines, fmt.Sprintf("the disk of the data directory has %d MiB left and must keep %d MiB in "+
+			"reserve; ranges led by this node reject new data until space is freed",
 			c.DiskFree>>20, c.Reserve()>>20))
 	}
 	writeText(w, http.StatusOK, lines...)
@@ -58,7 +58,7 @@ func (s *Server) disk() (c allocator.Capacity) {
 	return c
 }
 
-// readyz answers 200 if requests to this node can succeed.
+// readyz is the readiness check. It responds with 200 if requests to this node can succeed.
 func (s *Server) readyz(w http.ResponseWriter, r *http.Request) {
 	if reasons := s.notReadyReasons(r.Context()); len(reasons) > 0 {
 		writeText(w, http.StatusServiceUnavailable, reasons...)
@@ -67,7 +67,7 @@ func (s *Server) readyz(w http.ResponseWriter, r *http.Request) {
 	writeText(w, http.StatusOK, "ok")
 }
 
-// notReadyReasons returns the reasons why the node is not ready, as sentences. It returns none if it is
+// notReadyReasons returns one message for each reason why the node is not ready, or none if it is
 // ready.
 func (s *Server) notReadyReasons(ctx context.Context) []string {
 	if err := s.opts.Failed(); err != nil {
@@ -79,18 +79,19 @@ func (s *Server) notReadyReasons(ctx context.Context) []string {
 	m := s.joined()
 	if m == nil {
 		return []string{
-			"this node belongs to no cluster yet; form one with: almanac init --endpoints " + s.opts.Address(),
+			"this node has not joined a cluster yet; create one with: almanac init --endpoints " + s.opts.Address(),
 		}
 	}
 	reasons := leaderlessReasons(m.Replicas())
 	if err := checkOracle(ctx, m); err != nil {
-		reasons = append(reasons, "the oracle issues no timestamps: "+explain(err))
+		reasons = append(reasons, "the timestamp oracle is unavailable: "+explain(err))
 	}
 	return append(reasons, laggingReasons(ctx, m)...)
 }
 
-// laggingReasons says whether this node is too far behind to be of use. A replica that lacks writes is no
-// reason by itself, because the node passes reads on to others. It is one if such a read fails.
+// laggingReasons returns a message if this node lags too far behind to be useful. A lagging replica
+// alone does not make the node unready, because the node forwards reads to other replicas. The node
+// is unready only if such a forwarded read fails.
 func laggingReasons(ctx context.Context, m Member) []string {
 	n, last := 0, (*replica.Visible)(nil)
 	all := m.Replicas()
@@ -106,15 +107,16 @@ func laggingReasons(ctx context.Context, m Member) []string {
 	defer cancel()
 	if err := m.Readable(ctx, last.Descriptor); err != nil {
 		return []string{
-			fmt.Sprintf("replicas on this node are far behind (%d of %d), and it cannot read from others in their "+
-				"place: %s", n, len(all), explain(err)),
+			fmt.Sprintf("replicas on this node are far behind (%d of %d), and forwarding a read to another node "+
+				"failed: %s", n, len(all), explain(err)),
 		}
 	}
 	return nil
 }
 
-// leaderlessReasons says which ranges have no known leader. If this node has no replica of the system
-// range, the check of the oracle covers that range, because its leader runs the oracle.
+// leaderlessReasons returns messages that list the ranges without a known leader. If this node has
+// no replica of the system range, checkOracle covers that range, because its leader runs the
+// oracle.
 func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
 	var others []string
 	for _, v := range replicas {
@@ -122,7 +124,7 @@ func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
 		case v.Leader != 0:
 		case v.Descriptor.Range == base.SystemRange:
 			reasons = append(reasons,
-				"the system range has no known leader; a majority of its nodes must be up and reach one another")
+				"the system range has no known leader; a majority of its nodes must be up and able to reach each other")
 		default:
 			others = append(others, fmt.Sprint(v.Descriptor.Range))
 		}
@@ -139,7 +141,7 @@ func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
 	return reasons
 }
 
-// checkOracle fetches a timestamp. Concurrent fetches share a request.
+// checkOracle tests the oracle by fetching one timestamp. Concurrent fetches share one request.
 func checkOracle(ctx context.Context, m Member) error {
 	ctx, cancel := context.WithTimeout(ctx, oracleTimeout)
 	defer cancel()
@@ -149,11 +151,11 @@ func checkOracle(ctx context.Context, m Member) error {
 	case err := <-result:
 		return err
 	case <-ctx.Done():
-		return fault.New(fault.Deadline, "it did not answer within %v", oracleTimeout)
+		return fault.New(fault.Deadline, "it did not respond within %v", oracleTimeout)
 	}
 }
 
-// failureMessage says why the node has failed.
+// failureMessage returns the health check message for a node that has failed with err.
 func failureMessage(err error) string {
 	return "the node has failed and must be restarted: " + explain(err)
 }
@@ -166,12 +168,12 @@ func explain(err error) string {
 	return err.Error()
 }
 
-// writeText answers with lines of plain text.
+// writeText writes a plain-text response that consists of the given lines.
 func writeText(w http.ResponseWriter, code int, lines ...string) {
 	h := w.Header()
 	h.Set("Content-Type", "text/plain; charset=utf-8")
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Content-Type-Options", "nosniff")
 	w.WriteHeader(code)
-	_, _ = fmt.Fprintln(w, strings.Join(lines, "\n")) // the client may be gone
+	_, _ = fmt.Fprintln(w, strings.Join(lines, "\n")) // fails only if the client has disconnected
 }

@@ -10,20 +10,21 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// maxChartPoints is how many points a chart has: those of an hour.
+// maxChartPoints is the number of points kept for each chart, which covers one hour.
 const maxChartPoints = int(time.Hour / wire.SeriesStep)
 
-// history has the charts of this node.
+// history holds this node's data points for the dashboard's charts. There is one point for each
+// step, an interval of wire.SeriesStep.
 type history struct {
 	mu     sync.Mutex
-	step   int64 // number of the last step that has ended; only Sample changes it
+	step   int64 // the last completed step, counted from the Unix epoch; only Sample changes it
 	charts []*chartSeries
 }
 
-// chartSeries is the chart of a metric.
+// chartSeries holds the chart points of one metric.
 type chartSeries struct {
 	*metric
-	previousTotal uint64 // what was counted by the end of the last step
+	previousTotal uint64 // the counter's value at the end of the last step
 	points        []uint64
 }
 
@@ -37,8 +38,8 @@ func newHistory() *history {
 	return h
 }
 
-// Sample adds a point to each chart if its step has ended since the last call. It returns the time
-// until the next one ends.
+// Sample adds a point to each chart if a sampling interval (wire.SeriesStep) has ended since the
+// last call. It returns the time until the current interval ends.
 func (s *Server) Sample() time.Duration {
 	m := s.joined()
 	if m == nil {
@@ -56,14 +57,14 @@ func (s *Server) Sample() time.Duration {
 	return wire.SeriesStep - now%wire.SeriesStep
 }
 
-// add adds the points of a step that has ended.
+// add appends one point to each chart for the step that has just ended.
 func (h *history) add(ended int64, sampleValue func(*metric) uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	missed := ended - h.step - 1 // steps without a sample, because the machine slept
+	missed := ended - h.step - 1 // steps not sampled because the machine was suspended
 	for _, d := range h.charts {
 		all := sampleValue(d.metric)
-		if missed < 0 || missed >= int64(maxChartPoints) { // this is the first sample, or time was corrected
+		if missed < 0 || missed >= int64(maxChartPoints) { // first sample, or the clock was corrected
 			d.points = nil
 		} else {
 			d.points = append(append(d.points, make([]uint64, missed)...), all-d.previousTotal)
@@ -76,8 +77,8 @@ func (h *history) add(ended int64, sampleValue func(*metric) uint64) {
 	h.step = ended
 }
 
-// sampleValue returns what a metric with a chart has counted so far, or the longest time since the last
-// call.
+// sampleValue returns the current total of a charted counter. For delivery lateness, it instead
+// returns the maximum in milliseconds since the previous call.
 func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 	switch of {
 	case readsServed:
@@ -89,11 +90,12 @@ func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 		return uint64(s.metrics.maxLatenessMS.Swap(0))
 	}
 	var v dto.Metric
-	_ = s.metrics.counters[of].WithLabelValues(of.chartLabels...).Write(&v) // a counter always writes
+	_ = s.metrics.counters[of].WithLabelValues(of.chartLabels...).Write(&v) // Write cannot fail for a counter
 	return uint64(v.GetCounter().GetValue())
 }
 
-// Series returns the last hour of the metrics with a chart, and the number of the last step in it.
+// Series returns the last hour of points for each charted metric, and the number of the most recent
+// sampling interval, counted from the Unix epoch.
 func (s *Server) Series() (step int64, list []wire.Series) {
 	h := s.history
 	h.mu.Lock()

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Each node remembers an hour of its charts, in little memory.
+// Each node keeps one hour of chart points in a small amount of memory.
 func TestHistory(t *testing.T) {
 	s, c := New(Options{}), newCluster()
 	s.SetMember(c)

@@ -16,10 +16,10 @@ type traffic struct {
 	connections                                                 prometheus.Gauge
 }
 
-// TransportListener returns functions that count what a transport does. They neither block nor
-// allocate. A caller with its own listener must call them from there.
+// TransportListener returns callbacks that update the transport metrics. They neither block nor
+// allocate. A caller that installs its own listener must invoke these callbacks from it.
 func (s *Server) TransportListener() transport.Listener {
-	var counts []traffic // by class
+	var counts []traffic // indexed by message class
 	m := s.metrics
 	for c := transport.ClassReplication; c <= transport.ClassBulk; c++ {
 		name := c.String()
@@ -51,8 +51,8 @@ func (s *Server) TransportListener() transport.Listener {
 	}
 }
 
-// Listener returns functions that count what happens in the node. They neither block nor
-// allocate.
+// Listener returns callbacks that update the metrics for the node's internal events. They neither
+// block nor allocate.
 func (s *Server) Listener() observe.Listener {
 	m := s.metrics
 	var busy [observe.Shares]prometheus.Counter

@@ -8,30 +8,32 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// metrics has the metrics that are counted when things happen. state reads the others when
-// somebody asks.
+// metrics holds the metrics that are updated when an event happens. All other metrics are read at
+// scrape time by the collector type state.
 type metrics struct {
 	counters   map[*metric]*prometheus.CounterVec
 	gauges     map[*metric]*prometheus.GaugeVec
 	histograms map[*metric]*prometheus.HistogramVec
-	// These are in the maps too. Finding them once saves time for each call and each delivery.
+	// These metrics are also in the maps above. Caching them here avoids a lookup for every call
+	// and every delivery.
 	delivered, redelivered, written prometheus.Counter
 	inFlight                        prometheus.Gauge
 	duration                        *prometheus.HistogramVec
 	lateness                        prometheus.Observer
-	// lateness of the latest delivery since the last point of its chart, in ms
+	// maxLatenessMS is the highest delivery lateness since the last chart point was sampled.
 	maxLatenessMS atomic.Int64
 }
 
-// These are the buckets in seconds. They cover requests from a read in memory up to the
-// deadline, and events that are late because of an election or because their group was away.
+// Histogram bucket boundaries. Durations, in seconds, range from an in-memory read to the request
+// deadline. Lateness, in seconds, covers events delayed by a leader election or by a consumer group
+// that was offline.
 var (
 	durationBuckets = []float64{0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10}
 	attemptBuckets  = []float64{1, 2, 3, 5, 10, 20, 50}
 	latenessBuckets = []float64{0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60, 600, 3600}
 )
 
-// newMetrics makes the metrics of a server and registers them.
+// newMetrics creates the metrics of a server and registers them.
 func newMetrics(r *prometheus.Registry) *metrics {
 	m := &metrics{
 		counters: make(map[*metric]*prometheus.CounterVec), gauges: make(map[*metric]*prometheus.GaugeVec),
@@ -39,7 +41,7 @@ func newMetrics(r *prometheus.Registry) *metrics {
 	}
 	for _, d := range table {
 		switch {
-		case d.desc != nil: // state reads it
+		case d.desc != nil: // read at scrape time by state.Collect
 		case d.kind == counter:
 			m.counters[d] = prometheus.NewCounterVec(prometheus.CounterOpts{Name: d.name, Help: d.help}, d.labels)
 			r.MustRegister(m.counters[d])
@@ -59,7 +61,7 @@ func newMetrics(r *prometheus.Registry) *metrics {
 	m.written = m.counters[writes].WithLabelValues()
 	m.inFlight = m.gauges[requestsInFlight].WithLabelValues()
 
-	// Using a label makes its metric visible before the first count.
+	// Touch each label value so that its series is exported as 0 before the first increment.
 	for _, result := range []string{"accepted", "duplicate", "failed"} {
 		m.counters[eventsPublished].WithLabelValues(result)
 	}

@@ -233,7 +233,8 @@ func TestSummary(t *testing.T) {
 	}
 }
 
-// Events stay overdue while the oracle is away, because the estimate of oracle time continues.
+// The overdue time keeps growing while the oracle is unavailable, because the estimate of oracle
+// time keeps advancing.
 func TestOverdueGrowsWithoutOracle(t *testing.T) {
 	v := replicaOf(2, 1)
 	v.IsLeader, v.NextDueMS = true, 10_000
@@ -321,7 +322,7 @@ func TestListenersDoNotAllocate(t *testing.T) {
 	}
 }
 
-// Groups with the most lag have series of their own, and the others share one.
+// The consumer groups with the highest lag get their own series, and the others share one.
 func TestGroupsAreShown(t *testing.T) {
 	m := newCluster()
 	m.backlogs = []events.Backlog{
@@ -387,7 +388,7 @@ func TestReadsAndChains(t *testing.T) {
 	)
 }
 
-// Only ranges of topics have guards, and only whoever leads one counts them.
+// Only the ranges of topics have event guards, and only a range's leader counts them.
 func TestWaitingEventGuardsAreCounted(t *testing.T) {
 	topic, led := replicaOf(7, 1), replicaOf(8, 1)
 	topic.Descriptor.Topic, led.Descriptor.Topic, led.Serving = 3, 3, true

@@ -10,21 +10,22 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/certs"
 )
 
-// withPeer gives requests the address of their connection as gRPC does. The address knows what the
-// client has proved.
+// withPeer attaches the connection's remote address to the request context, as gRPC does. The
+// address also carries the identity from the client's TLS certificate.
 func withPeer(ctx context.Context, c net.Conn) context.Context {
 	return peer.NewContext(ctx, &peer.Peer{Addr: c.RemoteAddr()})
 }
 
-// encrypted is the address of a connection to a node that has certificates.
+// encrypted is implemented by the remote address of a connection when the node has TLS
+// certificates.
 type encrypted interface {
 	Encrypted() bool
-	CommonName() string // of the client's certificate
+	CommonName() string // the common name in the client's certificate
 }
 
-// requireUserCertificate tells clients that have not proved who they are only about the node's health, if the
-// connection is encrypted. Once access is on, each request is judged by itself, and may bring
-// another proof.
+// requireUserCertificate restricts TLS clients that did not present a user certificate to /healthz
+// and /readyz. It applies only while access control is disabled. With access control, each request
+// is authorized individually and may carry other credentials.
 func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if p, ok := peer.FromContext(r.Context()); ok && !s.Judges() && r.URL.Path != "/healthz" &&
@@ -32,7 +33,7 @@ func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 			if c, ok := p.Addr.(encrypted); ok && c.Encrypted() &&
 				(c.CommonName() == "" || c.CommonName() == certs.Node) {
 				writeText(w, http.StatusUnauthorized,
-					"show the certificate of a user: curl --cacert ca.crt --cert tls.crt --key tls.key")
+					"a user certificate is required: curl --cacert ca.crt --cert tls.crt --key tls.key")
 				return
 			}
 		}

@@ -12,8 +12,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ServerOptions returns interceptors that count and time the calls of clients. Clients cannot
-// cause new labels, because interceptors see only registered methods.
+// ServerOptions returns gRPC interceptors that count and time client calls. Clients cannot create
+// new label values, because interceptors run only for registered methods.
 func (s *Server) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(s.Unary),
@@ -21,8 +21,8 @@ func (s *Server) ServerOptions() []grpc.ServerOption {
 	}
 }
 
-// Unary counts and times a call. ServerOptions contains it. Use it directly for services whose
-// unary methods are registered as streams.
+// Unary is the interceptor that counts and times a unary call. ServerOptions includes it. Use it
+// directly for services whose unary methods are registered as streams.
 func (s *Server) Unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 ) (any, error) {
@@ -47,14 +47,14 @@ func (s *Server) Unary(
 	return resp, err
 }
 
-// cancelLabel returns the name of an answer to a cancel.
+// cancelLabel returns the metric label value for the result of cancelling an event.
 func cancelLabel(a almanacv1.EventAnswer) string {
 	return strings.ToLower(strings.TrimPrefix(a.String(), "EVENT_ANSWER_"))
 }
 
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	if !info.IsClientStream && !info.IsServerStream {
-		return handle(srv, ss) // a unary method; Unary counts it
+		return handle(srv, ss) // a unary method registered as a stream; Unary counts it
 	}
 	service, method := split(info.FullMethod)
 	open := s.metrics.gauges[streamsOpen].WithLabelValues(service, method)
@@ -90,7 +90,7 @@ func (m *metrics) request(service, method string, c codes.Code, begun time.Time)
 	}
 }
 
-// wroteKeys says whether a call wrote keys, here or in etcd's API.
+// wroteKeys reports whether a method writes keys, in Almanac's API or in etcd's.
 func wroteKeys(service, method string) bool {
 	switch method {
 	case "Put", "Delete", "DeleteRange", "Txn":
@@ -99,7 +99,7 @@ func wroteKeys(service, method string) bool {
 	return false
 }
 
-// publish counts the results for the events of a publish call. Without an answer all of them
+// publish counts the result of each event in a publish call. If resp is nil, all events count as
 // failed.
 func (m *metrics) publish(events int, resp *almanacv1.PublishResponse) {
 	accepted, duplicate := 0, 0

@@ -250,7 +250,8 @@ func TestFailedSendsAreNotCounted(t *testing.T) {
 	expect(t, s, "almanac_events_delivered_total 0", "almanac_delivery_lateness_seconds_count 0")
 }
 
-// Clients cannot cause new labels: labels are registered methods and gRPC's codes only.
+// Clients cannot create new label values: the only values are registered methods and gRPC status
+// codes.
 func TestRequestLabelsAreBounded(t *testing.T) {
 	s := New(Options{})
 	l := bufconn.Listen(1 << 16)

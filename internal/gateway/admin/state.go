@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// state collects the metrics that are read when somebody asks for them.
+// state is the Prometheus collector for the metrics that are read at scrape time.
 type state struct{ *Server }
 
 // Describe implements prometheus.Collector.
@@ -27,7 +27,7 @@ func (s state) Describe(ch chan<- *prometheus.Desc) {
 	}
 }
 
-// sink receives the values of these metrics.
+// sink receives the metric values during a scrape.
 type sink chan<- prometheus.Metric
 
 func (ch sink) put(m *metric, v float64, labels ...string) {
@@ -139,30 +139,30 @@ func (s state) collectBacklogs(ch sink, m Member, load *dispatch.Load) {
 	ch.put(eventsUndelivered, float64(max(0, undelivered)))
 }
 
-// summary combines the values of all replicas on a node.
+// summary aggregates the status of all replicas on a node.
 type summary struct {
 	held, led, serving, leaderless int
-	applyLag, uncommitted          uint64                // log entries, of the worst replica
-	dirty                          int                   // log entries that replicas of chains have not applied
-	roles                          [base.RoleOut + 1]int // how many replicas of chains have each
+	applyLag, uncommitted          uint64                // in log entries; the maximum over all replicas
+	dirty                          int                   // log entries that chain replicas have not applied yet
+	roles                          [base.RoleOut + 1]int // number of chain replicas in each role
 	old                            int64                 // bytes of old versions of keys
-	locks                          uint64                // of transactions
-	lockedMS                       int64                 // age of the oldest
-	lockWaiters                    int                   // commands
+	locks                          uint64                // number of transaction locks
+	lockedMS                       int64                 // age of the oldest lock
+	lockWaiters                    int                   // commands in lock wait queues
 	sessions                       int
 	dispatch                       dispatch.Load
 	overdueMS                      int64
 	oracle                         *oracle.Status // nil if the oracle runs on another node
 }
 
-// openEvents returns how many events wait for the decision about their guards, in the ranges that
-// are led here.
+// openEvents returns the number of events whose guards have not been evaluated yet, in the ranges
+// that this node leads.
 func openEvents(m Member, replicas []*replica.Visible) (n int) {
-	const maxPerRange = 1000 // of a range
+	const maxPerRange = 1000 // stop counting a range's events here
 	for _, v := range replicas {
 		if v.Serving && v.Descriptor.Topic != 0 {
 			left := maxPerRange
-			// what cannot be read is reported by others
+			// A read error is ignored here, because other components report it.
 			_ = m.OpenEvents(v.Descriptor.Range, func(store.OpenEvent) bool {
 				n++
 				left--
@@ -179,7 +179,7 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 		if v.Leader == 0 {
 			s.leaderless++
 		}
-		if v.Place.Epoch != 0 { // it belongs to a chain
+		if v.Place.Epoch != 0 { // the replica belongs to a chain
 			s.dirty += v.Clean.Dirty()
 			role := v.Place.Role
 			if !v.Place.Active {
@@ -220,7 +220,7 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 }
 
 func collectOracle(ch sink, o *oracle.Status) {
-	var now oracle.Phase // idle
+	var now oracle.Phase // the zero value is oracle.Idle
 	if o != nil {
 		now = o.Phase
 	}

@@ -11,8 +11,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// maxTimedCalls limits how many calls of a stream are timed at the same time. Further calls
-// work but are not counted.
+// maxTimedCalls limits the number of calls on one stream that are timed concurrently. Calls beyond
+// the limit are served but do not appear in the metrics.
 const maxTimedCalls = 1 << 16
 
 // countedStream counts and times the calls in a stream. gRPC allows one goroutine to send while
@@ -21,13 +21,13 @@ type countedStream struct {
 	grpc.ServerStream
 	server  *Server
 	service string
-	group   groupName // of a subscription; set before anything is sent
+	group   groupName // the subscription's consumer group; set before the first send
 
 	mu    sync.Mutex
-	calls map[uint64]call // by the id that the client chose
+	calls map[uint64]call // calls awaiting a response, by client-chosen ID
 }
 
-// call is a call without an answer yet.
+// call is a call on a stream that has not received its response yet.
 type call struct {
 	service string
 	method  string
@@ -89,7 +89,7 @@ func (s *countedStream) SendMsg(m any) error {
 	return nil
 }
 
-// begin records a call. mu is held.
+// begin records the start of a call. The caller must hold mu.
 func (s *countedStream) begin(id uint64, c call) {
 	if len(s.calls) >= maxTimedCalls {
 		return
@@ -100,7 +100,8 @@ func (s *countedStream) begin(id uint64, c call) {
 	s.calls[id] = c
 }
 
-// end times a call that was answered. It returns the record of begin, if there is one.
+// end records the duration of a call whose response has been sent. It returns the record that begin
+// stored, or a zero call if there is none.
 func (s *countedStream) end(id uint64, failed *almanacv1.Error) call {
 	s.mu.Lock()
 	c, ok := s.calls[id]
@@ -114,7 +115,7 @@ func (s *countedStream) end(id uint64, failed *almanacv1.Error) call {
 
 const methodPublish = "Publish"
 
-// callOf returns the record for a call in the stream.
+// callOf returns the record that tracks one call on a KV stream.
 func (s *countedStream) callOf(c *almanacv1.StreamCall, now time.Time) call {
 	as := call{service: s.service, method: "unknown", begun: now}
 	switch r := c.GetRequest().(type) {
@@ -135,7 +136,8 @@ func (s *countedStream) callOf(c *almanacv1.StreamCall, now time.Time) call {
 	return as
 }
 
-// delivered counts a batch of deliveries, and returns how late the latest first one is.
+// delivered counts a batch of deliveries. It returns the highest lateness among the events in it
+// that are delivered for the first time.
 func (s *Server) delivered(d *almanacv1.Deliveries) (maxLateness time.Duration) {
 	m := s.joined()
 	if m == nil {
@@ -160,8 +162,8 @@ func (s *Server) delivered(d *almanacv1.Deliveries) (maxLateness time.Duration) 
 	return maxLateness
 }
 
-// ack counts the results for the events of an ack, and returns how many are done. One outcome may
-// stand for all events.
+// ack counts the outcome of each event in an ack result, and returns the number of events with the
+// outcome "done". A result with a single outcome applies to all of its events.
 func (m *metrics) ack(r *almanacv1.AckResult, events int) (done int) {
 	count := func(n int, o almanacv1.AckOutcome) {
 		m.add(eventsAcked, n, cmp.Or(outcomeNames[o], "failed"))
@@ -183,7 +185,7 @@ func (m *metrics) ack(r *almanacv1.AckResult, events int) (done int) {
 	return done
 }
 
-// outcomeNames are the outcomes in the metrics. Others count as failed.
+// outcomeNames maps ack outcomes to metric label values. Any other outcome counts as "failed".
 var outcomeNames = map[almanacv1.AckOutcome]string{
 	almanacv1.AckOutcome_ACK_OUTCOME_DONE:        "done",
 	almanacv1.AckOutcome_ACK_OUTCOME_ALREADY:     "already",

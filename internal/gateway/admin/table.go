@@ -11,33 +11,33 @@ const (
 	histogram kind = "histogram"
 )
 
-// metric describes a metric. Its name ends with its unit. help says what it means.
+// metric is the definition of one metric. By Prometheus convention, its name ends with its unit.
 type metric struct {
 	name        string
 	kind        kind
 	unit        string
 	labels      []string
 	help        string
-	desc        *prometheus.Desc // nil if the metric is counted
+	desc        *prometheus.Desc // set only for metrics that are read at scrape time
 	chart       chart
-	chartLabels []string  // labels of the part that the chart shows
-	bounds      []float64 // of the buckets of a histogram
+	chartLabels []string  // label values that select the series to chart
+	bounds      []float64 // bucket boundaries of a histogram
 }
 
-// chart says what a point of a metric's chart in the dashboard shows. Each node remembers the
+// chart specifies what each point in a metric's dashboard chart represents. Each node keeps the
 // points of the last hour.
 type chart uint8
 
 const (
 	noChart       chart = iota
-	chartIncrease       // how much it rose
-	chartMax            // the longest time that was observed
+	chartIncrease       // the counter's increase during the interval
+	chartMax            // the longest duration observed during the interval
 )
 
 // table lists all metrics, in the order of docs/reference/metrics.md, which is generated from it.
 var table []*metric
 
-// counted defines a metric that a server counts when things happen.
+// counted defines a metric that is updated when an event happens.
 func counted(name string, kind kind, unit string, labels []string, help string) *metric {
 	m := &metric{name: name, kind: kind, unit: unit, labels: labels, help: help}
 	table = append(table, m)
@@ -51,212 +51,237 @@ func measured(name string, bounds []float64, unit string, labels []string, help 
 	return m
 }
 
-// read defines a metric that a server reads when somebody asks for it.
+// read defines a metric whose value is read at scrape time.
 func read(name string, kind kind, unit string, labels []string, help string) *metric {
 	m := counted(name, kind, unit, labels, help)
 	m.desc = prometheus.NewDesc(name, help, labels, nil)
 	return m
 }
 
-// draw has the dashboard show a chart of the metric, or of the part with these labels.
+// draw adds a dashboard chart for the metric, or for its series with the given label values.
 func (m *metric) draw(c chart, labels ...string) *metric {
 	m.chart, m.chartLabels = c, labels
 	return m
 }
 
-// These are the metrics. Only those of groups have labels with names that users choose, and
-// Options.Groups bounds their number.
+// The metric definitions. Only the consumer group metrics have label values that users choose, and
+// Options.Groups limits their cardinality.
 var (
 	nodeInfo = read("almanac_node_info", gauge, "", []string{"version"},
 		"Always 1. The label is the node's version.")
 	nodeUp = read("almanac_node_up", gauge, "", nil,
 		"1 while the node can serve; 0 once it has failed and must be restarted.")
 	nodeMember = read("almanac_node_member", gauge, "", nil,
-		"1 once the node belongs to a cluster.")
+		"1 once the node has joined a cluster.")
 	nodeMemoryLimit = read("almanac_node_memory_limit_bytes", gauge, "bytes", nil,
-		"The budget of --memory.")
+		"Memory budget set by --memory.")
 	memoryBudget = read("almanac_memory_budget_bytes", gauge, "bytes", []string{"part"},
-		"Shares of the memory budget. That of queues is for each peer and class.")
+		"Memory budget of each component. The budget of the part queues applies separately to each peer "+
+			"and message class.")
 	memoryUsed = read("almanac_memory_used_bytes", gauge, "bytes", []string{"part"},
-		"What is used of the shares that are measured.")
+		"Memory used by each component whose usage is measured.")
 	nodeDiskSize = read("almanac_node_disk_size_bytes", gauge, "bytes", nil,
-		"Size of the file system with the data directory.")
+		"Size of the file system that holds the data directory.")
 	nodeDiskFree = read("almanac_node_disk_free_bytes", gauge, "bytes", nil,
-		"Free space on the file system with the data directory.")
+		"Free space on the file system that holds the data directory.")
 	nodeDiskScarce = read("almanac_node_disk_scarce", gauge, "", nil,
-		"1 while less space is free than the node keeps in reserve. Then its ranges accept no new data.")
+		"1 while disk space is low, that is, below the node's reserve. The node's ranges then reject new "+
+			"data.")
 	nodeLogDropped = read("almanac_log_lines_dropped_total", counter, "lines", nil,
-		"Log lines that were dropped because nobody read them.")
+		"Log lines dropped because the log output was not read fast enough.")
 	nodeAuditLost = read("almanac_audit_lines_lost_total", counter, "lines", nil,
-		"Lines that `--audit` could not write.")
+		"Lines that could not be written to the audit log (`--audit`).")
 	nodeCertificate = read("almanac_node_certificate_end_seconds", gauge, "seconds", nil,
-		"When the node's certificate ends, in seconds since 1970. 0: the node does not encrypt.")
+		"Expiry time of the node's certificate, as a Unix time. 0 if the node does not use TLS.")
 
 	rangesHeld = read("almanac_ranges_held", gauge, "ranges", nil,
 		"Ranges with a replica on this node.")
 	rangesLed = read("almanac_ranges_led", gauge, "ranges", nil,
 		"Ranges that this node leads.")
 	rangesServing = read("almanac_ranges_serving", gauge, "ranges", nil,
-		"Ranges that this node leads and serves. Fewer than it leads only shortly after an election.")
+		"Ranges that this node leads and is ready to serve. Lower than almanac_ranges_led only briefly "+
+			"after an election.")
 	rangesLeaderless = read("almanac_ranges_without_leader", gauge, "ranges", nil,
-		"Ranges with a replica on this node for which it knows no leader. It cannot write to them.")
+		"Ranges that have a replica on this node and no known leader. This node cannot write to them.")
 	rangesApplyLag = read("almanac_ranges_max_apply_lag_entries", gauge, "log entries", nil,
-		"Committed log entries that this node's slowest replica has not applied.")
+		"Log entries that are committed but not yet applied; the maximum over this node's replicas.")
 	rangesUncommitted = read("almanac_ranges_max_uncommitted_entries", gauge, "log entries", nil,
-		"Log entries that wait for a majority, in the worst range led here.")
+		"Log entries that are waiting for a quorum; the maximum over the ranges that this node leads.")
 	historyBytes = read("almanac_history_bytes", gauge, "bytes", nil,
-		"Old versions of keys in ranges led here: those that were replaced or deleted, and that history still keeps "+
-			"or that are about to go.")
+		"Size of overwritten and deleted key versions in ranges that this node leads, including versions "+
+			"that await garbage collection.")
 	historyFreed = counted("almanac_history_freed_bytes_total", counter, "bytes", nil,
-		"Bytes of old versions of keys that were deleted here, because history no longer reaches back to them.")
+		"Bytes of old key versions that MVCC garbage collection deleted on this node.")
 
 	readsServed = read("almanac_reads_total", counter, "reads", []string{"path"},
-		"Reads served by replicas here, by whom they asked first: clean (nobody: they knew of every write), tail (of "+
-			"their chain), orderer (the leader or head) or local (nobody: the reads allowed an old state).").
+		"Reads served by this node's replicas, by path: clean (the replica was known to be up to date), "+
+			"tail (it queried the tail of its chain first), `orderer` (it queried the Raft leader or chain "+
+			"head first) or local (the read allowed stale data).").
 		draw(chartIncrease)
 	chainQuestions = read("almanac_chain_questions_total", counter, "questions", nil,
-		"Times that replicas here asked the tail of their chain. Several reads may share a question.")
+		"Version queries that this node's replicas sent to the tail of their chain. Several reads may "+
+			"share one query.")
 	chainLease = read("almanac_chain_lease_seconds", gauge, "seconds", nil,
-		"For how long replicas of chains here may serve reads without asking.")
+		"Time left on this node's lease, during which its chain replicas may serve clean reads locally.")
 	chainReplicas = read("almanac_chain_replicas", gauge, "replicas", []string{"role"},
-		"Replicas of chains here, by role: serving, joining, syncing or out.")
+		"Chain replicas on this node, by role: serving, joining, syncing or out.")
 	chainDirty = read("almanac_chain_dirty_entries", gauge, "log entries", nil,
-		"Log entries that replicas of chains here have accepted and not applied. Reads of their keys must ask "+
-			"the tail.")
+		"Log entries that this node's chain replicas have accepted but not applied. A read of a key that "+
+			"they write must query the tail.")
 	chainChanges = counted("almanac_chain_changes_total", counter, "changes", []string{"cause"},
-		"Changes of chains, by cause: command (of a user), silent (a node does not answer or has lost its data), "+
-			"leaving (the head is about to leave), failing (a replica holds up the others, or its node stops), "+
-			"restarted, repaired, replaced, unfed (the tail does not reach a replica that lacks data), balance "+
-			"(another node should be the head) or protocol. Only the leader of the system range counts them.")
+		"Chain reconfigurations, by cause: command (requested by a user), silent (a node is unresponsive "+
+			"or has lost its data), leaving (the head is about to leave), failing (a replica is delaying the "+
+			"others, or its node is stopping), restarted, repaired, replaced, unfed (the tail cannot reach a "+
+			"replica that needs to catch up), balance (the head moves to another node) or protocol (a switch "+
+			"to or from Raft). Counted only on the leader of the system range.")
 	chainsUnavailable = counted("almanac_chains_unavailable", gauge, "chains", nil,
-		"Chains that serve nothing, because no replica that surely has all data answers. Only the leader of the "+
-			"system range counts them.")
+		"Chains that are unavailable because no replica that is known to have all data is responding. "+
+			"Reported only by the leader of the system range.")
 	repairBytes = counted("almanac_repair_bytes_total", counter, "bytes", []string{"by"},
-		"Bytes that replicas here got because they lacked data, by snapshot or log.")
+		"Bytes that this node's replicas received in order to catch up, by method: snapshot or log.")
 
 	oraclePhase = read("almanac_oracle_phase", gauge, "", []string{"phase"},
-		"1 for the phase of this node's oracle: idle (another node leads the system range), anchoring, starting, "+
-			"waiting or issuing.")
+		"1 for the current phase of this node's timestamp oracle: idle (another node leads the system "+
+			"range), anchoring, starting, waiting or issuing.")
 	oracleIssued = read("almanac_oracle_issued_total", counter, "timestamps", nil,
-		"Timestamps issued. This and the next metrics exist only on the leader of the system range.")
+		"Timestamps issued. All oracle metrics except the phase are exported only by the leader of the "+
+			"system range.")
 	oracleOffset = read("almanac_oracle_clock_offset_seconds", gauge, "seconds", []string{"node"},
-		"How far the wall clock of each voter of the system range is ahead of their median.")
+		"Offset of each system range voter's wall clock from the median of those clocks. Positive means "+
+			"ahead.")
 	oracleOutside = read("almanac_oracle_clocks_outside", gauge, "nodes", nil,
-		"Voters whose wall clock is farther from the median than --max-clock-offset.")
+		"Voters of the system range whose wall clock differs from the median by more than "+
+			"--max-clock-offset.")
 	oracleAhead = read("almanac_oracle_ahead_seconds", gauge, "seconds", nil,
-		"How far oracle time is ahead of the median. The oracle corrects it gradually.")
+		"How far oracle time is ahead of the median wall clock. The oracle corrects the difference "+
+			"gradually.")
 	oracleRounds = read("almanac_oracle_rounds_total", counter, "rounds", []string{"result"},
-		"Times that the oracle asked the voters for their clocks, by result: majority or failed.")
+		"Rounds in which the oracle polled the voters' clocks, by result: majority (a quorum responded) "+
+			"or failed.")
 	oracleSteps = read("almanac_oracle_steps_total", counter, "steps", nil,
-		"Steps forward of oracle time that was too far behind the median.")
+		"Times that oracle time jumped forward because it was too far behind the median wall clock.")
 	oracleStepped = read("almanac_oracle_stepped_seconds_total", counter, "seconds", nil,
-		"Sum of those steps.")
+		"Total size of the forward jumps of oracle time.")
 	oracleContinued = read("almanac_oracle_continued_total", counter, "times", nil,
-		"Takeovers in which oracle time moved forward to the bound of an earlier oracle.")
+		"Failovers in which oracle time jumped forward to the upper bound that the previous oracle had "+
+			"persisted.")
 	oracleTransfers = read("almanac_oracle_transfers_total", counter, "times", nil,
-		"Times that this node gave up leadership because its clock was wrong.")
+		"Times that this node transferred leadership of the system range because its own clock was wrong.")
 	oracleBoundRetries = read("almanac_oracle_bound_retries_total", counter, "times", nil,
-		"Bounds that were not applied in time. If it rises, the system range is slow.")
+		"Times that the oracle retried persisting its timestamp upper bound because the write was not "+
+			"applied in time. An increase means that the system range is slow.")
 	oracleBoundStalls = read("almanac_oracle_bound_stalls_total", counter, "requests", nil,
-		"Requests for timestamps that were refused because the bound was used up.")
+		"Timestamp requests rejected because the oracle had reached its persisted upper bound.")
 
 	sessionsOpen = read("almanac_sessions_open", gauge, "sessions", nil,
-		"Subscriptions to ranges led here. A subscriber has one for each range of its topic.")
+		"Subscription sessions on ranges that this node leads. A subscriber has one session for each "+
+			"range of its topic.")
 	eventsOverdue = read("almanac_events_overdue_seconds", gauge, "seconds", nil,
-		"How late the oldest event is that should have fired in a range led here.")
+		"How overdue the oldest event is that should have fired but has not, in ranges that this node "+
+			"leads.")
 	eventsPending = read("almanac_events_pending", gauge, "events", nil,
-		"Events that are not due yet, in ranges led here.")
+		"Events that are not due yet, in ranges that this node leads.")
 	eventsUndelivered = read("almanac_events_undelivered", gauge, "events", nil,
-		"Due events that groups have not got yet, in ranges led here, counted for each group.")
+		"Due events that have not been delivered yet, counted once per consumer group, in ranges that "+
+			"this node leads.")
 	eventsInFlight = read("almanac_events_in_flight", gauge, "events", nil,
-		"Events that members have and have not acked, in ranges led here.")
+		"Events delivered to consumers and not yet acked, in ranges that this node leads.")
 	eventsRetrying = read("almanac_events_retrying", gauge, "events", nil,
-		"Events that groups are to try again, in ranges led here.")
+		"Events in the retry lists of consumer groups, in ranges that this node leads.")
 	eventsDead = read("almanac_events_dead", gauge, "events", nil,
-		"Dead letters, in ranges led here.")
+		"Events in dead-letter queues, in ranges that this node leads.")
 	partitionsPaused = read("almanac_partitions_paused", gauge, "partitions", []string{"reason"},
-		"Partitions of which a group with members gets nothing new, by reason: paused (by a user), window_full, "+
-			"retry_full or memory.")
+		"Partitions in which a consumer group that has members receives no new events, by reason: paused "+
+			"(by a user), window_full, retry_full or memory.")
 	groupLag = read("almanac_group_lag_events", gauge, "events", []string{"topic", "group"},
-		"Due events that a group has not settled, in ranges led here. The group other, without a topic, sums up "+
-			"those beyond --metrics-groups.")
+		"Due events that a consumer group has not finished processing, in ranges that this node leads. "+
+			"Groups beyond --metrics-groups are summed in a group named other with an empty topic.")
 	groupAge = read("almanac_group_lag_seconds", gauge, "seconds", []string{"topic", "group"},
-		"How long the oldest of those events has been due.")
+		"Time since the oldest event in a consumer group's lag became due.")
 	eventsPublished = counted("almanac_events_published_total", counter, "events", []string{"result"},
-		"Events that publishers sent to this node: accepted, duplicate or failed.").draw(chartIncrease, "accepted")
+		"Events that publishers sent to this node, by result: accepted, duplicate or failed.").
+		draw(chartIncrease, "accepted")
 	eventsCancelled = counted("almanac_events_cancelled_total", counter, "events", []string{"answer"},
-		"Events that clients of this node named to cancel them, by the answer.")
+		"Events that this node's clients tried to cancel, by result.")
 	eventsDelivered = counted("almanac_events_delivered_total", counter, "events", nil,
-		"Deliveries to subscribers of this node, repeated ones included.").draw(chartIncrease)
+		"Deliveries to this node's subscribers, including redeliveries.").draw(chartIncrease)
 	eventsRedelivered = counted("almanac_events_redelivered_total", counter, "events", nil,
-		"Deliveries that were not the first of the event to its group.")
+		"Deliveries of an event that had already been delivered to the same consumer group.")
 	deliveryLateness = measured("almanac_delivery_lateness_seconds", latenessBuckets, "seconds", nil,
-		"Time from an event's due time to its first delivery to a group, in whole milliseconds. The backlog of a new "+
-			"group counts too.").draw(chartMax)
+		"Time from an event's due time to its first delivery to a consumer group, with millisecond "+
+			"resolution. Includes the initial backlog of a new group.").draw(chartMax)
 	eventsAcked = counted("almanac_events_acked_total", counter, "events", []string{"outcome"},
-		"Events that subscribers of this node acked or refused: done, already (settled before), not_found, "+
-			"window_full, expired (the delivery no longer counts), retrying, dead or failed.")
+		"Events that this node's subscribers acked or nacked, by outcome: done, already (settled "+
+			"earlier), not_found, window_full, expired (the delivery is no longer valid), retrying, dead or "+
+			"failed.")
 
 	eventsSettled = counted("almanac_events_settled_total", counter, "events", []string{"as"},
-		"What became of events in groups, in ranges led here: acked, failed (to be tried again) or dead.")
+		"Results of deliveries to consumer groups, in ranges that this node leads: acked, failed (will be "+
+			"retried) or dead (moved to the dead-letter queue).")
 	eventsRefused = counted("almanac_events_refused_total", counter, "events", []string{"by"},
-		"Events that ranges led here refused, by the topic's limit: quota or rate.")
+		"Events rejected by ranges that this node leads, by the topic limit that was exceeded: quota or "+
+			"rate.")
 	eventsDropped = counted("almanac_events_dropped_total", counter, "events", nil,
-		"Events that hard retention deleted before a group had settled them, in ranges led here.")
+		"Events that a hard retention limit deleted before a consumer group had processed them, in ranges "+
+			"that this node leads.")
 	retentionFreed = counted("almanac_retention_freed_bytes_total", counter, "bytes", nil,
-		"Bytes of events that retention deleted, in ranges led here.")
+		"Bytes of events that retention deleted, in ranges that this node leads.")
 	sweeps = counted("almanac_sweeps_total", counter, "partitions", nil,
-		"Times that a partition was rid of old events, message ids, dead letters and records of requests.")
+		"Retention passes. Each pass deletes a partition's expired events, message IDs, dead letters and "+
+			"request deduplication records.")
 
 	requestDuration = measured("almanac_request_duration_seconds", durationBuckets, "seconds",
 		[]string{"service", "method", "code"},
-		"Time from the receipt of a call to its answer, also of calls in KV.Stream and of acks in Events.Subscribe "+
-			"(method Ack).")
+		"Time from receiving a call to responding to it. Includes calls within KV.Stream and acks within "+
+			"Events.Subscribe (method Ack).")
 	writes = counted("almanac_writes_total", counter, "writes", nil,
-		"Requests of this node's clients that wrote keys. Every transaction counts as a write.").draw(chartIncrease)
+		"Successful key writes by this node's clients. Every transaction counts as one write.").draw(chartIncrease)
 	transactions = counted("almanac_transactions_total", counter, "transactions", []string{"ranges", "end"},
-		"Transactions of this node's clients that rest on earlier reads, by ranges (one or several) and end: "+
-			"committed, conflict (somebody wrote what they had read), unknown (their time was over) or refused.")
+		"Optimistic transactions of this node's clients, by ranges (one or several) and end: committed, "+
+			"conflict (another write changed the read set), unknown (the deadline expired) or `refused` (any "+
+			"other error).")
 	transactionAttempts = measured("almanac_transaction_attempts", attemptBuckets, "attempts", nil,
-		"How often this node tried to commit each of these. More than one: others were in its way.")
+		"Commit attempts that this node made per transaction. More than one indicates contention.")
 	transactionDuration = measured("almanac_transaction_duration_seconds", durationBuckets, "seconds",
 		[]string{"ranges"},
-		"How long this node took to commit a transaction, from its receipt, by ranges. Those that did not commit are "+
-			"left out.")
+		"Time from receiving a transaction to committing it, by ranges (one or several). Excludes "+
+			"transactions that did not commit.")
 	lockWait = measured("almanac_lock_wait_seconds", durationBuckets, "seconds", nil,
-		"How long requests waited at this node for locks of transactions. Those that met none are left out.")
+		"Time that requests on this node waited for transaction locks. Excludes requests that encountered "+
+			"no lock.")
 	locksHeld = read("almanac_locks", gauge, "locks", nil,
-		"Locks of transactions over several ranges, in ranges led here.")
+		"Locks held by multi-range transactions, in ranges that this node leads.")
 	locksOldest = read("almanac_locks_oldest_seconds", gauge, "seconds", nil,
-		"Age of the oldest of them. `almanac cluster locks` says why it stays.")
+		"Age of the oldest transaction lock. `almanac cluster locks` shows why it is still held.")
 	commandsParked = read("almanac_commands_parked", gauge, "commands", nil,
-		"Writes that wait, in ranges led here, until a transaction is over that is in their way.")
+		"Writes that are waiting in a lock wait queue for a conflicting transaction to finish, in ranges "+
+			"that this node leads.")
 	guardsWaiting = read("almanac_guards_waiting", gauge, "events", nil,
-		"Events in ranges led here that are due and wait until somebody evaluates their guards. At most 1,000 of "+
-			"each range are counted.")
+		"Due events whose guards have not been evaluated yet, in ranges that this node leads. At most "+
+			"1,000 are counted per range.")
 	transactionRecoveries = counted("almanac_transaction_recoveries_total", counter, "transactions",
 		[]string{"outcome"},
-		"Transactions that this node ended because whoever committed them was silent, by outcome: committed, "+
-			"aborted, unanswered (a range did not answer, so a node tries again), or alive (it was still being "+
-			"committed, so it was left alone).")
+		"Recoveries that this node ran for transactions whose coordinator was unresponsive, by outcome: "+
+			"committed, aborted, unanswered (a range did not respond, so the recovery will be retried) or "+
+			"alive (the coordinator was still active, so nothing was done).")
 	requestsInFlight = counted("almanac_requests_in_flight", gauge, "requests", nil,
-		"Calls under way, without those in streams.")
+		"Calls in flight, excluding calls within streams.")
 	requestsRefused = counted("almanac_requests_refused_total", counter, "requests", []string{"by"},
-		"Requests that were refused as busy, by reason: memory (the share for requests is full) or range (it has "+
-			"more than it can answer).")
+		"Requests that admission control rejected as busy, by reason: memory (the memory budget for "+
+			"requests is exhausted) or range (the range is overloaded).")
 	streamsOpen = counted("almanac_streams_open", gauge, "streams", []string{"service", "method"},
-		"Open streams of clients.")
+		"Open client streams.")
 	streamsEnded = counted("almanac_streams_ended_total", counter, "streams", []string{"service", "method", "code"},
-		"Streams of clients that ended.")
+		"Client streams that have ended.")
 
 	transportMessages = counted("almanac_transport_messages_total", counter, "messages", []string{"class", "direction"},
 		"Messages between nodes, by class (replication, calls, bulk) and direction (sent, received).")
 	transportBytes = counted("almanac_transport_bytes_total", counter, "bytes", []string{"class", "direction"},
-		"Bytes of those messages.")
+		"Bytes of messages between nodes, by class and direction.")
 	transportDropped = counted("almanac_transport_dropped_messages_total", counter, "messages", []string{"class"},
-		"Messages that were not sent: the queue was full, or the peer could not be reached.")
+		"Messages dropped because the send queue was full or the peer was unreachable.")
 	transportConnects = counted("almanac_transport_connects_total", counter, "connections", []string{"class"},
-		"Successful connections to peers. If it rises, connections break.")
+		"Connections established to peers. A steady increase means that connections keep breaking.")
 	transportConnections = counted("almanac_transport_connections", gauge, "connections", []string{"class"},
 		"Current connections to peers.")
 
@@ -271,9 +296,9 @@ var (
 	storeFull = counted("almanac_store_disk_full_total", counter, "operations", []string{"store"},
 		"Disk operations that failed because the disk was full.")
 	storeErrors = counted("almanac_store_background_errors_total", counter, "errors", []string{"store"},
-		"Flushes, compactions and removals of old log files that failed. The node repeats them.")
+		"Failed flushes, compactions and removals of old log files. The node retries them.")
 	storeCorruptions = counted("almanac_store_corruptions_total", counter, "errors", []string{"store"},
-		"Reads of a file with a wrong checksum, and logs that lost their end.")
+		"Corruptions detected: checksum mismatches when reading a file, and logs whose end is missing.")
 	storeFlushes = counted("almanac_store_flushes_total", counter, "flushes", []string{"store"},
-		"Memtables written to disk.")
+		"Memtables flushed to disk.")
 )
