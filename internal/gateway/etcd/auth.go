@@ -20,19 +20,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// authServer is etcd's Auth service. It works on the same users and roles as our own Access
-// service. etcd knows no grants of a user himself, and only those on keys of one keyspace, so it
-// neither shows nor changes any others.
+// authServer implements etcd's Auth service, on the same users and roles as Almanac's Access
+// service. etcd's model has only grants that belong to a role and cover keys of one keyspace. This
+// service neither shows nor changes any other grants, such as those given directly to a user.
 type authServer struct {
 	*Server
 	pb.UnimplementedAuthServer
 }
 
-// rootRole is the role whose users may do everything. etcd's clients give it to the user root
-// before they switch access on.
+// rootRole is etcd's role with all permissions. etcd clients grant it to the user root before they
+// enable authentication.
 const rootRole = "root"
 
-// newRole returns a role as etcd's clients expect a new one: empty, unless it is root's.
+// newRole returns a new role as etcd clients expect it: without permissions, except for the root
+// role.
 func newRole(name, keyspace string) *rbac.Role {
 	r := &rbac.Role{Name: name}
 	if name == rootRole {
@@ -47,24 +48,25 @@ func newRole(name, keyspace string) *rbac.Role {
 	return r
 }
 
-// change changes users and roles.
+// change applies the changes that f makes to users and roles, and converts errors for etcd clients.
 func (s *authServer) change(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (*pb.ResponseHeader, error) {
 	pending, err := s.access.ChangeAccess(ctx, f)
 	switch kind := fault.KindOf(err); {
 	case kind == fault.PermissionDenied || kind == fault.TooLarge:
-		// etcd's errors are about the call, and these about what it would lead to
+		// StatusOf would turn these into etcd's errors for a denied or oversized request. Here the
+		// request itself is acceptable, and its consequences are not, so keep the original message.
 		return nil, status.Error(codes.FailedPrecondition, messageWithRemedy(fault.As(err)))
 	case err != nil:
 		return nil, StatusOf(ctx, err)
 	case pending != "":
-		return nil, status.Error(codes.DeadlineExceeded, "the change is made, but "+pending)
+		return nil, status.Error(codes.DeadlineExceeded, "the change was committed, but "+pending)
 	}
 	return s.header(0), nil
 }
 
-// changeUser changes a user, who must exist.
+// changeUser applies f to an existing user.
 func (s *authServer) changeUser(
 	ctx context.Context, name string, f func(*rbac.Snapshot, *wire.ChangeAccess, *rbac.User) error,
 ) (*pb.ResponseHeader, error) {
@@ -81,8 +83,8 @@ func (s *authServer) changeUser(
 	})
 }
 
-// changeRole changes what a role allows on the keys that are called like this. f returns etcd's
-// permissions on them, given those until now.
+// changeRole changes a role's permissions on exactly the span given by key and rangeEnd. f receives
+// the actions that the role currently has on that span and returns the new ones.
 func (s *authServer) changeRole(
 	ctx context.Context, name string, key, rangeEnd []byte, f func(had []rbac.Action) ([]rbac.Action, error),
 ) (*pb.ResponseHeader, error) {
@@ -92,7 +94,7 @@ func (s *authServer) changeRole(
 	}
 	span := userSpan(key, rangeEnd)
 	if bytes.Equal(key, firstKey) && len(rangeEnd) > 0 {
-		span.Start = nil // as we write it; no key is empty
+		span.Start = nil // Almanac's form of "from the first key"; equivalent because no key is empty
 	}
 	return s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Roles[name] == nil {
@@ -101,7 +103,8 @@ func (s *authServer) changeRole(
 		r := rbac.Role{Name: name}
 		var had []rbac.Action
 		for _, g := range b.Roles[name].Grants {
-			if isEtcdPermission(g, keyspace) && bytes.Equal(g.Span.Start, span.Start) && bytes.Equal(g.Span.End, span.End) {
+			if isEtcdPermission(g, keyspace) && bytes.Equal(g.Span.Start, span.Start) &&
+				bytes.Equal(g.Span.End, span.End) {
 				had = append(had, g.Action)
 			} else {
 				r.Grants = append(r.Grants, g)
@@ -120,15 +123,16 @@ func (s *authServer) changeRole(
 	})
 }
 
-// firstKey is the first key there can be.
+// firstKey is the smallest possible key.
 var firstKey = []byte{0}
 
-// isEtcdPermission says whether a grant is a permission of etcd.
+// isEtcdPermission reports whether a grant can be expressed as an etcd permission, that is, as read
+// or write access to keys of the keyspace.
 func isEtcdPermission(g rbac.Grant, keyspace string) bool {
 	return g.Keyspace == keyspace && (g.Action == rbac.Read || g.Action == rbac.Write)
 }
 
-// permissions returns what etcd's clients see of a role.
+// permissions returns the grants of a role that etcd clients can see, as etcd permissions.
 func permissions(r *rbac.Role, keyspace string) (list []*authpb.Permission) {
 	for _, g := range r.Grants {
 		if !isEtcdPermission(g, keyspace) {
@@ -191,8 +195,8 @@ func (s *authServer) AuthStatus(context.Context, *pb.AuthStatusRequest) (*pb.Aut
 	return &pb.AuthStatusResponse{Header: s.header(0), Enabled: !s.authorizer.Open(), AuthRevision: 1 + changes}, nil
 }
 
-// Authenticate implements pb.AuthServer. While access is off, a client with a user name hears that,
-// and goes on without a token.
+// Authenticate implements pb.AuthServer. While access control is disabled, it returns etcd's
+// "authentication is not enabled" error, after which a client continues without a token.
 func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	if s.authorizer.Open() {
 		return nil, rpctypes.ErrGRPCAuthNotEnabled
@@ -207,8 +211,9 @@ func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest
 	return &pb.AuthenticateResponse{Header: s.header(0), Token: token}, nil
 }
 
-// passwordHash returns what a user's record has of a password, which may come as a hash that etcd has made.
-// Without either he has no password.
+// passwordHash returns the hash to store in a user's record. The request carries either a plaintext
+// password or a base64-encoded bcrypt hash made by etcd. If it carries neither, the user has no
+// password.
 func (s *authServer) passwordHash(ctx context.Context, password, hashed string) ([]byte, error) {
 	if password != "" {
 		hash, err := s.access.HashPassword(ctx, password)
@@ -222,7 +227,8 @@ func (s *authServer) passwordHash(ctx context.Context, password, hashed string) 
 		_, err = bcrypt.Cost(hash)
 	}
 	if err != nil {
-		return nil, status.Error(codes.InvalidArgument, "the hashed password is none of bcrypt in base64: "+err.Error())
+		return nil, status.Error(codes.InvalidArgument,
+			"the hashed password is not a base64-encoded bcrypt hash: "+err.Error())
 	}
 	return hash, nil
 }
@@ -403,8 +409,8 @@ func (s *authServer) RoleDelete(ctx context.Context, r *pb.AuthRoleDeleteRequest
 	return &pb.AuthRoleDeleteResponse{Header: header}, err
 }
 
-// RoleGrantPermission implements pb.AuthServer. A role has one permission on the same keys, so a
-// new one takes the place of the old.
+// RoleGrantPermission implements pb.AuthServer. A role has at most one permission for each key
+// span, so a new permission replaces the existing one.
 func (s *authServer) RoleGrantPermission(
 	ctx context.Context, r *pb.AuthRoleGrantPermissionRequest,
 ) (*pb.AuthRoleGrantPermissionResponse, error) {

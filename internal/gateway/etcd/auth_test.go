@@ -230,16 +230,17 @@ func follow(t *testing.T, conn *grpc.ClientConn) {
 	}
 }
 
-// TestAuth makes all calls of etcd's Auth service.
+// TestAuth exercises every method of etcd's Auth service.
 func TestAuth(t *testing.T) {
 	a := newFakeAccess()
 	follow(t, newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn)
 }
 
-// TestAuthExpectationsHoldForEtcd shows that etcd gives the answers that TestAuth wants.
+// TestAuthExpectationsHoldForEtcd checks that etcd itself gives the responses that TestAuth
+// expects.
 func TestAuthExpectationsHoldForEtcd(t *testing.T) { follow(t, startEtcd(t)) }
 
-// Grants that etcd does not know stay, and are not shown.
+// Grants that etcd's model cannot express are preserved, and are hidden from etcd clients.
 func TestPermissionsLeaveOtherGrantsAlone(t *testing.T) {
 	a := newFakeAccess()
 	conn := newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn
@@ -267,7 +268,7 @@ func TestPermissionsLeaveOtherGrantsAlone(t *testing.T) {
 	}
 }
 
-// A hash that etcd has made opens Almanac too.
+// A password hash made by etcd is also valid in Almanac.
 func TestHashedPassword(t *testing.T) {
 	a := newFakeAccess()
 	auth := pb.NewAuthClient(newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn)
@@ -286,7 +287,8 @@ func TestHashedPassword(t *testing.T) {
 	}
 }
 
-// A client with a password that connected while access was off goes on when access is on.
+// A client that has a password and connected while access control was disabled keeps working after
+// access control is enabled.
 func TestClientLogsInOnceAuthIsEnabled(t *testing.T) {
 	a := newFakeAccess()
 	r := newRigWith(t, Options{Authorizer: a.guard, Access: a})

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// These functions make the checks that etcd makes before it looks at keys, and return etcd's
-// errors.
+// The functions in this file perform the same request validation as etcd does before it accesses
+// any key, and return etcd's errors.
 
 func checkRange(r *pb.RangeRequest) error {
 	if len(r.GetKey()) == 0 {
@@ -34,7 +34,7 @@ func checkPut(r *pb.PutRequest) error {
 	case r.IgnoreLease && r.Lease != 0:
 		return rpctypes.ErrGRPCLeaseProvided
 	case r.Lease != 0:
-		return rpctypes.ErrGRPCLeaseNotFound // leases are not built yet, so none exists
+		return rpctypes.ErrGRPCLeaseNotFound // leases are not implemented yet, so no lease exists
 	}
 	return nil
 }
@@ -46,8 +46,9 @@ func checkDelete(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn allows budget operations in a transaction. A nested transaction gets the operations
-// that the longest list of its parent leaves.
+// checkTxn validates a transaction whose compare, success and failure lists may each have at most
+// budget entries. A nested transaction's budget is its parent's budget minus the length of the
+// parent's longest list.
 func checkTxn(r *pb.TxnRequest, budget, depth int) error {
 	longest := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
 	if longest > budget || depth > mvcc.MaxDepth {
@@ -79,11 +80,12 @@ func checkOp(op *pb.RequestOp, budget, depth int) error {
 	case *pb.RequestOp_RequestTxn:
 		return checkTxn(u.RequestTxn, budget, depth+1)
 	}
-	return rpctypes.ErrGRPCKeyNotFound // etcd's answer to an operation without a kind
+	return rpctypes.ErrGRPCKeyNotFound // etcd returns this error for an empty operation
 }
 
-// checkCompare also refuses targets and results that this version of the API does not know.
-// etcd would let such a compare hold, so it would protect nothing.
+// checkCompare validates a compare. Unlike etcd, it rejects targets and results that this API
+// version does not define. etcd treats such a compare as true, so it would not protect the
+// transaction.
 func checkCompare(c *pb.Compare) error {
 	if len(c.GetKey()) == 0 {
 		return rpctypes.ErrGRPCEmptyKey
@@ -91,13 +93,13 @@ func checkCompare(c *pb.Compare) error {
 	if c.Result < pb.Compare_EQUAL || c.Result > pb.Compare_NOT_EQUAL ||
 		c.Target < pb.Compare_VERSION || c.Target > pb.Compare_LEASE {
 		return status.Error(codes.InvalidArgument,
-			"a compare asks for a target or relation that this version does not know")
+			"a compare uses a target or relation that this API version does not support")
 	}
 	return nil
 }
 
-// checkWrites makes the checks of the state machine on a transaction that passed checkTxn. They
-// can still find a key that is written twice, or too many operations.
+// checkWrites runs the state machine's validation on a transaction that passed checkTxn. That
+// validation can still find a key that is written twice, or too many operations.
 func checkWrites(txn *mvcc.Txn) error {
 	switch err := mvcc.Validate(txn); fault.KindOf(err) {
 	case 0:
@@ -109,8 +111,8 @@ func checkWrites(txn *mvcc.Txn) error {
 	}
 }
 
-// checkSize limits the size of a write request and of each key in it. etcd has no limit for
-// keys, so it has no error for a key that is too large. We use the closest one.
+// checkSize limits the size of a write request and of each key that it writes. etcd has no key size
+// limit and therefore no error for an oversized key, so both cases return "request is too large".
 func (s *Server) checkSize(r proto.Message, txn *mvcc.Txn) error {
 	if proto.Size(r) > s.maxRequest || s.hasOversizedKey(txn) {
 		return rpctypes.ErrGRPCRequestTooLarge

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// clusterServer is etcd's Cluster service. Its members are the nodes.
+// clusterServer implements etcd's Cluster service. Each Almanac node appears as an etcd member.
 type clusterServer struct {
 	*Server
 	pb.UnimplementedClusterServer
@@ -32,8 +32,8 @@ func (s *clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest)
 	return resp, nil
 }
 
-// scheme returns the beginning of the URLs by which the caller reaches nodes. etcd's clients decide
-// by the scheme whether they use TLS.
+// scheme returns the URL scheme with which the caller can reach the nodes. etcd clients use the
+// scheme to decide whether to use TLS.
 func scheme(ctx context.Context) string {
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {
@@ -54,14 +54,14 @@ func member(n *base.NodeDescriptor, scheme string) *pb.Member {
 	return m
 }
 
-// maintenanceServer is etcd's Maintenance service.
+// maintenanceServer implements etcd's Maintenance service.
 type maintenanceServer struct {
 	*Server
 	pb.UnimplementedMaintenanceServer
 }
 
-// Status implements pb.MaintenanceServer. Version is the version of etcd's API, and the storage
-// version is Almanac's version.
+// Status implements pb.MaintenanceServer. In the response, Version is the version of etcd's API,
+// and StorageVersion is the version of Almanac.
 func (s *maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	st, err := s.status(ctx)
 	if err != nil {
@@ -89,11 +89,13 @@ func (s *maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*p
 	return resp, nil
 }
 
-// Alarm implements pb.MaintenanceServer. Alarms follow from the state of the nodes, so clients
-// can list them, but cannot raise or clear them.
+// Alarm implements pb.MaintenanceServer. Alarms are derived from the current state of the nodes, so
+// clients can list them but cannot raise or clear them.
 func (s *maintenanceServer) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	if r.Action != pb.AlarmRequest_GET {
-		other := unimplementedMethod{"raises and disarms alarms", "an alarm ends by itself when its cause does"}
+		other := unimplementedMethod{
+			"raises and disarms alarms", "an alarm clears automatically when its cause is resolved",
+		}
 		return nil, other.statusError("Alarm with an action other than GET")
 	}
 	st, err := s.status(ctx)
@@ -113,7 +115,7 @@ func (s *maintenanceServer) status(ctx context.Context) (Status, error) {
 	return st, nil
 }
 
-// alarms returns the alarms of all nodes. In etcd, too, each member knows those of all.
+// alarms returns the alarms of all nodes, not only of this one, as an etcd member does.
 func (s *maintenanceServer) alarms(st *Status) (list []*pb.AlarmMember) {
 	full := st.AlsoFull
 	if st.DiskFull {

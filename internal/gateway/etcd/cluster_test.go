@@ -81,7 +81,7 @@ func TestHealth(t *testing.T) {
 	}
 }
 
-// A program that logs in to etcd works unchanged while there are no users.
+// A program that logs in to etcd works unchanged against a cluster that has no users.
 func TestClientWithAUserName(t *testing.T) {
 	r := newRig(t)
 	c, err := clientv3.New(clientv3.Config{
@@ -128,7 +128,7 @@ func TestUnimplementedMethodsExplainThemselves(t *testing.T) {
 			err := call(r.ctx(), r.conn, full)
 			text := status.Convert(err).Message()
 			if status.Code(err) != codes.Unimplemented || !strings.HasPrefix(text, name) ||
-				!strings.Contains(text, "is not built yet") || !strings.Contains(text, "(") {
+				!strings.Contains(text, "is not implemented yet") || !strings.Contains(text, "(") {
 				t.Errorf("%s: %v", full, err)
 			}
 		}

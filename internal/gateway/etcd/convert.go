@@ -10,14 +10,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// isFromKey says whether a range end means "all keys from the first one on".
+// isFromKey reports whether rangeEnd is etcd's special value "\x00", which means "all keys from the
+// start key onward".
 func isFromKey(rangeEnd []byte) bool { return len(rangeEnd) == 1 && rangeEnd[0] == 0 }
 
 // span returns the logical span for etcd's key and range_end.
 func (s *Server) span(key, rangeEnd []byte) base.Span {
 	switch {
 	case len(rangeEnd) == 0:
-		// This needs only one allocation, because User leaves room for the byte at the end.
+		// This allocates only once, because keys.User reserves capacity for the trailing zero byte.
 		b := keys.User(s.keyspace, key)
 		n := len(b)
 		b = append(b, 0)
@@ -27,13 +28,14 @@ func (s *Server) span(key, rangeEnd []byte) base.Span {
 	}
 	sp := keys.UserSpan(s.keyspace, key, rangeEnd)
 	if string(sp.End) < string(sp.Start) {
-		sp.End = sp.Start // contains no key
+		sp.End = sp.Start // an inverted span is empty
 	}
 	return sp
 }
 
-// upperRevision converts a revision that is an upper bound or the revision to read at. 0 means none. A
-// negative revision becomes 1, which like it is older than every key and every horizon.
+// upperRevision converts a revision that is an upper bound or the revision to read at. 0 means
+// unset. A negative revision becomes 1, which has the same effect: it is older than every key and
+// every GC threshold.
 func upperRevision(revision int64) base.Timestamp {
 	if revision < 0 {
 		return 1
@@ -82,7 +84,7 @@ func (s *Server) deleteOp(r *pb.DeleteRangeRequest) mvcc.Op {
 	return mvcc.Op{Kind: mvcc.OpDelete, Span: s.span(r.Key, r.RangeEnd), PrevKV: r.PrevKv}
 }
 
-// txn converts a checked request.
+// txn converts a request that has passed checkTxn.
 func (s *Server) txn(r *pb.TxnRequest) *mvcc.Txn {
 	t := &mvcc.Txn{Then: s.ops(r.GetSuccess()), Else: s.ops(r.GetFailure())}
 	if len(r.GetCompare()) > 0 {
@@ -114,8 +116,8 @@ func (s *Server) ops(reqs []*pb.RequestOp) []mvcc.Op {
 	return ops
 }
 
-// compare converts a compare. If the operand belongs to another target than the one to compare
-// with, it counts as zero.
+// compare converts a compare. If the request's operand does not match its target (for example, a
+// version operand with the target VALUE), the operand counts as zero.
 func (s *Server) compare(c *pb.Compare) mvcc.Compare {
 	m := mvcc.Compare{
 		Span:     s.span(c.Key, c.RangeEnd),
@@ -147,8 +149,8 @@ func (s *Server) compare(c *pb.Compare) mvcc.Compare {
 	return m
 }
 
-// The functions below convert results. They don't copy keys and values: the messages own the
-// slices from now on.
+// The functions below convert results to etcd messages. They do not copy keys and values: the
+// messages take ownership of the slices.
 
 func (s *Server) fill(to *mvccpb.KeyValue, kv *mvcc.KeyValue) {
 	to.Key = kv.Key[s.prefixLen:]
@@ -190,8 +192,8 @@ func (s *Server) deleteResponse(r *mvcc.OpResult, h *pb.ResponseHeader) *pb.Dele
 	return &pb.DeleteRangeResponse{Header: h, Deleted: r.Deleted, PrevKvs: s.kvs(r.Prev)}
 }
 
-// txnResponse converts the result of a transaction. As in etcd, every header has the revision,
-// but only the outermost one names cluster, member and term.
+// txnResponse converts the result of a transaction. As in etcd, every header has the revision, but
+// only the outermost one has the cluster ID, member ID and term.
 func (s *Server) txnResponse(r *mvcc.TxnResult, h *pb.ResponseHeader) *pb.TxnResponse {
 	return s.nestedResponse(r, h, &pb.ResponseHeader{Revision: h.Revision})
 }

@@ -12,14 +12,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// StatusOf converts a fault into an error that etcd's clients know. They compare the text of
-// errors, so if etcd has the same error, the fault loses its own text. Other faults keep their
-// sentence and remedy. If the caller's time ran out or the caller went away, ctx shows that,
-// and StatusOf returns gRPC's error for it.
+// StatusOf converts an error into one that etcd clients recognize. Those clients compare error
+// texts, so if etcd has an equivalent error, StatusOf returns it and drops Almanac's message. Other
+// errors keep their message and remedy. If ctx shows that the caller's deadline expired or that the
+// caller disconnected, StatusOf returns the corresponding gRPC error.
 //
-// Clients must not believe that a write was not done if it may have been. So UnknownOutcome and
-// Deadline become errors of etcd's "request timed out" family, after which the outcome is
-// unknown in etcd too.
+// A client must not conclude that a write failed when it may have been applied. UnknownOutcome and
+// Deadline therefore map to etcd's "request timed out" errors, after which the outcome is unknown
+// in etcd too.
 func StatusOf(ctx context.Context, err error) error {
 	if cause := ctx.Err(); cause != nil {
 		return status.FromContextError(cause).Err()
@@ -27,11 +27,12 @@ func StatusOf(ctx context.Context, err error) error {
 	if _, ok := status.FromError(err); ok && !errors.As(err, new(*fault.Error)) {
 		return err
 	}
-	if errors.Is(err, context.DeadlineExceeded) { // the time limit of this server, see within
+	if errors.Is(err, context.DeadlineExceeded) { // the server's own timeout; see withTimeout
 		return rpctypes.ErrGRPCTimeout
 	}
 	f := fault.As(err)
-	if f.Kind == fault.Unauthenticated { // after these errors, a client with a password logs in and tries again
+	// On either of these etcd errors, a client that has a password logs in and retries.
+	if f.Kind == fault.Unauthenticated {
 		if auth.Token(ctx) == "" {
 			return rpctypes.ErrGRPCUserEmpty
 		}
@@ -47,8 +48,9 @@ func StatusOf(ctx context.Context, err error) error {
 	return status.Error(code, messageWithRemedy(f))
 }
 
-// readStatus converts faults of reads. etcd's error for "too large" is about the request, but
-// here the answer is too large, so the error names that limit.
+// readStatus converts the error of a read. For a read, TooLarge means that the response is too
+// large, whereas etcd's error refers to the request. So readStatus keeps Almanac's message, which
+// names the limit.
 func readStatus(ctx context.Context, err error) error {
 	if f := fault.As(err); f.Kind == fault.TooLarge && ctx.Err() == nil {
 		return status.Error(codes.ResourceExhausted, messageWithRemedy(f))
@@ -56,7 +58,7 @@ func readStatus(ctx context.Context, err error) error {
 	return StatusOf(ctx, err)
 }
 
-// etcdErrors are the errors of etcd that say the same as a fault.
+// etcdErrors maps error kinds to their equivalent etcd errors.
 var etcdErrors = map[fault.Kind]error{
 	fault.NotFound:       rpctypes.ErrGRPCKeyNotFound,
 	fault.Compacted:      rpctypes.ErrGRPCCompacted,
@@ -78,8 +80,8 @@ var etcdErrors = map[fault.Kind]error{
 	fault.PermissionDenied: rpctypes.ErrGRPCPermissionDenied,
 }
 
-// otherCodes are the gRPC codes of the faults that etcd does not have. A fault in neither table is
-// Internal.
+// otherCodes has the gRPC codes for error kinds that have no etcd equivalent. A kind that is in
+// neither table maps to Internal.
 var otherCodes = map[fault.Kind]codes.Code{
 	fault.Invalid:       codes.InvalidArgument,
 	fault.AlreadyExists: codes.AlreadyExists,

@@ -1,6 +1,7 @@
-// Package etcd serves the keys, users and roles of etcd's v3 API. It checks requests as etcd does
-// and translates messages, keys, revisions and errors: a revision is a timestamp. It does not know
-// where keys are, how they are replicated, or where timestamps come from: the router does.
+// Package etcd serves the keys, users and roles of etcd's v3 API. It validates requests as etcd
+// does, and translates messages, keys, revisions and errors. An etcd revision is an Almanac
+// timestamp. Locating keys, replicating them and obtaining timestamps are left to the router and
+// the layers below it.
 package etcd
 
 import (
@@ -16,15 +17,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// These are the limits, with etcd's values.
+// Request limits. The defaults match etcd's, where etcd has such a limit.
 const (
-	MaxRequestBytes = 3 << 19 // of a write request, by default: 1.5 MiB
-	MaxKeyBytes     = 4 << 10 // of a key to write, by default: 4 KiB
-	MaxTxnOps       = 128     // operations along one path through a transaction
+	MaxRequestBytes = 3 << 19 // default size limit of a write request: 1.5 MiB
+	MaxKeyBytes     = 4 << 10 // default size limit of a written key: 4 KiB
+	MaxTxnOps       = 128     // maximum operations on one execution path of a transaction
 
-	// MaxReceiveBytes is how large a message the gRPC server must accept. It is above
-	// MaxRequestBytes, so that clients get etcd's error for a request that is too large, and
-	// not gRPC's.
+	// MaxReceiveBytes is the message size that the gRPC server must accept. It exceeds
+	// MaxRequestBytes so that an oversized request fails with etcd's error instead of gRPC's.
 	MaxReceiveBytes = MaxRequestBytes + 512<<10
 )
 
@@ -41,9 +41,9 @@ type Options struct {
 	// Timeout limits each request. 0 means 7 s, as in etcd. If it is negative, only the
 	// caller's deadline and the limits of Keys and Node apply.
 	Timeout time.Duration
-	// Authorizer judges calls. If nil, everybody may do everything.
+	// Authorizer authenticates and authorizes calls. If it is nil, every call is allowed.
 	Authorizer *auth.Authorizer
-	// Access has users and roles.
+	// Access stores the users and roles.
 	Access Access
 }
 
@@ -52,12 +52,12 @@ type Server struct {
 	keys       Keys
 	node       Node
 	keyspace   base.KeyspaceID
-	prefixLen  int // number of bytes before the user's key in a logical key
+	prefixLen  int // length of the keyspace prefix that precedes the user's key in a logical key
 	timeout    time.Duration
 	authorizer *auth.Authorizer
 	access     Access
 
-	maxKey, maxRequest int // bytes
+	maxKey, maxRequest int // size limits in bytes
 }
 
 // New returns a server that uses k and n.
@@ -97,7 +97,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	register(r, pb.Auth_ServiceDesc, &authServer{Server: s})
 }
 
-// header returns the header of a response. It leaves out revision 0.
+// header returns a response header. Pass 0 for a response that has no revision.
 func (s *Server) header(revision base.Timestamp) *pb.ResponseHeader {
 	id := s.node.ClusterID()
 	return &pb.ResponseHeader{
@@ -108,7 +108,7 @@ func (s *Server) header(revision base.Timestamp) *pb.ResponseHeader {
 	}
 }
 
-// withTimeout adds the server's time limit to a request.
+// withTimeout applies the server's request timeout to ctx.
 func (s *Server) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if s.timeout < 0 {
 		return ctx, func() {}

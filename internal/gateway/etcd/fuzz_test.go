@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// The server answers every request or refuses it with a proper code. Every request that it
+// The server either serves a request or rejects it with a valid status code. Every request that it
 // accepts can be encoded as a command.
 func FuzzTxn(f *testing.F) {
 	put := &pb.RequestOp{

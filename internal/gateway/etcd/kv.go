@@ -17,17 +17,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// kvServer is etcd's KV service.
+// kvServer implements etcd's KV service.
 type kvServer struct {
 	*Server
 	pb.UnimplementedKVServer
 }
 
-// keyspaceHeader is the metadata with which clients choose a keyspace by name. Metadata is ASCII,
-// so other names come percent-encoded, as in a URL.
+// keyspaceHeader is the gRPC metadata key with which clients select a keyspace by name. Metadata
+// must be ASCII, so other names are percent-encoded, as in a URL.
 const keyspaceHeader = "almanac-keyspace"
 
-// forSelectedKeyspace returns the service for the keyspace that the caller has chosen.
+// forSelectedKeyspace returns a KV service bound to the keyspace that the caller selected.
 func (s *kvServer) forSelectedKeyspace(ctx context.Context) (*kvServer, error) {
 	id, _, err := s.selectedKeyspace(ctx)
 	if err != nil || id == s.keyspace {
@@ -38,8 +38,9 @@ func (s *kvServer) forSelectedKeyspace(ctx context.Context) (*kvServer, error) {
 	return &kvServer{Server: &server}, nil
 }
 
-// selectedKeyspace returns the keyspace that the caller has chosen. An empty header means the default one,
-// and the name is never empty: a grant without a keyspace is on topics.
+// selectedKeyspace returns the keyspace that the caller selected with keyspaceHeader. A missing or
+// empty header selects the default keyspace. The returned name is never empty, because a grant with
+// an empty keyspace name refers to topics.
 func (s *Server) selectedKeyspace(ctx context.Context) (id base.KeyspaceID, name string, err error) {
 	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
 	if len(names) == 0 || names[0] == "" {
@@ -53,7 +54,8 @@ func (s *Server) selectedKeyspace(ctx context.Context) (id base.KeyspaceID, name
 		name = plain
 		id, err = s.keys.Keyspace(bounded, name)
 	}
-	if f := fault.As(err); err != nil && f.Kind == fault.NotFound { // etcd's own error is about a key
+	// Bypass StatusOf, which would report NotFound as etcd's "key not found".
+	if f := fault.As(err); err != nil && f.Kind == fault.NotFound {
 		return 0, name, status.Error(codes.NotFound, messageWithRemedy(f))
 	}
 	if err != nil {
@@ -72,7 +74,8 @@ func (s *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 		return nil, err
 	}
 	read := s.rangeOp(r)
-	read.Range.At = lowerRevision(r.Revision) // outside a transaction, a negative revision means the newest
+	// Outside a transaction, a negative revision means the latest one.
+	read.Range.At = lowerRevision(r.Revision)
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	results, revision, err := s.keys.Range(bounded, []mvcc.Op{read}, 0, r.Serializable)
@@ -114,8 +117,8 @@ func (s *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*
 	return s.deleteResponse(&result.Ops[0], header), nil
 }
 
-// Txn implements pb.KVServer. A transaction that cannot write skips the log: it is a read at
-// one timestamp.
+// Txn implements pb.KVServer. A read-only transaction bypasses the replicated log and runs as a
+// snapshot read at one timestamp.
 func (s *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
 	s, err := s.forSelectedKeyspace(ctx)
 	if err != nil {
@@ -151,7 +154,7 @@ func (s *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Co
 		return nil, err
 	}
 	if r.Revision <= 0 {
-		return nil, rpctypes.ErrGRPCCompacted // no history is that old
+		return nil, rpctypes.ErrGRPCCompacted // such a revision precedes all history
 	}
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()

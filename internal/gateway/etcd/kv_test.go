@@ -218,8 +218,8 @@ func TestCompact(t *testing.T) {
 	}
 }
 
-// The messages must use the results' slices, and the number of allocations must not depend on
-// the number of keys.
+// The messages must share the results' slices, and the number of allocations must not depend on the
+// number of keys.
 func TestConversionAllocationsAreConstant(t *testing.T) {
 	r := newRig(t)
 	for i := range 100 {

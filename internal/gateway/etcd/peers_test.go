@@ -348,14 +348,15 @@ func TestAgreesWithEtcd(t *testing.T) {
 	agree(t, newRig(t).conn, etcd, 3000)
 }
 
-// TestAgreesWithEtcdOverRanges is TestAgreesWithEtcd of a keyspace with a range for about every
-// key.
+// TestAgreesWithEtcdOverRanges repeats TestAgreesWithEtcd on a keyspace that has about one range
+// per key.
 func TestAgreesWithEtcdOverRanges(t *testing.T) {
 	etcd := startEtcd(t)
 	agree(t, overRanges(t), etcd, 3000)
 }
 
-// TestManyRangesAgreeWithOneRange compares a keyspace of many ranges with one of a single range.
+// TestManyRangesAgreeWithOneRange compares a keyspace that has many ranges with one that has a
+// single range.
 func TestManyRangesAgreeWithOneRange(t *testing.T) { agree(t, overRanges(t), newRig(t).conn, 1500) }
 
 // overRanges serves the keys of a real router, which lie in 17 ranges on two nodes.
@@ -399,7 +400,8 @@ func agree(t *testing.T, one, other *grpc.ClientConn, requests int) {
 	t.Logf("%d requests agree, %d of them errors, %d writes", requests, errs, len(theirs.revisions))
 }
 
-// As in etcd, an answer is sent however large it is, and the client's own limit decides.
+// As in etcd, the server sends a response of any size, and only the client's own receive limit
+// applies.
 func TestLargeResponsesMatchEtcd(t *testing.T) {
 	for name, conn := range map[string]*grpc.ClientConn{"almanac": newRig(t).conn, "etcd": startEtcd(t)} {
 		kv := pb.NewKVClient(conn)

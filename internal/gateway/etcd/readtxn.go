@@ -10,13 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// writes says whether any branch of txn may write.
+// writes reports whether any branch of txn may write.
 func writes(txn *mvcc.Txn) bool {
 	return txn.Any(func(op *mvcc.Op) bool { return op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete })
 }
 
-// serializable says whether the nearest replica may answer a transaction that does not write.
-// That is so if it reads at all, and every read allows it.
+// serializable reports whether the nearest replica may serve a read-only transaction. It may if the
+// transaction has at least one operation and every operation is a read with etcd's serializable
+// flag.
 func serializable(r *pb.TxnRequest) bool {
 	for _, branch := range [...][]*pb.RequestOp{r.Success, r.Failure} {
 		for _, op := range branch {
@@ -28,15 +29,16 @@ func serializable(r *pb.TxnRequest) bool {
 	return len(r.Success)+len(r.Failure) > 0
 }
 
-// readTxn evaluates a transaction that does not write, at one timestamp. It first reads the
-// keys that the compares need, and then runs the branch that they choose. So the transaction
-// may span ranges, and the other branch costs nothing and cannot fail.
+// readTxn evaluates a read-only transaction at one timestamp. It first reads the keys that the
+// compares need, and then runs only the selected branch. The transaction may therefore span ranges,
+// and the other branch costs nothing and cannot fail.
 func (s *Server) readTxn(ctx context.Context, txn *mvcc.Txn, local bool) (*mvcc.TxnResult, base.Timestamp, error) {
 	var at base.Timestamp
 	read := func(reads []mvcc.Op) (results []mvcc.RangeResult, err error) {
 		for i := range reads {
 			if own := reads[i].Range.At; at != 0 && own > at {
-				return nil, fault.New(fault.FutureRevision, "revision %d is above the transaction's own, %d", own, at)
+				return nil, fault.New(fault.FutureRevision, "revision %d is newer than the transaction's revision %d",
+					own, at)
 			}
 		}
 		results, at, err = s.keys.Range(ctx, reads, at, local)
@@ -46,7 +48,9 @@ func (s *Server) readTxn(ctx context.Context, txn *mvcc.Txn, local bool) (*mvcc.
 	if err == nil {
 		err = e.Finish(0, read)
 	}
-	if err == nil && at == 0 { // there was nothing to read, but the answer needs a revision: read any key
+	// The transaction read nothing, but the response needs a revision. Read an arbitrary key to get
+	// one.
+	if err == nil && at == 0 {
 		_, err = read([]mvcc.Op{
 			{Kind: mvcc.OpRange, Span: s.span([]byte{0}, nil), Range: mvcc.RangeOptions{CountOnly: true}},
 		})

@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// rules returns the rule of each method. Those that are not built yet refuse everybody anyway.
+// rules returns the authorization rule of each method. Unimplemented methods require no permission,
+// because they fail for every caller.
 func (s *Server) rules() map[string]auth.Rule {
 	viewing, administering := auth.Always(rbac.OnCluster(rbac.View)), auth.Always(rbac.OnCluster(rbac.Admin))
 	rules := map[string]auth.Rule{
@@ -26,7 +27,8 @@ func (s *Server) rules() map[string]auth.Rule {
 			name, err := s.keyspaceToAuthorize(ctx)
 			return []rbac.Grant{rbac.OnKeyspace(rbac.Manage, name)}, err
 		},
-		pb.Cluster_MemberList_FullMethodName: auth.Authenticated, // etcd's clients sync their endpoints with it
+		// etcd clients call MemberList to sync their endpoints, so any authenticated user may.
+		pb.Cluster_MemberList_FullMethodName: auth.Authenticated,
 		pb.Maintenance_Status_FullMethodName: viewing,
 		pb.Maintenance_Alarm_FullMethodName:  viewing,
 
@@ -57,8 +59,8 @@ func (s *Server) rules() map[string]auth.Rule {
 	return rules
 }
 
-// adminUnlessOwn is the rule of calls that show a user or a role. Everybody may look at himself and at
-// the roles that he has.
+// adminUnlessOwn is the authorization rule for UserGet and RoleGet. Users may read their own record
+// and their own roles. Anything else requires the admin permission.
 func (s *Server) adminUnlessOwn(ctx context.Context, request any) ([]rbac.Grant, error) {
 	c, err := s.authorizer.Authenticate(ctx)
 	if err != nil {
@@ -79,8 +81,9 @@ func (s *Server) adminUnlessOwn(ctx context.Context, request any) ([]rbac.Grant,
 	return []rbac.Grant{rbac.OnCluster(rbac.Admin)}, nil
 }
 
-// keyspaceToAuthorize returns the name of the keyspace that the caller has chosen. A caller who may
-// not see that keyspace gets no error from the lookup and is then denied, whether it exists or not.
+// keyspaceToAuthorize returns the name of the keyspace that the caller selected. If the caller may
+// not see that keyspace, a lookup error is suppressed. Authorization then denies the call in the
+// same way whether or not the keyspace exists.
 func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
 	_, name, err := s.selectedKeyspace(ctx)
 	if err != nil && !s.authorizer.May(ctx, rbac.OnKeyspace(rbac.See, name)) {
@@ -89,7 +92,8 @@ func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
 	return name, err
 }
 
-// keyAccessRule returns what a request needs on the keys of the keyspace that the caller has chosen.
+// keyAccessRule is the authorization rule for KV requests. It returns the grants that a request
+// requires on the keys of the selected keyspace.
 func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	name, err := s.keyspaceToAuthorize(ctx)
 	if err != nil {
@@ -106,24 +110,25 @@ func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, 
 	case *pb.TxnRequest:
 		err = n.txn(r, 1)
 	}
-	if len(n.grants) == 0 && name != "default" { // the response still reveals whether the keyspace exists
+	// Even a request that touches no key would reveal whether the keyspace exists.
+	if len(n.grants) == 0 && name != "default" {
 		n.grants = []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}
 	}
 	return n.grants, err
 }
 
-// requiredGrants collects what a request needs on the keys of a keyspace.
+// requiredGrants collects the grants that a request requires on the keys of a keyspace.
 type requiredGrants struct {
 	keyspace string
 	grants   []rbac.Grant
 }
 
-// add adds an action on etcd's key and range_end.
+// add requires action a on the span given by etcd's key and range_end.
 func (n *requiredGrants) add(a rbac.Action, key, rangeEnd []byte) {
 	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, userSpan(key, rangeEnd)))
 }
 
-// userSpan returns the span of users' keys that etcd's key and range_end mean.
+// userSpan converts etcd's key and range_end to a span of user keys, without a keyspace prefix.
 func userSpan(key, rangeEnd []byte) base.Span {
 	switch {
 	case len(rangeEnd) == 0:
@@ -146,7 +151,7 @@ func (n *requiredGrants) delete(r *pb.DeleteRangeRequest) {
 	}
 }
 
-// txn adds what a transaction needs, whichever way its compares go.
+// txn adds the grants that a transaction requires for its compares and for both of its branches.
 func (n *requiredGrants) txn(r *pb.TxnRequest, depth int) error {
 	if depth > mvcc.MaxDepth {
 		return rpctypes.ErrGRPCTooManyOps

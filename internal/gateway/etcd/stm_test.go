@@ -16,9 +16,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// Transactions of etcd's client library move amounts between keys of 16 ranges, while these split.
-// Nothing gets lost, at no revision, and a transaction that deletes and reads them all gets what
-// the others have left.
+// Transactions of etcd's STM library transfer amounts between keys in 16 ranges while those ranges
+// split. The total is the same at every revision, and a transaction that deletes and reads all keys
+// sees the balances that the transfers left.
 func TestSTMOverRanges(t *testing.T) {
 	var cuts, accounts []string
 	for c := 'a'; c <= 'p'; c++ {

@@ -10,41 +10,42 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// unimplemented lists the methods of the etcd API that are not built yet.
+// unimplemented lists the methods of the etcd API that are not implemented yet.
 var unimplemented = map[string]unimplementedMethod{
 	"RangeStream":     {"reads a range in chunks", "use Range with a limit"},
 	"Watch":           {purpose: "streams the changes of keys as they commit"},
-	"LeaseGrant":      {purpose: "creates a lease, whose end deletes the keys attached to it"},
-	"LeaseRevoke":     {purpose: "ends a lease and deletes the keys attached to it"},
+	"LeaseGrant":      {purpose: "creates a lease, whose expiry deletes the keys attached to it"},
+	"LeaseRevoke":     {purpose: "revokes a lease and deletes the keys attached to it"},
 	"LeaseKeepAlive":  {purpose: "renews leases"},
-	"LeaseTimeToLive": {purpose: "tells how long a lease has to live"},
+	"LeaseTimeToLive": {purpose: "returns the remaining time to live of a lease"},
 	"LeaseLeases":     {purpose: "lists the leases"},
-	"MemberAdd":       {"adds a node to the cluster", "start a node that joins"},
+	"MemberAdd":       {"adds a node to the cluster", "start the new node with --join instead"},
 	"MemberRemove":    {purpose: "removes a node from the cluster"},
 	"MemberUpdate":    {purpose: "changes the peer addresses of a node"},
-	"MemberPromote":   {purpose: "makes a learner a voter"},
-	"Defragment":      {"gives unused disk space back", "the storage engine does so by itself"},
+	"MemberPromote":   {purpose: "promotes a learner to a voter"},
+	"Defragment":      {"releases unused disk space", "the storage engine does this automatically"},
 	"Hash":            {purpose: "hashes a whole state store"},
 	"HashKV":          {purpose: "hashes the keys at a revision"},
 	"Snapshot":        {purpose: "streams a copy of the state store"},
-	"MoveLeader":      {purpose: "hands leadership to another node"},
+	"MoveLeader":      {purpose: "transfers leadership to another node"},
 	"Downgrade":       {purpose: "prepares the cluster for an older version"},
 }
 
-// unimplementedMethod describes a method that is not built yet: its purpose, and advice, which may be empty.
+// unimplementedMethod describes a method for its error message. advice may be empty.
 type unimplementedMethod struct{ purpose, advice string }
 
-// statusError returns the error of a method that is not built yet.
+// statusError returns the error that a call of the method fails with.
 func (m unimplementedMethod) statusError(name string) error {
-	text := fmt.Sprintf("%s (%s) is not built yet", name, m.purpose)
+	text := fmt.Sprintf("%s (%s) is not implemented yet", name, m.purpose)
 	if m.advice != "" {
 		text += "; " + m.advice
 	}
 	return status.Error(codes.Unimplemented, text)
 }
 
-// register adds a service to r. The server embeds etcd's type whose methods all fail with
-// Unimplemented. For methods in unbuilt, register replaces that error by their refusal.
+// register adds a service to r. server embeds etcd's generated stub, whose methods all fail with
+// Unimplemented. For the methods listed in unimplemented, register replaces that generic error with
+// a descriptive one.
 func register(r grpc.ServiceRegistrar, d grpc.ServiceDesc, server any) {
 	d.Methods, d.Streams = slices.Clone(d.Methods), slices.Clone(d.Streams)
 	for i, m := range d.Methods {

@@ -9,23 +9,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Keys reads and writes keys. All keys and spans are logical. Arguments belong to Keys after
-// the call, and results belong to the caller. All errors are faults.
+// Keys reads and writes keys. All keys and spans are logical, so they include the keyspace prefix.
+// Keys takes ownership of the arguments, and the caller owns the results. All errors are of type
+// *fault.Error.
 type Keys interface {
-	// Keyspace returns the id of a keyspace by name. An empty name means the default one.
+	// Keyspace returns the ID of the named keyspace. An empty name means the default keyspace.
 	Keyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 
-	// Range does one or more reads at one timestamp, in order, and returns that timestamp as
-	// the revision. All reads are of kind mvcc.OpRange. A span whose end is not above its start
-	// contains no key.
+	// Range performs one or more reads at one timestamp, in order, and returns that timestamp as
+	// the revision. All reads are of kind mvcc.OpRange. A span whose end is not above its start is
+	// empty.
 	//
-	// If at is 0, the reads are linearizable and use a fresh timestamp; if local is set, they
-	// use the timestamp up to which the answering replica has applied. If at is not 0, the
-	// reads are exact at that timestamp, and local changes nothing about that.
+	// If at is 0, the reads are linearizable and use a fresh timestamp or, if local is set, the
+	// last timestamp that the serving replica has applied. If at is not 0, the reads see exactly
+	// the state at that timestamp, whether or not local is set.
 	//
-	// A read with its own Range.At is exact at that timestamp. If at is 0 and the oracle has
-	// not issued a Range.At, Range fails with FutureRevision (K5). If at is not 0, every
-	// Range.At must be at or below it.
+	// A read with its own Range.At sees exactly the state at that timestamp. If at is 0 and a
+	// Range.At is newer than any timestamp that the oracle has issued, Range fails with
+	// FutureRevision (K5). If at is not 0, every Range.At must be at or below it.
 	Range(
 		ctx context.Context, reads []mvcc.Op, at base.Timestamp, local bool,
 	) (results []mvcc.RangeResult, revision base.Timestamp, err error)
@@ -36,23 +37,24 @@ type Keys interface {
 		ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 	) (result *mvcc.TxnResult, revision base.Timestamp, err error)
 
-	// Compact raises a keyspace's horizon of history to at. It returns once every range has
-	// applied that (K8). The revision is at or above at, and the oracle has issued it. Compact
-	// fails with Compacted if the horizon is that high already.
+	// Compact raises a keyspace's GC threshold to at, and returns once every range has applied the
+	// new threshold (K8). The returned revision is a timestamp issued by the oracle, at or above
+	// at. Compact fails with Compacted if the threshold is already at least that high.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (revision base.Timestamp, err error)
 }
 
-// Access has the records that say who may do what. All errors are faults, or those of the caller's
-// functions.
+// Access stores the access control records: users, roles and their permissions. Its methods return
+// either a *fault.Error or the error of a callback that the caller passed.
 type Access interface {
-	// LogInForAnHour returns a token that proves a user for an hour, if the password is his.
+	// LogInForAnHour verifies a user's password and returns a token that is valid for one hour.
 	LogInForAnHour(ctx context.Context, user, password string) (string, error)
-	// HashPassword returns what a user's record has of a password.
+	// HashPassword returns the password hash to store in a user's record.
 	HashPassword(ctx context.Context, password string) ([]byte, error)
-	// Access returns all records.
+	// Access returns a snapshot of all access control records.
 	Access(ctx context.Context) (*rbac.Snapshot, error)
-	// ChangeAccess changes records. f adds the changes to what is there. It is called again if
-	// somebody else was quicker. The result says which nodes do not go by the change yet.
+	// ChangeAccess modifies the records. f receives the current snapshot and fills in the changes.
+	// It is called again if a concurrent change commits first. pending describes the nodes that do
+	// not enforce the change yet, and is empty if all do.
 	ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error)
 }
 
@@ -60,23 +62,23 @@ type Access interface {
 type Node interface {
 	ClusterID() base.ClusterID
 	NodeID() base.NodeID
-	Term() uint64 // of the default keyspace's range, as far as this node knows
+	Term() uint64 // the latest known term of the default keyspace's range
 	Status(ctx context.Context) (Status, error)
-	// Members returns the nodes of the cluster, by id. If linearizable is false, it returns the
-	// nodes that this node knows.
+	// Members returns the nodes of the cluster, ordered by ID. If linearizable is false, it returns
+	// this node's local view, which may be stale.
 	Members(ctx context.Context, linearizable bool) ([]base.NodeDescriptor, error)
 }
 
 // Status describes this node and the default keyspace's range, as far as the node knows.
 type Status struct {
-	Version  string         // of Almanac
-	Leader   base.NodeID    // of the range; 0 if unknown
-	Commit   base.LogMark   // of the range
+	Version  string         // Almanac's version
+	Leader   base.NodeID    // the range's leader; 0 if unknown
+	Commit   base.LogMark   // the range's last committed log entry
 	Applied  uint64         // log index that the range has applied
-	Revision base.Timestamp // last stamp applied in the range
+	Revision base.Timestamp // last timestamp applied in the range
 	Bytes    int64          // size of the state store on disk
-	Live     int64          // size of its current versions; 0 if unknown
+	Live     int64          // size of the current key versions; 0 if unknown
 	Quota    int64          // limit for the state store in bytes; 0 means none
-	DiskFull bool           // the node refuses writes
-	AlsoFull []base.NodeID  // other nodes that refuse writes, as far as this one can find out
+	DiskFull bool           // this node rejects writes because its disk is full
+	AlsoFull []base.NodeID  // other nodes that are known to have a full disk
 }

@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// settlement acks one delivery. With Error or DelayMS, it nacks the delivery.
+// settlement is the JSON form of an ack for one delivery. If Error or DelayMS is set, it is a nack
+// instead.
 type settlement struct {
 	ID      string  `json:"id"`
 	Error   *string `json:"error"`
@@ -25,7 +26,7 @@ type settlement struct {
 type ackItem struct {
 	settlement
 	line int   // the line on which the value starts
-	err  error // why the value is not a settlement
+	err  error // set if the value could not be parsed as a settlement
 }
 
 // ackResult is the line of the response for an item that succeeded.
@@ -35,7 +36,7 @@ type ackResult struct {
 	Outcome string `json:"outcome"`
 }
 
-// ackItemBytes is about how much memory an item and its line of the response need.
+// ackItemBytes is the approximate memory needed for one item and its response line.
 const ackItemBytes = 512
 
 // settle acks and nacks deliveries, and responds with one line for each. An item that fails does
@@ -73,7 +74,7 @@ func (x *exchange) settle(topic, group string) error {
 	for i, item := range items {
 		var result *almanacv1.Settled
 		if item.err != nil {
-			item.err = fault.Wrap(fault.Invalid, item.err, "line %d is not an ack", item.line).
+			item.err = fault.Wrap(fault.Invalid, item.err, "line %d is not a valid ack", item.line).
 				WithRemedy(`send JSON in UTF-8, like {"id":"…"} or {"id":"…","error":"…","delay_ms":5000}; ` +
 					`jq '{id}' turns received events into acks`)
 		} else if result, results = results[0], results[1:]; result.GetError() != nil {

@@ -48,7 +48,7 @@ func TestAcksFailIfEveryItemFails(t *testing.T) {
 	s, _ := eventsServer(Options{})
 	for body, want := range map[string]string{
 		`{"id":"y"}`:                   "no such id",
-		`id=x1`:                        "line 1 is not an ack",
+		`id=x1`:                        "line 1 is not a valid ack",
 		`["x1"]`:                       "must be a JSON object",
 		`{"id":1}`:                     "id must be a string",
 		`{"id":"x1","delay_ms":"5"}`:   "delay_ms must be an integer",

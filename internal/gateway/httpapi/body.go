@@ -12,16 +12,18 @@ import (
 )
 
 const (
-	// maxBody is the largest body: the largest request that a node can be set to accept, in base64.
+	// maxBody is the size limit of an HTTP body. It is the highest request size limit that a node
+	// can be configured with, plus the overhead of base64.
 	maxBody = 34 << 20
-	// chunkBytes is what a client must send or take within Patience.
+	// chunkBytes is the amount of data that a client must send or receive within Options.MaxWait.
 	chunkBytes = 64 << 10
 )
 
 // byteOrderMark starts the UTF-8 files of some Windows editors.
 var byteOrderMark = []byte("\ufeff")
 
-// body reads a body that encodes a request. The encoding may be larger than the request itself.
+// body reads a body that encodes a request message. The encoding may be larger than the message
+// itself.
 func (x *exchange) body() ([]byte, error) {
 	return x.bodyUpTo(maxBody, func() error {
 		return fault.New(fault.TooLarge, "the request is above the limit of %d bytes", x.opts.RequestBytes).
@@ -29,7 +31,8 @@ func (x *exchange) body() ([]byte, error) {
 	})
 }
 
-// content reads a body that is a value or a payload, as kind specifies, of at most limit bytes.
+// content reads a body that is a raw value or payload of at most limit bytes. kind names it in
+// errors.
 func (x *exchange) content(kind string, limit int) ([]byte, error) {
 	return x.bodyUpTo(int64(limit), func() error {
 		return fault.New(fault.TooLarge, "the %s is above the limit of %d bytes", kind, limit).
@@ -41,7 +44,7 @@ func (x *exchange) content(kind string, limit int) ([]byte, error) {
 // and discards a larger body, up to maxBody, because many clients miss a response that arrives
 // while they are still sending.
 func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
-	size := x.r.ContentLength // -1 if it is unknown
+	size := x.r.ContentLength // -1 if unknown
 	if size > maxBody {
 		return nil, tooLarge()
 	}
@@ -68,12 +71,12 @@ func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) 
 			_ = x.control.SetReadDeadline(time.Time{})
 			return b.Bytes(), nil
 		case err != nil:
-			return nil, fault.Wrap(fault.Cancelled, err, "the body did not arrive")
+			return nil, fault.Wrap(fault.Cancelled, err, "cannot read the request body")
 		}
 	}
 }
 
-// respond sends the whole body of an answer.
+// respond sends a response with a complete body.
 func (x *exchange) respond(contentType string, status int, body []byte) {
 	if contentType == "application/json" || contentType == linesType {
 		body = printable.JSON(body)
@@ -82,10 +85,11 @@ func (x *exchange) respond(contentType string, status int, body []byte) {
 	h.Set("Content-Type", contentType)
 	h.Set("Content-Length", strconv.Itoa(len(body)))
 	x.w.WriteHeader(status)
-	_, _ = x.Write(body) // if it fails, the client is gone
+	_, _ = x.Write(body) // fails only if the client has disconnected
 }
 
-// Write implements io.Writer. It sends a part of the answer's body.
+// Write implements io.Writer. It sends part of the response body, and renews the write deadline for
+// each chunk.
 func (x *exchange) Write(b []byte) (sent int, err error) {
 	for sent < len(b) && err == nil {
 		_ = x.control.SetWriteDeadline(time.Now().Add(x.opts.MaxWait))

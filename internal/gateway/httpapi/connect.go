@@ -17,7 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// codecs are the encodings of messages, by media type.
+// codecs maps each supported media type to its message encoding.
 var codecs = map[string]struct {
 	marshal   func(proto.Message) ([]byte, error)
 	unmarshal func([]byte, proto.Message) error
@@ -26,7 +26,8 @@ var codecs = map[string]struct {
 	"application/proto": {proto.Marshal, proto.Unmarshal},
 }
 
-// marshalLine encodes a message as a line of JSON, for terminals.
+// marshalLine encodes a message as JSON with a trailing newline, so that it prints well in a
+// terminal.
 func marshalLine(m proto.Message) ([]byte, error) {
 	b, err := protojson.Marshal(m)
 	return append(b, '\n'), err
@@ -37,8 +38,9 @@ func unmarshalJSON(b []byte, m proto.Message) error {
 	return protojson.Unmarshal(bytes.TrimPrefix(b, byteOrderMark), m)
 }
 
-// connect answers a call of Connect's protocol: https://connectrpc.com/docs/protocol
-// Streams have a simpler form than there, which is for programs without a client of Connect.
+// connect serves a call in the Connect protocol (https://connectrpc.com/docs/protocol). Server
+// streams use a simpler format than Connect's, so that programs without a Connect client can read
+// them.
 func (x *exchange) connect() error {
 	method, h := x.r.URL.Path, x.r.Header
 	if s, ok := x.streams[method]; ok && !s.clientStreams {
@@ -54,21 +56,24 @@ func (x *exchange) connect() error {
 	codec, ok := codecs[contentType]
 	if !ok {
 		x.w.Header().Set("Accept-Post", "application/json, application/proto")
-		return httpError{http.StatusUnsupportedMediaType, fault.New(fault.Invalid, "the content type is %q", contentType).
-			WithRemedy("send JSON, with the header Content-Type: application/json")}
+		return httpError{http.StatusUnsupportedMediaType,
+			fault.New(fault.Invalid, "the content type %q is not supported", contentType).
+				WithRemedy("send JSON, with the header Content-Type: application/json")}
 	}
 	if e := h.Get("Content-Encoding"); e != "" && e != "identity" {
 		x.w.Header().Set("Accept-Encoding", "identity")
-		return fault.New(fault.Unimplemented, "the body is compressed with %q", e).WithRemedy("send it uncompressed")
+		return fault.New(fault.Unimplemented, "the content encoding %q is not supported",
+			e).WithRemedy("send the body uncompressed")
 	}
 	if v := h.Get("Connect-Protocol-Version"); v != "" && v != "1" {
-		return fault.New(fault.Invalid, "version %q of Connect's protocol is unknown", v).WithRemedy("use version 1")
+		return fault.New(fault.Invalid, "version %q of the Connect protocol is not supported",
+			v).WithRemedy("use version 1")
 	}
 	if ms := h.Get("Connect-Timeout-Ms"); ms != "" {
 		n, err := strconv.ParseUint(ms, 10, 64)
 		if err != nil || len(ms) > 10 {
-			return fault.New(fault.Invalid, "the header Connect-Timeout-Ms is %q",
-				ms).WithRemedy("give milliseconds, in at most ten digits")
+			return fault.New(fault.Invalid, "invalid value %q for the header Connect-Timeout-Ms",
+				ms).WithRemedy("use a number of milliseconds with at most ten digits")
 		}
 		ctx, cancel := context.WithTimeout(x.r.Context(), time.Duration(n)*time.Millisecond)
 		defer cancel()
@@ -80,7 +85,8 @@ func (x *exchange) connect() error {
 			return err
 		}
 		if err := codec.unmarshal(body, to); err != nil {
-			return fault.Wrap(fault.Invalid, err, "the body is no %s", to.ProtoReflect().Descriptor().FullName()).
+			return fault.Wrap(fault.Invalid, err, "the body is not a valid %s",
+				to.ProtoReflect().Descriptor().FullName()).
 				WithRemedy("see the .proto files in api/almanac/v1; in JSON, bytes are in base64")
 		}
 		return nil
@@ -94,27 +100,30 @@ func (x *exchange) connect() error {
 	}
 	body, err := codec.marshal(reply)
 	if err != nil {
-		return fault.Wrap(fault.Internal, err, "the call was done, and its answer does not encode")
+		return fault.Wrap(fault.Internal, err, "the call succeeded, but its response cannot be encoded")
 	}
 	x.respond(contentType, http.StatusOK, body)
 	return nil
 }
 
-// unknownMethodError returns the error for a method that can't be called.
+// unknownMethodError returns the error for a method that does not exist or cannot be called in this
+// way.
 func (x *exchange) unknownMethodError(method string) error {
-	f := fault.New(fault.Unimplemented, "there is no call %s",
+	f := fault.New(fault.Unimplemented, "unknown method %s",
 		method).WithRemedy("see the .proto files in api/almanac/v1")
 	if s, ok := x.streams[method]; ok && s.clientStreams {
-		f = fault.New(fault.Unimplemented, "%s is a stream in both directions",
-			method).WithRemedy("use gRPC, at the client address")
+		f = fault.New(fault.Unimplemented, "%s is a bidirectional stream, which the HTTP API does not support",
+			method).WithRemedy("use gRPC on the node's client address")
 	} else if ok {
-		f = fault.New(fault.Unimplemented, "%s answers with a stream", method).
-			WithRemedy("use gRPC, at the client address, or send the header Accept: %s, or %s", linesType, eventsType)
+		f = fault.New(fault.Unimplemented, "%s returns a stream, which the request's Accept header does not allow",
+			method).
+			WithRemedy("use gRPC on the node's client address, or send the header Accept: %s or %s",
+				linesType, eventsType)
 	}
 	return httpError{http.StatusNotFound, f}
 }
 
-// failConnect answers with an error as Connect's clients read it.
+// failConnect responds with an error in the Connect protocol's format.
 func (x *exchange) failConnect(err error) {
 	type detail struct {
 		Type  string          `json:"type"`
@@ -128,7 +137,7 @@ func (x *exchange) failConnect(err error) {
 		Details []detail `json:"details,omitempty"`
 	}{Code: code.name, Message: s.Message()}
 	for _, d := range s.Proto().GetDetails() {
-		var readable []byte // for people
+		var readable []byte // human-readable copy of the detail
 		if m, err := d.UnmarshalNew(); err == nil {
 			readable, _ = protojson.MarshalOptions{UseProtoNames: true}.Marshal(m)
 		}
@@ -136,6 +145,6 @@ func (x *exchange) failConnect(err error) {
 		body.Details = append(body.Details,
 			detail{Type: name, Value: base64.RawStdEncoding.EncodeToString(d.GetValue()), Debug: readable})
 	}
-	encoded, _ := json.Marshal(body) // strings always encode
+	encoded, _ := json.Marshal(body) // cannot fail for these field types
 	x.respond("application/json", code.http, append(encoded, '\n'))
 }

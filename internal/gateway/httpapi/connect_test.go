@@ -12,7 +12,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Connect's own client makes calls, with both encodings, and understands the errors.
+// The official Connect client can make calls with both encodings and can decode the errors.
 func TestConnectClient(t *testing.T) {
 	kv := &store{}
 	server := httptest.NewServer(newServer(kv, Options{}))
@@ -75,11 +75,11 @@ func TestBadCalls(t *testing.T) {
 		says               string
 	}{
 		{"GET", "/almanac.v1.KV/Get", "", isJSON, 405, "use POST"},
-		{"POST", "/almanac.v1.KV/None", "{}", isJSON, 404, "there is no call /almanac.v1.KV/None"},
+		{"POST", "/almanac.v1.KV/None", "{}", isJSON, 404, "unknown method /almanac.v1.KV/None"},
 		{"POST", "/almanac.v1.KV/Scan", "{}", isJSON, 404, "use gRPC"},
 		{"POST", "/almanac.v1.KV/Get", "{}", "Content-Type: text/plain", 415, "send JSON"},
 		{"POST", "/almanac.v1.KV/Get", "{}", "Content-Type: application/connect+json", 415, "send JSON"},
-		{"POST", "/almanac.v1.KV/Get", "{", isJSON, 400, "the body is no almanac.v1.GetRequest"},
+		{"POST", "/almanac.v1.KV/Get", "{", isJSON, 400, "the body is not a valid almanac.v1.GetRequest"},
 		{"POST", "/almanac.v1.KV/Put", `{"if_revison":"1"}`, isJSON, 400, `unknown field \"if_revison\"`},
 		{"POST", "/almanac.v1.KV/Get", `{"key":"?"}`, isJSON, 400, "base64"},
 		{"POST", "/almanac.v1.KV/Get", "{}", "Content-Encoding: gzip", 501, "uncompressed"},

@@ -12,22 +12,22 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// httpError is an error with an HTTP status that its kind does not have.
+// httpError wraps an error to override the HTTP status that its kind would map to.
 type httpError struct {
 	status int
 	error
 }
 
-// Unwrap returns the error itself.
+// Unwrap returns the wrapped error.
 func (r httpError) Unwrap() error { return r.error }
 
-// code is a status code: its name in Connect's protocol, and as an HTTP status.
+// code is a gRPC status code's name in the Connect protocol, and its HTTP status.
 type code struct {
 	name string
 	http int
 }
 
-// statusCodes are by gRPC's codes.
+// statusCodes is indexed by gRPC status code.
 var statusCodes = [...]code{
 	codes.Canceled:           {"canceled", 499},
 	codes.Unknown:            {"unknown", 500},
@@ -47,7 +47,7 @@ var statusCodes = [...]code{
 	codes.Unauthenticated:    {"unauthenticated", 401},
 }
 
-// statusOf converts an error into the status that gRPC's clients would get.
+// statusOf converts an error into the status that a gRPC client would receive.
 func (x *exchange) statusOf(err error) (*status.Status, code) {
 	s := status.Convert(x.opts.Status(x.r.Context(), err))
 	c := statusCodes[codes.Unknown]
@@ -60,7 +60,7 @@ func (x *exchange) statusOf(err error) (*status.Status, code) {
 	return s, c
 }
 
-// allow checks the method of the request.
+// allow returns a 405 error unless the request uses one of the given HTTP methods.
 func (x *exchange) allow(methods ...string) error {
 	if slices.Contains(methods, x.r.Method) {
 		return nil
@@ -68,7 +68,7 @@ func (x *exchange) allow(methods ...string) error {
 	list := strings.Join(methods, ", ")
 	x.w.Header().Set("Allow", list)
 	return httpError{
-		http.StatusMethodNotAllowed, fault.New(fault.Invalid, "the method %s is not for this path",
+		http.StatusMethodNotAllowed, fault.New(fault.Invalid, "the method %s is not allowed for this path",
 			x.r.Method).WithRemedy("use %s", list),
 	}
 }

@@ -30,7 +30,7 @@ func FuzzParseAcks(f *testing.F) {
 	})
 }
 
-// Programs write these lines themselves.
+// Client programs construct these lines themselves, so the parser must handle any input.
 func FuzzSettlement(f *testing.F) {
 	f.Add([]byte(`{"id":"x","error":"no","delay_ms":5}`))
 	f.Add([]byte(`{"id":"x"} {}`))

@@ -12,8 +12,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// receive answers with due events for a member of a group, one in each line. The answer is empty if
-// none comes in time.
+// receive is a long poll by a member of a consumer group. It responds with due events, one per
+// line, or with an empty body if no event arrives in time.
 func (x *exchange) receive(topic, group string) error {
 	if err := x.allow(http.MethodGet); err != nil {
 		return err
@@ -56,14 +56,14 @@ func (x *exchange) receive(topic, group string) error {
 	return nil
 }
 
-// delivery is an event that a member of a group gets.
+// delivery is the JSON form of an event that is delivered to a member of a consumer group.
 type delivery struct {
 	*event
 	Attempt    uint32 `json:"attempt"`
 	DeadlineMS int64  `json:"deadline_ms"`
 }
 
-// statusOf converts the error of one thing in an answer.
+// statusOf converts the error of one item in a batch response to a gRPC status error.
 func statusOf(e *almanacv1.Error) error {
 	s := status.New(codes.Code(uint32(e.GetCode())), e.GetMessage())
 	if detailed, err := s.WithDetails(e.GetDetail()); err == nil {

@@ -9,7 +9,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// history answers with the versions of a key, the newest first, one in each line.
+// history responds with the versions of a key, one per line, newest first.
 func (x *exchange) history(keyspace string, name []byte) error {
 	q := &almanacv1.HistoryRequest{Keyspace: keyspace, Key: name}
 	err := x.parameters(map[string]func(string) error{
@@ -50,7 +50,7 @@ func (x *exchange) history(keyspace string, name []byte) error {
 	return nil
 }
 
-// version is what one write made of a key.
+// version is the JSON form of one version of a key: a put or a deletion.
 type version struct {
 	WrittenMS int64 `json:"written_ms"`
 	Deleted   bool  `json:"deleted"`

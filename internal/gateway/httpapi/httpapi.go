@@ -1,8 +1,10 @@
-// Package httpapi serves the API almanac.v1 over HTTP/1.1. Programs make unary calls in Connect's
-// protocol, and get the streams of other calls as JSON lines or as server-sent events. curl reads
-// and writes keys, and gets the overview, at paths of their own. All reach the handlers that the
-// services register, with the same admission, metrics and errors as gRPC. The package does not know
-// what a call does, except for those on single keys.
+// Package httpapi serves the almanac.v1 API over HTTP/1.1. Programs make unary calls in the Connect
+// protocol, and receive server streams as JSON lines or as server-sent events. REST-style paths
+// under /v1/ make keys, topics and the cluster overview easy to use with curl.
+//
+// Every request reaches the same handlers that the services register with gRPC, so admission
+// control, metrics and errors are the same. Apart from the REST-style paths, the package does not
+// interpret the calls.
 package httpapi
 
 import (
@@ -28,26 +30,27 @@ import (
 
 // Options configure a Server.
 type Options struct {
-	// Node is this node's id, which answers about keys tell; 0 if it has none yet.
+	// Node is this node's ID, or 0 if it has none yet. Responses report it in the Almanac-Node
+	// header.
 	Node base.NodeID
-	// MemoryLimiter admits calls.
+	// MemoryLimiter applies memory-based admission control to calls.
 	MemoryLimiter *admission.MemoryLimiter
-	// Status converts a fault into the status of a call. It leaves other errors unchanged.
+	// Status converts a *fault.Error into a gRPC status error. It leaves other errors unchanged.
 	Status func(context.Context, error) error
-	// Unary is called around the handlers.
+	// Unary is the interceptor that wraps every handler.
 	Unary grpc.UnaryServerInterceptor
-	// Local says that only this machine reaches the server. The server then refuses requests that
-	// name another host: a web page would make them if its own name began to point here.
+	// Local is set if the server is reachable only from this machine. The server then rejects
+	// requests that name another host, as a defence against DNS rebinding.
 	Local bool
 	// Authenticates reports whether access control is enabled. Nil means that it is not.
 	Authenticates func() bool
-	// Streams is how many calls may answer with a stream at the same time. Each keeps a connection
-	// for as long as it lasts, and other requests need some too.
+	// Streams is the maximum number of concurrent streaming responses. Each stream occupies a
+	// connection while it lasts, and the limit leaves connections for other requests.
 	Streams int
 	// RequestBytes and PayloadBytes are the limits that the services enforce for a request and for
 	// an event's payload. The server does not keep a body that exceeds them. 0 means maxBody.
 	RequestBytes, PayloadBytes int
-	// MaxWait is how long a client may send nothing of its request, or take nothing of its answer.
+	// MaxWait is how long a client may stall while it sends its request or reads its response.
 	MaxWait time.Duration
 }
 
@@ -55,13 +58,13 @@ type Options struct {
 type Server struct {
 	opts        Options
 	calls       map[string]call   // unary methods, by path
-	streams     map[string]stream // the other methods, by path
+	streams     map[string]stream // streaming methods, by path
 	crossOrigin *http.CrossOriginProtection
 
-	openStreams atomic.Int64 // streams that answer calls
+	openStreams atomic.Int64 // number of streams and long polls in progress
 
-	inFlight       sync.RWMutex    // requests hold it for reading; Stop keeps it for good
-	stopCtx        context.Context // ends when Stop has waited long enough
+	inFlight       sync.RWMutex    // each request holds a read lock; Stop takes the write lock permanently
+	stopCtx        context.Context // cancelled when Stop's grace period ends
 	cancelRequests context.CancelFunc
 }
 
@@ -73,7 +76,7 @@ type call struct {
 type stream struct {
 	service       any
 	handle        grpc.StreamHandler
-	clientStreams bool // the client sends a stream too
+	clientStreams bool // the client also sends a stream, so the method is bidirectional
 }
 
 // New returns a server without services.
@@ -99,8 +102,8 @@ func (s *Server) RegisterService(d *grpc.ServiceDesc, service any) {
 	}
 }
 
-// Stop refuses new requests and waits for those under way. When ctx ends, it cancels them. Call it
-// once.
+// Stop rejects new requests and waits for those in flight. When ctx is done, it cancels them. Call
+// it only once.
 func (s *Server) Stop(ctx context.Context) {
 	defer context.AfterFunc(ctx, s.cancelRequests)()
 	s.inFlight.Lock()
@@ -120,17 +123,19 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case r.URL.Path == overviewPath:
 		serve, fail = x.overview, x.failJSON
 	}
-	w.Header().Set("X-Content-Type-Options", "nosniff") // no browser shows a value as a page
+	// Prevent browsers from rendering a stored value as a web page.
+	w.Header().Set("X-Content-Type-Options", "nosniff")
 	if s.opts.Node != 0 {
 		w.Header().Set("Almanac-Node", strconv.FormatUint(uint64(s.opts.Node), 10))
 	}
 	if err := x.admitAndServe(serve); err != nil {
 		fail(err)
 	}
-	_ = x.control.SetWriteDeadline(time.Now().Add(s.opts.MaxWait)) // for what is still in buffers
+	// Renew the deadline for response data that is still buffered.
+	_ = x.control.SetWriteDeadline(time.Now().Add(s.opts.MaxWait))
 }
 
-// overviewPath is where curl gets what the dashboard shows first.
+// overviewPath is the path of the cluster overview, the data on the dashboard's first page.
 const overviewPath = "/v1/overview"
 
 func (x *exchange) overview() error {
@@ -143,30 +148,31 @@ func (x *exchange) overview() error {
 	}
 	line, err := marshalLine(reply)
 	if err != nil {
-		return fault.Wrap(fault.Internal, err, "the overview does not encode")
+		return fault.Wrap(fault.Internal, err, "cannot encode the overview")
 	}
 	x.respond("application/json", http.StatusOK, line)
 	return nil
 }
 
-// exchange is a request and its answer.
+// exchange holds the state of one HTTP request and its response.
 type exchange struct {
 	*Server
 	r           *http.Request
 	w           http.ResponseWriter
 	control     *http.ResponseController
 	memory      *admission.Call
-	streamType  string // of a stream, as a media type
-	bodyStarted bool   // a part of the body was sent
+	streamType  string // media type of a streaming response
+	bodyStarted bool   // part of the response body has been sent
 }
 
-// admitAndServe serves a request if it may be served now.
+// admitAndServe calls serve if the request passes the origin check, the server has not stopped, and
+// admission control admits the request.
 func (x *exchange) admitAndServe(serve func() error) error {
 	if err := x.checkOriginAndHost(x.r); err != nil {
 		return err
 	}
 	if !x.inFlight.TryRLock() {
-		return fault.New(fault.Stopped, "this node serves no clients now")
+		return fault.New(fault.Stopped, "this node is not accepting client requests at the moment")
 	}
 	defer x.inFlight.RUnlock()
 	ctx, cancel := context.WithCancel(x.r.Context())
@@ -178,22 +184,25 @@ func (x *exchange) admitAndServe(serve func() error) error {
 	}
 	defer x.memory.Leave()
 	x.r = x.r.WithContext(auth.WithHeader(ctx, x.r.Header))
-	_ = x.control.SetReadDeadline(time.Time{}) // a call may take longer than its request
+	// Clear the server's read timeout, because a call may run for longer than that.
+	_ = x.control.SetReadDeadline(time.Time{})
 	return serve()
 }
 
-// checkOriginAndHost rejects cross-site requests and DNS rebinding, by which a web page could make a
-// browser on this machine call the API.
+// checkOriginAndHost rejects cross-site requests and DNS rebinding, by which a web page could make
+// a browser on this machine call the API.
 func (s *Server) checkOriginAndHost(r *http.Request) error {
-	public := *r // as the browser sent it; a page cannot set this header in a cross-site request
+	// Reconstruct the request as the browser sent it, before any reverse proxy. X-Forwarded-Host is
+	// safe to use here, because a page cannot set it in a cross-site request.
+	public := *r
 	if forwarded, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Host"), ","); forwarded != "" {
 		public.Host = strings.TrimSpace(forwarded)
 	}
 	if err := s.crossOrigin.Check(&public); err != nil {
 		return httpError{http.StatusForbidden,
-			fault.Wrap(fault.Invalid, err, "a page of another site makes this request").
+			fault.Wrap(fault.Invalid, err, "cross-site requests from web pages are not allowed").
 				WithRemedy(
-					"call the API from a program, not from a page; a reverse proxy must pass on the Host header")}
+					"call the API from a program, not from a web page; a reverse proxy must forward the Host header")}
 	}
 	host, _, err := net.SplitHostPort(r.Host)
 	if err != nil {
@@ -204,17 +213,19 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 		return nil
 	case s.opts.Authenticates == nil || !s.opts.Authenticates():
 		return httpError{http.StatusForbidden,
-			fault.New(fault.Invalid, "the request is for the host %q, and only this machine reaches the node", host).
+			fault.New(fault.Invalid, "the request is for the host %q, but this node accepts only local requests", host).
 				WithRemedy(
-					"use localhost or an address in the URL; behind a reverse proxy, run `almanac access on` first")}
+					"use localhost or an IP address in the URL; behind a reverse proxy, run `almanac access on` first")}
 	case r.URL.Path == loginPath || auth.Token(auth.WithHeader(r.Context(), r.Header)) != "":
-		return nil // a reverse proxy has passed on the Host header; a rebinding page has no valid token
+		// A reverse proxy has forwarded the Host header. This is safe, because a page that uses DNS
+		// rebinding has no valid token.
+		return nil
 	}
 	return fault.New(fault.Unauthenticated, "a request for the host %q requires a token", host).
 		WithRemedy("log in, or send the header Authorization: Bearer TOKEN")
 }
 
-// call makes a unary call. fill fills in the request.
+// call invokes a unary method. fill populates the request message.
 func (x *exchange) call(method string, fill func(proto.Message) error) (proto.Message, error) {
 	c, ctx := x.calls[method], admission.With(x.r.Context(), x.memory)
 	reply, err := c.handle(c.service, ctx, func(to any) error {

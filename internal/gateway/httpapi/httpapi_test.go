@@ -202,7 +202,8 @@ func TestCrossSiteRequestsAreRejected(t *testing.T) {
 	}
 }
 
-// A request that is under way when the server stops is answered, and later ones are refused.
+// A request that is in flight when the server stops gets its response, and later requests are
+// rejected.
 func TestStopWaits(t *testing.T) {
 	began, end := make(chan struct{}), make(chan struct{})
 	s := newServer(&store{values: map[string]string{"k": "v"}, wait: func(context.Context) error {
@@ -221,7 +222,7 @@ func TestStopWaits(t *testing.T) {
 	for s.inFlight.TryRLock() { // until Stop waits
 		s.inFlight.RUnlock()
 	}
-	do(t, s, "GET", "/v1/kv/default/k", "").wants(t, 503, "serves no clients now")
+	do(t, s, "GET", "/v1/kv/default/k", "").wants(t, 503, "is not accepting client requests")
 	select {
 	case <-stopped:
 		t.Error("Stop did not wait")
@@ -232,7 +233,7 @@ func TestStopWaits(t *testing.T) {
 	work.Wait()
 }
 
-// Stop does not wait for longer than its context lasts.
+// Stop waits only until its context is done.
 func TestStopCancels(t *testing.T) {
 	began := make(chan struct{})
 	s := newServer(&store{wait: func(ctx context.Context) error {
@@ -249,7 +250,8 @@ func TestStopCancels(t *testing.T) {
 	work.Wait()
 }
 
-// Bodies take memory as they come, and give it back with the answer.
+// A body counts against the memory budget as it arrives, and its memory is released with the
+// response.
 func TestBodiesCountAgainstMemoryBudget(t *testing.T) {
 	intake := &admission.MemoryLimiter{Bytes: admission.NewPool(1 << 20)}
 	s := newServer(&store{}, Options{MemoryLimiter: intake})
@@ -279,8 +281,8 @@ type connection struct {
 func (c *connection) SetReadDeadline(t time.Time) error  { c.read = t; return nil }
 func (c *connection) SetWriteDeadline(t time.Time) error { c.write = t; return nil }
 
-// A call may take longer than the HTTP server gives a request and its answer: else the server would
-// cancel it, or cut off its answer.
+// A call may take longer than the HTTP server's read and write timeouts. The server must neither
+// cancel it nor truncate its response.
 func TestCallsMayOutlastServerTimeouts(t *testing.T) {
 	for _, method := range []string{"GET", "PUT", "DELETE"} {
 		early := time.Now()
@@ -298,7 +300,8 @@ func TestCallsMayOutlastServerTimeouts(t *testing.T) {
 	}
 }
 
-// A client that stops in the middle of its request, or does not read its answer, is cut off.
+// The server disconnects a client that stalls in the middle of its request or does not read its
+// response.
 func TestStalledClientsAreDisconnected(t *testing.T) {
 	ended := make(chan struct{}, 2)
 	kv := &store{values: map[string]string{"k": strings.Repeat("v", 30<<20)}}

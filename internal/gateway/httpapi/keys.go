@@ -18,10 +18,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// keysPath begins the paths of keys: /v1/kv/KEYSPACE/KEY. A path without a key lists keys.
+// keysPath is the prefix of key paths, which have the form /v1/kv/KEYSPACE/KEY. A path without a
+// key lists keys.
 const keysPath = "/v1/kv/"
 
-// keys answers a request for a key or for a list of keys.
+// keys serves a request for one key or for a list of keys.
 func (x *exchange) keys() error {
 	escaped, rest, ok := strings.Cut(strings.TrimPrefix(x.r.URL.EscapedPath(), keysPath), "/")
 	keyspace, err := url.PathUnescape(escaped)
@@ -29,8 +30,8 @@ func (x *exchange) keys() error {
 	switch {
 	case !ok || keyspace == "" || err != nil || badKey != nil:
 		return httpError{http.StatusNotFound,
-			fault.New(fault.Invalid, "the path %q names no keyspace and key", x.r.URL.Path).
-				WithRemedy("write it like %sdefault/KEY, or like %sdefault/ for a list", keysPath, keysPath)}
+			fault.New(fault.Invalid, "the path %q does not specify a valid keyspace and key", x.r.URL.Path).
+				WithRemedy("use a path like %sdefault/KEY, or %sdefault/ to list keys", keysPath, keysPath)}
 	case key == "":
 		if err := x.allow(http.MethodGet, http.MethodHead); err != nil {
 			return err
@@ -82,7 +83,7 @@ func (x *exchange) get(keyspace string, key []byte) error {
 	return nil
 }
 
-// parseConsistency reads the parameter of that name.
+// parseConsistency parses the value of the consistency parameter into q.
 func parseConsistency(q *almanacv1.GetRequest, v string) (err error) {
 	name, operand, _ := strings.Cut(v, "=")
 	switch name {
@@ -118,7 +119,7 @@ func (x *exchange) put(keyspace string, key []byte) error {
 		},
 		"if_revision": func(v string) (err error) {
 			q.IfRevision, err = strconv.ParseUint(v, 10, 64)
-			q.IfAbsent = q.IfAbsent || q.IfRevision == 0 // no revision: there is no such key
+			q.IfAbsent = q.IfAbsent || q.IfRevision == 0 // revision 0 means that the key must not exist
 			return err
 		},
 	})
@@ -156,12 +157,13 @@ func (x *exchange) delete(keyspace string, key []byte) error {
 	txn := reply.(*almanacv1.TxnResponse)
 	if !txn.GetSucceeded() {
 		return fault.New(fault.CompareFailed, "the key's revision is not %d",
-			q.Compares[0].Number).WithRemedy("read the key and decide anew")
+			q.Compares[0].Number).WithRemedy(
+			"read the key again, and retry with its current revision if you still want to delete it")
 	}
 	return x.respondToWrite(txn.GetRevision())
 }
 
-// respondToWrite answers a write.
+// respondToWrite sends the response to a successful write.
 func (x *exchange) respondToWrite(revision uint64) error {
 	x.setRevision(revision)
 	x.w.WriteHeader(http.StatusNoContent)
@@ -172,7 +174,8 @@ func (x *exchange) setRevision(r uint64) {
 	x.w.Header().Set("Almanac-Revision", strconv.FormatUint(r, 10))
 }
 
-// copyRequest fills in a request from another one, with which it then shares keys and values.
+// copyRequest returns a function that populates a request message from q. The copy is shallow, so
+// it shares keys and values with q.
 func copyRequest(q proto.Message) func(proto.Message) error {
 	return func(to proto.Message) error {
 		m := to.ProtoReflect()
@@ -184,22 +187,23 @@ func copyRequest(q proto.Message) func(proto.Message) error {
 	}
 }
 
-// parameters reads the parameters in the URL. Each has a function that reads its value.
+// parameters parses the URL's query parameters. read maps each allowed parameter to the function
+// that parses its value.
 func (x *exchange) parameters(read map[string]func(string) error) error {
 	given, err := url.ParseQuery(x.r.URL.RawQuery)
 	if err != nil {
-		return fault.Wrap(fault.Invalid, err, "the parameters can't be read").
+		return fault.Wrap(fault.Invalid, err, "cannot parse the query parameters").
 			WithRemedy("write them like ?name=value&name=value, percent-encoded")
 	}
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		set, ok := read[name]
 		switch {
 		case !ok:
-			return fault.New(fault.Invalid, "there is no parameter %q for this request", name).
+			return fault.New(fault.Invalid, "unknown parameter %q for this request", name).
 				WithRemedy("use %s", strings.Join(slices.Sorted(maps.Keys(read)), ", "))
 		case len(given[name]) > 1:
 			return fault.New(fault.Invalid, "the parameter %s is given %d times",
-				name, len(given[name])).WithRemedy("give it once")
+				name, len(given[name])).WithRemedy("specify it only once")
 		}
 		var explained *fault.Error
 		if err := set(given[name][0]); errors.As(err, &explained) {
@@ -211,39 +215,41 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 	return nil
 }
 
-// invalidValueError returns the error for what can't be read. The remedy is that of a parameter.
+// invalidValueError returns the error for a value that cannot be parsed. what names the parameter
+// or header in the message, and parameter selects the remedy.
 func invalidValueError(what, value, parameter string) error {
-	return fault.New(fault.Invalid, "the %s can't be %q", what, value).WithRemedy("%s", remedies[parameter])
+	return fault.New(fault.Invalid, "the %s has the invalid value %q", what, value).WithRemedy("%s",
+		remedies[parameter])
 }
 
-// remedies say how to write each parameter.
+// remedies describes the valid values of each query parameter.
 var remedies = map[string]string{
 	"consistency": "use linearizable, at=REVISION, bounded=AGE (as in bounded=5s), versions=N or local",
-	"from":        "use the id of a node, or 0 for any",
-	"history":     "use how many versions to list, 1 to 1000",
-	"before":      "use the revision of a version: older ones are listed",
+	"from":        "use a node ID, or 0 for any node",
+	"history":     "use the number of versions to list, from 1 to 1000",
+	"before":      "use a revision; only versions older than it are listed",
 	"if_absent":   "use true or false",
-	"if_revision": "use the revision of the key's last write, or 0 if there must be no such key",
+	"if_revision": "use the revision of the key's last write, or 0 if the key must not exist",
 	"limit":       "use a number, or 0 for all keys",
-	"after":       "use the id of an event that this path has sent",
+	"after":       "use the id field of an event that you received from this path",
 	"from_ms":     "use a time in milliseconds since 1970",
 	"count":       "use a number of events, or 0 for no limit",
 	"max":         "use a number of events, up to 1000",
-	"wait":        "use a time such as 20s, up to 1m",
-	"in":          "use a time to wait, such as 90s, 2h or 3d",
+	"wait":        "use a duration such as 20s, up to 1m",
+	"in":          "use a delay such as 90s, 2h or 3d",
 	"at":          "use a time such as 2026-11-29T09:00:00+01:00, or milliseconds since 1970",
 	"id":          "use UTF-8",
 	"id_prefix":   "use UTF-8",
 	"replace":     "use true or false",
 }
 
-// failJSON answers with an error as the command line prints it in JSON.
+// failJSON responds with an error, in the same JSON format as the command line prints.
 func (x *exchange) failJSON(err error) {
 	line, status := x.errorLine(err)
 	x.respond("application/json", status, line)
 }
 
-// errorLine returns an error as a line of JSON, and its HTTP status.
+// errorLine returns an error as a line of JSON, together with its HTTP status.
 func (x *exchange) errorLine(err error) (line []byte, status int) {
 	s, code := x.statusOf(err)
 	f := struct {
@@ -262,6 +268,6 @@ func (x *exchange) errorLine(err error) (line []byte, status int) {
 	case fault.TooLarge.String():
 		code.http = http.StatusRequestEntityTooLarge
 	}
-	line, _ = json.Marshal(f) // strings always encode
+	line, _ = json.Marshal(f) // cannot fail for string fields
 	return append(line, '\n'), code.http
 }

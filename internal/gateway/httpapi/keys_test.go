@@ -96,7 +96,7 @@ func TestBadRequestsForKeys(t *testing.T) {
 		{"GET", "/v1/kv/default/k?consistency=at", 400, "use linearizable, at=REVISION"},
 		{"GET", "/v1/kv/default/k?consistency=bounded=5", 400, "as in bounded=5s"},
 		{"GET", "/v1/kv/default/k?consistency=versions=-1", 400, "versions=N"},
-		{"GET", "/v1/kv/default/k?from=here", 400, "the id of a node"},
+		{"GET", "/v1/kv/default/k?from=here", 400, "use a node ID"},
 		{"GET", "/v1/kv/default/?limit=-1", 400, "use a number"},
 	} {
 		a := do(t, s, tt.method, tt.target, "body")
@@ -137,8 +137,8 @@ func TestList(t *testing.T) {
 	}
 }
 
-// FuzzRequests sends requests of any content. Each gets an answer in HTTP's range, and what reaches
-// the service names a key.
+// FuzzRequests sends requests with arbitrary content. Each must get a valid HTTP status, and every
+// request that reaches the service must name a key.
 func FuzzRequests(f *testing.F) {
 	f.Add("PUT", "/v1/kv/default/k", "if_revision=7", "", []byte("value"))
 	f.Add("GET", "/v1/kv/default/", "prefix=%FF&limit=2", "", []byte(nil))

@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
-// list answers with the keys of a keyspace, one JSON object a line, as of one revision.
+// list responds with the keys of a keyspace as of one revision, one JSON object per line.
 func (x *exchange) list(keyspace string) error {
 	q, limit, sent := &almanacv1.ScanRequest{Keyspace: keyspace}, uint64(0), uint64(0)
 	err := x.parameters(map[string]func(string) error{
@@ -43,7 +43,7 @@ func (x *exchange) list(keyspace string) error {
 				return err
 			}
 			if sent++; sent == limit {
-				_, _ = x.Write(printable.JSON(lines.Bytes())) // if it fails, the client is gone
+				_, _ = x.Write(printable.JSON(lines.Bytes())) // fails only if the client has disconnected
 				return errLimitReached
 			}
 		}
@@ -52,8 +52,9 @@ func (x *exchange) list(keyspace string) error {
 	})
 }
 
-// key is a key as the command line prints it in JSON. Bytes that are not UTF-8 are in base64, and
-// revisions are strings too, because many readers round large numbers.
+// key is the JSON form of a key and its value, the same as the command line prints. Bytes that are
+// not valid UTF-8 are encoded in base64. Revisions also appear as strings, because many JSON
+// parsers round large integers.
 type key struct {
 	Key               string  `json:"key,omitempty"`
 	KeyBase64         []byte  `json:"key_base64,omitempty"`

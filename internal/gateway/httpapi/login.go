@@ -19,8 +19,9 @@ const loginPath = "/v1/login"
 // sessionDuration is how long a browser stays logged in.
 const sessionDuration = 8 * time.Hour
 
-// login gives a browser a cookie that proves a user, for a name and a password, and takes it back
-// with DELETE. Scripts cannot read the cookie, and pages of other sites cannot use it.
+// login exchanges a user name and password for a session cookie on POST, and clears the cookie on
+// DELETE. The cookie is HttpOnly and SameSite=Strict, so scripts cannot read it and other sites
+// cannot use it.
 func (x *exchange) login() error {
 	if err := x.allow(http.MethodPost, http.MethodDelete); err != nil {
 		return err
@@ -34,7 +35,8 @@ func (x *exchange) login() error {
 		}
 		credentials := &almanacv1.LoginRequest{}
 		if err := protojson.Unmarshal(body, credentials); err != nil {
-			return fault.Wrap(fault.Invalid, err, "the body is no login").WithRemedy(`send {"user":"…","password":"…"}`)
+			return fault.Wrap(fault.Invalid, err, "the body is not a valid login request").
+				WithRemedy(`send {"user":"…","password":"…"}`)
 		}
 		credentials.LastsMs = sessionDuration.Milliseconds()
 		reply, err := x.call(almanacv1.Access_Login_FullMethodName, copyRequest(credentials))
@@ -49,14 +51,16 @@ func (x *exchange) login() error {
 }
 
 // overTLS reports whether the browser uses TLS, to this node or to a reverse proxy in front of it.
-// The headers need no trust: a false one only restricts the sender's own cookie.
+// The headers do not have to be trustworthy: a forged header only marks the sender's own cookie as
+// Secure.
 func overTLS(r *http.Request) bool {
 	if p, ok := peer.FromContext(r.Context()); ok {
 		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {
 			return true
 		}
 	}
-	first := func(header string) string { // each further proxy appends an element
+	// Each proxy appends an element to these headers, so the first element describes the browser.
+	first := func(header string) string {
 		element, _, _ := strings.Cut(r.Header.Get(header), ",")
 		return strings.ToLower(strings.Trim(strings.ReplaceAll(element, `"`, ""), " "))
 	}

@@ -13,13 +13,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
-// The forms of a stream, by media type: a JSON object a line, or server-sent events.
+// The media types of streaming responses: one JSON object per line, or server-sent events.
 const (
 	linesType  = "application/x-ndjson"
 	eventsType = "text/event-stream"
 )
 
-// acceptedStreamType returns the form in which the client wants streams; empty if it names none.
+// acceptedStreamType returns the first streaming media type in an Accept header, or "" if there is
+// none.
 func acceptedStreamType(accept string) string {
 	for part := range strings.SplitSeq(accept, ",") {
 		if t, _, _ := mime.ParseMediaType(part); t == linesType || t == eventsType {
@@ -29,8 +30,8 @@ func acceptedStreamType(accept string) string {
 	return ""
 }
 
-// serveStream answers a call with the messages of its stream, as they come. encode returns what the
-// client reads of each.
+// serveStream invokes a streaming method and flushes each message to the client as it arrives.
+// encode converts a message to the bytes to send.
 func (x *exchange) serveStream(
 	method string, fill func(proto.Message) error, encode func(proto.Message) ([]byte, error),
 ) error {
@@ -50,37 +51,41 @@ func (x *exchange) serveStream(
 		if _, err := x.Write(b); err != nil {
 			return err
 		}
-		x.bodyStarted = true // also with nothing to write: the client sees that the stream is open
+		// Flush even if there was nothing to write, so that the client sees that the stream is
+		// open.
+		x.bodyStarted = true
 		return x.control.Flush()
 	})
 }
 
-// proxied reports whether the request seems to have passed a reverse proxy. By default, nginx adds
-// no header, but it uses HTTP/1.0.
+// proxied reports whether the request appears to have come through a reverse proxy. By default,
+// nginx adds no header, but it uses HTTP/1.0.
 func (x *exchange) proxied() bool {
 	h := x.r.Header
 	return !x.r.ProtoAtLeast(1, 1) || h.Get("X-Forwarded-For") != "" || h.Get("Forwarded") != "" || h.Get("Via") != ""
 }
 
-// encodeStreamMessage encodes a message of Connect's protocol.
+// encodeStreamMessage encodes and frames one message of a streaming Connect call.
 func (x *exchange) encodeStreamMessage(m proto.Message) ([]byte, error) {
 	line, err := marshalLine(m)
 	return x.frame("", line), err
 }
 
-// acquireStreamSlot lets a request keep its connection for long, until it calls leave.
+// acquireStreamSlot reserves one of the Options.Streams slots for requests that hold their
+// connection for a long time. The caller must call release when the request ends.
 func (x *exchange) acquireStreamSlot() (release func(), err error) {
 	release = func() { x.openStreams.Add(-1) }
 	if x.openStreams.Add(1) > int64(x.opts.Streams) {
 		release()
-		return nil, fault.New(fault.Busy, "%d streams are open over HTTP, which is all that this node allows",
+		return nil, fault.New(fault.Busy, "%d streams are open over HTTP, which is the limit of this node",
 			x.opts.Streams).
-			WithRemedy("close streams, ask another node, or use gRPC, at the client address")
+			WithRemedy("close some streams, use another node, or use gRPC on the node's client address")
 	}
 	return release, nil
 }
 
-// frame returns a line of JSON as the client reads it.
+// frame formats a line of JSON for the stream's media type. For server-sent events, event is the
+// optional event name.
 func (x *exchange) frame(event string, line []byte) []byte {
 	line = printable.JSON(line)
 	if x.streamType != eventsType {
@@ -92,11 +97,11 @@ func (x *exchange) frame(event string, line []byte) []byte {
 	return append([]byte(event+"data: "), append(line, '\n')...)
 }
 
-// errLimitReached ends a stream of which the client wants no more.
-var errLimitReached = errors.New("the client wants no more")
+// errLimitReached ends a stream once the client has received as many items as it requested.
+var errLimitReached = errors.New("the requested limit was reached")
 
-// stream makes a call that answers with a stream. fill fills in the request, and send gets each
-// message.
+// stream invokes a server-streaming method. fill populates the request, and send is called for each
+// response message.
 func (x *exchange) stream(method string, fill, send func(proto.Message) error) error {
 	s := x.streams[method]
 	to := &responseStream{exchange: x, fill: fill, send: send}
@@ -108,7 +113,8 @@ func (x *exchange) stream(method string, fill, send func(proto.Message) error) e
 		return nil, nil
 	})
 	if err != nil && x.bodyStarted {
-		// The status has been sent. So the last line says that something is missing.
+		// The HTTP status has already been sent, so report the error in a final line. It shows the
+		// client that the stream is incomplete.
 		line, _ := x.errorLine(err)
 		_, _ = x.Write(x.frame("error", line))
 		return nil
@@ -116,10 +122,10 @@ func (x *exchange) stream(method string, fill, send func(proto.Message) error) e
 	return err
 }
 
-// responseStream is the stream of a call, as its service sees it.
+// responseStream adapts an HTTP exchange to the grpc.ServerStream that a service handler expects.
 type responseStream struct {
 	*exchange
-	grpc.ServerStream // has no other methods than these
+	grpc.ServerStream // nil; handlers may call only the methods defined below
 	fill, send        func(proto.Message) error
 	clientDone        bool
 }
@@ -146,7 +152,8 @@ func (a *responseStream) SendMsg(m any) error {
 	return err
 }
 
-// decode returns a message whose fields can be read. The service may have encoded some itself.
+// decode re-encodes and decodes a message so that all its fields are accessible. This is necessary
+// because a service may store some fields in already encoded form.
 func decode(m proto.Message) (proto.Message, error) {
 	b, err := proto.Marshal(m)
 	if err != nil {

@@ -16,8 +16,8 @@ import (
 
 const isJSON = "Content-Type: application/json"
 
-// A call that answers with a stream sends a message a line, or an event each. If the stream breaks,
-// the last one says why.
+// A streaming call sends each message as one line or as one server-sent event. If the stream fails,
+// the last message carries the error.
 func TestStreams(t *testing.T) {
 	for accept, want := range map[string]struct{ starts, last string }{
 		"application/x-ndjson": {`{"revision":"7"}` + "\n" + `{"revision":"7","kvs":[{"key":"YQ=="`,
@@ -41,8 +41,8 @@ func TestStreams(t *testing.T) {
 	}
 }
 
-// An error before the first message has a status of its own, and no request that can't be read
-// reaches the service.
+// An error before the first message sets the HTTP status, and a malformed request never reaches the
+// service.
 func TestStreamErrorBeforeFirstMessageSetsStatus(t *testing.T) {
 	kv := &store{}
 	s := newServer(kv, Options{Streams: 1})
@@ -77,7 +77,7 @@ func (s *trickle) Scan(_ *almanacv1.ScanRequest, to grpc.ServerStreamingServer[a
 	}
 }
 
-// Messages reach the client as they come, while the stream is still open.
+// Messages reach the client as they are produced, while the stream is still open.
 func TestStreamsFlushEachMessage(t *testing.T) {
 	s, kv := newServer(&store{}, Options{Streams: 1}), &trickle{seen: make(chan struct{})}
 	almanacv1.RegisterKVServer(s, kv)

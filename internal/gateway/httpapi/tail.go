@@ -16,9 +16,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// tail answers with what falls due in a topic, an event a line or as server-sent events, until the
-// client goes away. The id of an event tells where to go on behind it, also at another node: a
-// browser that reconnects names it in the header Last-Event-ID.
+// tail streams the events of a topic as they become due, as JSON lines or server-sent events, until
+// the client disconnects. The id of each event is a resume token that is valid on any node. A
+// browser that reconnects sends it in the Last-Event-ID header to continue after that event.
 func (x *exchange) tail(topic string) error {
 	if err := x.allow(http.MethodGet); err != nil {
 		return err
@@ -64,19 +64,20 @@ func (x *exchange) tail(topic string) error {
 			}
 			b.Write(x.frame("", line))
 		}
-		if x.streamType == eventsType && len(piece.GetEvents()) == 0 { // it only moves the id on
+		// A server-sent event without data only advances the client's last event ID.
+		if x.streamType == eventsType && len(piece.GetEvents()) == 0 {
 			b.WriteByte('\n')
 		}
 		if b.Len() == 0 && x.bodyStarted && x.proxied() {
-			// A proxy closes an idle stream, nginx after 60 s. JSON allows spaces before the next
-			// event.
+			// Send a space as a keepalive, because proxies close idle streams (nginx after 60 s).
+			// JSON allows whitespace before the next event.
 			b.WriteByte(' ')
 		}
 		return b.Bytes(), nil
 	})
 }
 
-// event is an event in JSON. What is not UTF-8 is in base64.
+// event is the JSON form of an event. Bytes that are not valid UTF-8 are encoded in base64.
 type event struct {
 	ID            string            `json:"id"`
 	Partition     uint32            `json:"partition"`
@@ -91,7 +92,7 @@ type event struct {
 	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
 }
 
-// eventSource is an event as a replay or a delivery has it.
+// eventSource has the getters that replayed events and delivered events have in common.
 type eventSource interface {
 	GetPartition() uint32
 	GetPosition() *almanacv1.Position
@@ -142,7 +143,7 @@ func put[V any](m map[string]V, name string, value V) map[string]V {
 	return m
 }
 
-// jsonLine encodes an answer as a line.
+// jsonLine encodes v as one line of JSON, without HTML escaping.
 func jsonLine(v any) ([]byte, error) {
 	var b strings.Builder
 	to := json.NewEncoder(&b)

@@ -12,10 +12,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// topicsPath begins the paths of topics.
+// topicsPath is the prefix of all topic paths.
 const topicsPath = "/v1/topics/"
 
-// topics answers a request for a topic's events.
+// topics routes a request under topicsPath to its handler.
 func (x *exchange) topics() error {
 	parts := strings.Split(strings.TrimPrefix(x.r.URL.EscapedPath(), topicsPath), "/")
 	names := make([]string, len(parts))
@@ -39,8 +39,10 @@ func (x *exchange) topics() error {
 }
 
 func (x *exchange) badTopicPathError() error {
-	return httpError{http.StatusNotFound, fault.New(fault.Invalid, "the path %q names nothing of a topic", x.r.URL.Path).
-		WithRemedy("write %[1]sTOPIC/ and then tail, events, groups/GROUP/events or groups/GROUP/acks", topicsPath)}
+	return httpError{http.StatusNotFound,
+		fault.New(fault.Invalid, "the path %q is not a valid topic path", x.r.URL.Path).
+			WithRemedy("use %[1]sTOPIC/ followed by tail, events, groups/GROUP/events or groups/GROUP/acks",
+				topicsPath)}
 }
 
 // publish publishes the body as the payload of an event.
@@ -91,7 +93,7 @@ func (x *exchange) publish(topic string) error {
 	return err
 }
 
-// published is what became of an event, and where it stands.
+// published is the JSON response to a publish: the outcome, and the event's position in the topic.
 type published struct {
 	Outcome   string `json:"outcome"`
 	Partition uint32 `json:"partition"`
@@ -99,7 +101,7 @@ type published struct {
 	DueMS     int64  `json:"due_ms"`
 }
 
-// textParameter reads a parameter that must be UTF-8.
+// textParameter returns a parser for a parameter that must be valid UTF-8.
 func textParameter(to *string) func(string) error {
 	return func(v string) error {
 		if !utf8.ValidString(v) {
@@ -110,7 +112,7 @@ func textParameter(to *string) func(string) error {
 	}
 }
 
-// parseDelay reads a time to wait such as 90s, 1h30m or 3d, in milliseconds.
+// parseDelay parses a duration such as 90s, 1h30m or 3d, and returns it in milliseconds.
 func parseDelay(v string) (ms int64, err error) {
 	if days, ok := strings.CutSuffix(v, "d"); ok {
 		n, err := strconv.ParseUint(days, 10, 16)
@@ -123,8 +125,8 @@ func parseDelay(v string) (ms int64, err error) {
 	return d.Milliseconds(), err
 }
 
-// parseInstant reads a time, in milliseconds since 1970. A node does not know the time zone of its
-// clients, so the time must have an offset.
+// parseInstant parses an RFC 3339 time or a Unix time in milliseconds, and returns the latter. A
+// node does not know the time zone of its clients, so an RFC 3339 time must include an offset.
 func parseInstant(v string) (ms int64, err error) {
 	if ms, err = strconv.ParseInt(v, 10, 64); err == nil {
 		return ms, checkMillis("at", ms, 1)
@@ -134,18 +136,20 @@ func parseInstant(v string) (ms int64, err error) {
 	return t.UnixMilli(), err
 }
 
-// Read as milliseconds since 1970, these numbers are times in 1970 and 1973. Read as seconds, they
-// are times in 2001 and 5138.
+// These bounds detect Unix times that were given in seconds by mistake. As milliseconds, they are
+// times in 1970 and 1973. As seconds, they are times in 2001 and 5138.
 const (
 	minEpochSeconds = 1e9
 	maxEpochSeconds = 1e11
 )
 
-// checkMillis rejects a time, from least upward, that is so small that it must be in seconds.
+// checkMillis rejects a Unix time in milliseconds that is so small that the client must have meant
+// seconds. Values below lowest are exempt from the check.
 func checkMillis(parameter string, ms, lowest int64) error {
 	if ms < lowest || ms >= maxEpochSeconds {
 		return nil
 	}
-	return fault.New(fault.Invalid, "the parameter %s must be in milliseconds since 1970, and %d is in the year %d",
+	return fault.New(fault.Invalid,
+		"the parameter %s must be in milliseconds since 1970, but %d would be in the year %d",
 		parameter, ms, time.UnixMilli(ms).UTC().Year()).WithRemedy("multiply seconds since 1970 by 1000")
 }

@@ -72,7 +72,8 @@ func TestTail(t *testing.T) {
 	if string(f.asked.Token) != "\x02" {
 		t.Errorf("it goes on behind %x", f.asked.Token)
 	}
-	do(t, s, "GET", "/v1/topics/t/tail", "", "Last-Event-ID: ü").wants(t, 400, "the header Last-Event-ID can't be")
+	do(t, s, "GET", "/v1/topics/t/tail", "", "Last-Event-ID: ü").
+		wants(t, 400, "the header Last-Event-ID has the invalid value")
 	do(t, s, "GET", "/v1/topics/t/tail?after=%zz", "").wants(t, 400, "percent-encoded")
 	do(t, s, "POST", "/v1/topics/t/tail", "").wants(t, 405, "use GET")
 	for _, path := range []string{"", "t", "t/", "/tail", "t/tail/", "t/else"} {
@@ -175,10 +176,10 @@ func TestGroups(t *testing.T) {
 		"\n" + `{"id":"x1","dely_ms":5}` + "\n" + `{"id":"x1"} x` + "\n\xff\n" + `{"id":"y"}`
 	a := do(t, s, "POST", "/v1/topics/t/groups/g/acks", lines)
 	for i, want := range []string{
-		`{"line":1,"id":"x1","outcome":"done"}`, `{"line":3,"error":"line 3 is not an ack`,
+		`{"line":1,"id":"x1","outcome":"done"}`, `{"line":3,"error":"line 3 is not a valid ack`,
 		`{"line":4,"id":"x1","outcome":"done"}`,
-		`{"line":5,"error":"line 5 is not an ack`, `{"line":6,"error":"line 6 is not an ack`,
-		`{"line":7,"error":"line 7 is not an ack`, `{"line":8,"error":"no such id","reason":"invalid_argument"`,
+		`{"line":5,"error":"line 5 is not a valid ack`, `{"line":6,"error":"line 6 is not a valid ack`,
+		`{"line":7,"error":"line 7 is not a valid ack`, `{"line":8,"error":"no such id","reason":"invalid_argument"`,
 	} {
 		if got := strings.Split(a.body, "\n"); i >= len(got) || !strings.HasPrefix(got[i], want) {
 			t.Errorf("line %d of the answer is not %s:\n%s", i, want, a.body)
@@ -192,7 +193,7 @@ func TestGroups(t *testing.T) {
 	if !proto.Equal(f.settled, want) {
 		t.Errorf("it settles %v, want %v", f.settled, want)
 	}
-	do(t, s, "GET", "/v1/topics/t/groups/g/events?wait=x", "").wants(t, 400, "use a time")
+	do(t, s, "GET", "/v1/topics/t/groups/g/events?wait=x", "").wants(t, 400, "use a duration")
 	do(t, s, "GET", "/v1/topics/t/groups/%ff/events", "").wants(t, 404, "groups/GROUP")
 	do(t, s, "GET", "/v1/topics/t/groups/g/acks", "").wants(t, 405, "use POST")
 	do(t, newServer(&store{}, Options{}), "GET", "/v1/topics/t/groups/g/events", "").wants(t, 429, "0 streams are open")
