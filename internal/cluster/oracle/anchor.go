@@ -10,12 +10,12 @@ import (
 
 const never = clock.Mono(1<<63 - 1)
 
-// millis converts milliseconds to a duration. It limits the result so that it cannot overflow.
+// millis converts milliseconds to a duration, clamping the result so that it cannot overflow.
 func millis(ms int64) time.Duration {
 	return time.Duration(max(0, min(ms, 1<<40))) * time.Millisecond
 }
 
-// msCeil returns the first millisecond in which all timestamps are at or above t.
+// msCeil rounds t up to a whole millisecond: the first one whose timestamps are all at or above t.
 func msCeil(t base.Timestamp) int64 {
 	ms := t.Millis()
 	if t.Logical() > 0 {
@@ -24,13 +24,16 @@ func msCeil(t base.Timestamp) int64 {
 	return ms
 }
 
-// slewedClock is oracle time: a number of microseconds at an instant of monotonic time. It advances
-// with monotonic time, but slightly slower or faster until debt is gone. It never goes back.
+// slewedClock is the oracle's clock. It read us microseconds at the monotonic time at, and advances
+// with monotonic time from there. As in NTP, it corrects an offset by slewing: it runs slightly
+// slower or faster until the offset is gone. It never goes backward.
 type slewedClock struct {
-	us     int64
-	at     clock.Mono
-	offset time.Duration // how far oracle time is ahead of the median, at the last measurement; negative if behind
-	slew   int64         // change of speed in thousandths
+	us int64
+	at clock.Mono
+	// offset is how far the clock is ahead of the median wall clock, and is negative if it is
+	// behind. Slewing reduces it to zero.
+	offset time.Duration
+	slew   int64 // rate adjustment while slewing, in parts per thousand
 }
 
 func (p *slewedClock) elapsed(now clock.Mono) (advanced, corrected time.Duration) {
@@ -51,7 +54,8 @@ func (p *slewedClock) ms(now clock.Mono) int64 {
 	return min(p.read(now)/1000, base.MaxTimestamp.Millis())
 }
 
-// advance adds the time since p.at to p.us. It keeps fractions of a microsecond for later.
+// advance brings p.us and p.offset up to date with now. Any fraction of a microsecond carries over
+// to the next call.
 func (p *slewedClock) advance(now clock.Mono) {
 	advanced, corrected := p.elapsed(now)
 	p.us += advanced.Microseconds()
@@ -59,13 +63,15 @@ func (p *slewedClock) advance(now clock.Mono) {
 	p.at = now.Add(-(advanced % time.Microsecond))
 }
 
-// slewToward makes p approach the median gradually. ahead is how far p is ahead of it.
+// slewToward makes p approach the median wall clock gradually. ahead is how far p is currently
+// ahead of the median.
 func (p *slewedClock) slewToward(ahead time.Duration, now clock.Mono) {
 	p.advance(now)
 	p.offset = ahead
 }
 
-// raiseTo moves p forward to ms, never back. It returns the distance, which also becomes debt.
+// raiseTo steps p forward to ms, unless it is already there. It returns the size of the step, and
+// adds it to the offset so that slewing undoes it over time.
 func (p *slewedClock) raiseTo(ms int64, now clock.Mono) time.Duration {
 	p.advance(now)
 	gain := max(0, ms*1000-p.us)
@@ -77,29 +83,32 @@ func (p *slewedClock) raiseTo(ms int64, now clock.Mono) time.Duration {
 	return micros(gain)
 }
 
-// micros converts microseconds to a duration. It limits the result so that it cannot overflow.
+// micros converts microseconds to a duration, clamping the result so that it cannot overflow.
 func micros(us int64) time.Duration {
 	const maxMicros = int64(never) / 4000
 	return time.Duration(max(-maxMicros, min(us, maxMicros))) * time.Microsecond
 }
 
-// round collects the wall clocks of all voters once.
+// round is a sampling round, in which the oracle polls the wall clock of each voter of the system
+// range once.
 type round struct {
-	voters   []base.NodeID // in ascending order
-	clocks   []sample      // of the voters, in the same order
-	open     bool
-	since    clock.Mono
-	next     clock.Mono    // when the next round starts
-	maxDelay time.Duration // how far the last median may be behind, because answers travelled
+	voters []base.NodeID // in ascending order
+	clocks []sample      // one sample per voter, in the same order
+	open   bool
+	since  clock.Mono
+	next   clock.Mono // when the next round starts
+	// maxDelay is the slowest response time in the last round. Network delay can have made the
+	// median too low by at most this much.
+	maxDelay time.Duration
 }
 
 type sample struct {
 	responded bool
-	failed    bool // the voter will not answer in this round
+	failed    bool // the call failed, so no response will arrive in this round
 	wallMS    int64
 	at        clock.Mono
-	ahead     time.Duration // how far the voter's clock was ahead of the median in the last round that had both
-	known     bool          // ahead is set
+	ahead     time.Duration // offset from the median in the last successful round; positive if ahead
+	known     bool          // whether ahead is valid
 }
 
 func (r *round) setVoters(voters []base.NodeID) {
@@ -115,7 +124,7 @@ func (r *round) setVoters(voters []base.NodeID) {
 	r.voters, r.clocks = voters, clocks
 }
 
-// add records a voter's wall clock. It replaces an earlier one of the same round.
+// add records a voter's wall clock, replacing any earlier sample from that voter in this round.
 func (r *round) add(node base.NodeID, wallMS int64, now clock.Mono) {
 	i, ok := slices.BinarySearch(r.voters, node)
 	if !ok || !r.open {
@@ -126,8 +135,8 @@ func (r *round) add(node base.NodeID, wallMS int64, now clock.Mono) {
 	s.wallMS = max(0, min(wallMS, base.MaxTimestamp.Millis()))
 }
 
-// fail records that a voter will not answer a question that was asked at asked. It ignores
-// questions of earlier rounds.
+// fail records that the clock request sent to a voter at sentAt has failed. It ignores requests
+// from earlier rounds.
 func (r *round) fail(node base.NodeID, sentAt clock.Mono) {
 	if i, ok := slices.BinarySearch(r.voters, node); ok && r.open && sentAt >= r.since {
 		r.clocks[i].failed = true
@@ -151,9 +160,9 @@ func (r *round) begin(now clock.Mono, every time.Duration) {
 	}
 }
 
-// complete says whether the round can end: every voter answered or will not, and a majority
-// answered. Without a majority the round stays open until its time is over. Otherwise the
-// oracle would ask unreachable voters again and again without a pause.
+// complete reports whether the round can end early: every voter has either responded or failed, and
+// a quorum has responded. Without a quorum, the round stays open until it times out. Otherwise the
+// oracle would poll unreachable voters in a tight loop.
 func (r *round) complete() bool {
 	for i := range r.clocks {
 		if s := &r.clocks[i]; !s.responded && !s.failed {
@@ -177,13 +186,13 @@ func (r *round) wakeAt(window time.Duration) clock.Mono {
 	return r.since.Add(window)
 }
 
-// estimate returns the time that a voter's clock shows now, in microseconds.
+// estimate extrapolates the sample to the voter's wall clock at now, in microseconds.
 func (s *sample) estimate(now clock.Mono) int64 {
 	return s.wallMS*1000 + now.Sub(s.at).Microseconds()
 }
 
-// median returns the lower median of the voters' clocks now, in microseconds. It also records
-// how far each voter is from it. ok is false without a majority.
+// median returns the lower median of the voters' wall clocks at now, in microseconds. It also
+// records each voter's offset from the median. ok is false if no quorum has responded.
 func (r *round) median(now clock.Mono) (us int64, ok bool) {
 	var estimates []int64
 	r.maxDelay = 0
@@ -208,7 +217,7 @@ func (r *round) median(now clock.Mono) (us int64, ok bool) {
 	return us, true
 }
 
-// openRound starts a round if it is time, and says whether it did.
+// openRound starts a sampling round if one is due, and reports whether it did.
 func (o *Oracle) openRound() bool {
 	if o.round.open || o.now < o.round.next || len(o.round.voters) == 0 {
 		return false
@@ -217,8 +226,9 @@ func (o *Oracle) openRound() bool {
 	return true
 }
 
-// finishRound ends the round once it is complete or its time is over. It then anchors or steers
-// oracle time. It returns the node that should take over leadership, or 0.
+// finishRound ends the sampling round once it is complete or has timed out. The first successful
+// round of a term anchors oracle time, that is, sets it to the median. Later rounds correct it.
+// finishRound returns the node that should take over leadership, or 0.
 func (o *Oracle) finishRound() (transfer base.NodeID) {
 	r := &o.round
 	if !r.open || !r.complete() && o.now < r.since.Add(o.opt.Election) {
@@ -244,14 +254,17 @@ func (o *Oracle) finishRound() (transfer base.NodeID) {
 	return o.chooseTransferTarget()
 }
 
-// minStep is how far behind oracle time must be to step forward. Running faster makes up for
-// less.
+// minStep is the smallest lag from network delay that the oracle corrects with a forward step. It
+// corrects a smaller lag by slewing.
 const minStep = 10 * time.Millisecond
 
-// correct compares oracle time with the median us. If oracle time is ahead, it runs slower
-// until it is not. If it is behind, it runs slightly faster, but never passes the median. It
-// steps forward by what it lost because answers travelled. It also does if more rounds, which
-// follow at once, confirm that it is behind by more than the maximum offset.
+// correct adjusts oracle time toward the median wall clock us. If oracle time is ahead, it runs
+// slower until it no longer is. If it is behind, it runs slightly faster, but never passes the
+// median.
+//
+// Oracle time steps forward in two cases. The first is to recover the lag that network delay caused
+// when the time was last set. The second is when StepRounds consecutive rounds, which then run back
+// to back, find it behind by more than the maximum clock offset.
 func (o *Oracle) correct(us int64) {
 	ahead := micros(o.time.read(o.now) - us)
 	if lost := min(-ahead, o.maxLag); lost > minStep {
@@ -278,14 +291,15 @@ func (o *Oracle) correct(us int64) {
 func (o *Oracle) step(by time.Duration) {
 	o.time.slewToward(0, o.now)
 	o.time.us += by.Microseconds()
-	o.proposed = o.bound // the bound under way is too low now
+	o.proposed = o.bound // the bound in flight is too low after the step, so allow a new proposal
 	o.counters.Steps++
 	o.counters.SteppedBy += by
 	o.emit(Event{Kind: SteppedForward, By: by})
 }
 
-// chooseTransferTarget returns the voter whose clock is nearest to the median, if this node's clock is
-// outside the maximum offset and that voter's is inside. Otherwise it returns 0.
+// chooseTransferTarget returns the voter that should take over leadership because this node's wall
+// clock is wrong, or 0. If this node's clock is outside the maximum offset, it picks the voter
+// whose clock is closest to the median, provided that clock is within the maximum offset.
 func (o *Oracle) chooseTransferTarget() base.NodeID {
 	r := &o.round
 	i, ok := slices.BinarySearch(r.voters, o.self)

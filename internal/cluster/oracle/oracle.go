@@ -1,15 +1,20 @@
-// Package oracle issues timestamps (T1–T4). Each node has one Oracle, and the worker that owns
-// the system range calls it. It is active while the node leads that range. The Oracle handles
-// the anchor, corrections of its time, the persisted bound, and the order of timestamps.
+// Package oracle implements the timestamp oracle, the single source of timestamps in a cluster
+// (rules T1–T4 in docs/internals/design.md). Each node has one Oracle, which is called by the
+// worker that owns the system range and is active only while the node leads that range.
 //
-// It does not know leases, messages or logs. The caller asks the voters for their wall clocks
-// and proposes the bound. Before the caller uses a timestamp from Issue, it must check the
-// system range's leader lease, or finish a quorum round that began after the request arrived
-// (T1).
+// Oracle time is the median of the wall clocks of the system range's voters. The oracle sets
+// ("anchors") its time to that median after an election, and corrects it periodically. To keep
+// timestamps increasing across failovers, it issues them only below an upper bound that the system
+// range has persisted. The bound is at most one "window", an election timeout, ahead of oracle
+// time.
 //
-// Call Tick at NextWake and after every call that tells the oracle something, and do what it
-// returns. NextWake changes with every call. The package is pure: callers pass monotonic time
-// and wall clocks.
+// The package is a pure state machine with no knowledge of leases, messages or logs. The caller
+// passes in monotonic time, polls the voters' wall clocks and proposes the bound. Before it uses a
+// timestamp from Issue, it must either check the system range's leader lease or complete a quorum
+// round that began after the request arrived (T1).
+//
+// Call Tick at the time that NextWake returns and after every call that reports something to the
+// oracle, and execute the Effects that it returns. Any call can change NextWake.
 package oracle
 
 import (
@@ -21,27 +26,28 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// MaxBatch is the largest number of timestamps from one call of Issue: those of one
-// millisecond.
+// MaxBatch is the maximum number of timestamps that one call of Issue can return. It equals the
+// number of distinct timestamps in one millisecond.
 const MaxBatch = 1 << base.LogicalBits
 
 // Options are the settings of an Oracle. Zero fields get their defaults. Election must be the
 // same on all nodes.
 type Options struct {
-	// MaxClockOffsetMS is how far the wall clock of a healthy node may be off, in milliseconds.
-	// The default is 500.
+	// MaxClockOffsetMS is the maximum error that is tolerated in the wall clock of a healthy node,
+	// in milliseconds. The default is 500.
 	MaxClockOffsetMS int64
-	// Election is the election timeout, in whole milliseconds and at least 2. The bound is
-	// persisted this far ahead, a new oracle waits this long for an old bound, and a round
-	// stays open this long. The default is 1 s.
+	// Election is the election timeout, also called the window. It must be a whole number of
+	// milliseconds, and at least 2 ms. It is how far ahead the bound is persisted, how long a new
+	// oracle waits for the previous bound at most, and the timeout of a sampling round. The default
+	// is 1 s.
 	Election time.Duration
-	// SampleEvery is the time between rounds once the oracle has its anchor. The default is 1
-	// s.
+	// SampleEvery is the interval between clock sampling rounds once oracle time is anchored. The
+	// default is 1 s.
 	SampleEvery time.Duration
-	// SlewPerMille says how much slower or faster than monotonic time oracle time may run while
-	// it is corrected, in thousandths. The default is 1.
+	// SlewPerMille is how much slower or faster than monotonic time oracle time may run during a
+	// correction, in parts per thousand. The default is 1.
 	SlewPerMille int
-	// StepRounds is the number of rounds in a row that must find oracle time behind by more than
+	// StepRounds is the number of consecutive rounds that must find oracle time behind by more than
 	// MaxClockOffsetMS before it steps forward. The default is 3.
 	StepRounds int
 }
@@ -69,33 +75,34 @@ func (o Options) Validate() error {
 	o.setDefaults()
 	switch {
 	case o.MaxClockOffsetMS < 0:
-		return fault.New(fault.Invalid, "the maximum clock offset is negative")
+		return fault.New(fault.Invalid, "the maximum clock offset must not be negative")
 	case o.Election < 2*time.Millisecond || o.Election%time.Millisecond != 0:
-		return fault.New(fault.Invalid, "the election timeout %v is not a whole number of at least 2 ms", o.Election)
+		return fault.New(fault.Invalid,
+			"the election timeout must be a whole number of milliseconds and at least 2 ms, got %v", o.Election)
 	case o.SampleEvery < time.Millisecond:
-		return fault.New(fault.Invalid, "the clock sampling interval %v is below 1 ms", o.SampleEvery)
+		return fault.New(fault.Invalid, "the clock sampling interval must be at least 1 ms, got %v", o.SampleEvery)
 	case o.SlewPerMille < 0 || o.SlewPerMille > 100:
-		return fault.New(fault.Invalid, "a slew of %d ‰ is not between 0 and 100", o.SlewPerMille)
+		return fault.New(fault.Invalid, "the slew rate must be between 0 and 100 ‰, got %d", o.SlewPerMille)
 	case o.StepRounds < 0:
-		return fault.New(fault.Invalid, "the number of rounds before a step is negative")
+		return fault.New(fault.Invalid, "the number of rounds before a clock step must not be negative")
 	}
 	return nil
 }
 
-// Effects tells the caller what to do.
+// Effects lists the actions that the caller must perform after a Tick.
 type Effects struct {
-	// Sample means: ask all voters, this node included, for their wall clocks. Report each
-	// answer with Sampled, or with Failed if there will be none. Drop an answer that took
-	// longer than one election timeout.
+	// Sample requests a poll of the wall clocks of all voters, including this node. The caller
+	// reports each response with Sampled and each failed call with Failed. It must drop responses
+	// that took longer than one election timeout.
 	Sample bool
-	// Bound, if not 0, means: propose SetBound with it. The oracle asks again if the proposal
-	// gets lost.
+	// Bound, if not 0, is a new upper bound that the caller must propose in a SetBound command. The
+	// oracle repeats the request if the proposal is lost.
 	Bound base.Timestamp
-	// Transfer, if not 0, means: hand the leadership of the system range to this node. Its wall
-	// clock is within the maximum offset, and this node's is not. The oracle asks for this at
-	// most once in a term.
+	// Transfer, if not 0, is the node to which the caller must transfer leadership of the system
+	// range. That node's wall clock is within the maximum offset, and this node's is not. The
+	// oracle requests at most one transfer per term.
 	Transfer base.NodeID
-	// Events says what happened, for logs and metrics. The slice belongs to the caller.
+	// Events lists what has happened, for logs and metrics. The caller owns the slice.
 	Events []Event
 }
 
@@ -106,39 +113,39 @@ type Oracle struct {
 
 	term              uint64 // 0 if this node does not lead the system range
 	self              base.NodeID
-	now               clock.Mono // latest time that a caller passed
+	now               clock.Mono // the latest monotonic time that a caller has passed
 	time              slewedClock
 	anchored          bool
 	round             round
-	maxLag            time.Duration // how far oracle time may be behind, because answers travelled when it was set
-	roundsBehind      int           // number of rounds in a row in which oracle time was too far behind
+	maxLag            time.Duration // how far network delay may have set oracle time behind the median
+	roundsBehind      int           // consecutive rounds in which oracle time was too far behind
 	transferRequested bool
 
 	ready   bool
 	readyAt clock.Mono     // when this node applied the first entry of its term
-	floor   base.Timestamp // earlier terms may have issued timestamps below this
-	waiting bool           // oracle time has not passed the floor, and an event has said so
-	serving bool           // the oracle may issue
+	floor   base.Timestamp // earlier terms may have issued any timestamp below this
+	waiting bool           // the WaitingForBound event has been emitted in this term
+	serving bool           // the oracle may issue timestamps
 
-	bound      base.Timestamp // persisted; all issued timestamps are below
+	bound      base.Timestamp // persisted upper bound; all issued timestamps are below it
 	proposed   base.Timestamp
 	proposedAt clock.Mono
 	latest     base.Timestamp // highest timestamp that this node has issued, in any term
 
-	retiringUntil clock.Mono // until this time the bound stays near oracle time, see Retire
+	retiringUntil clock.Mono // until then, the bound stays close to oracle time; see Retire
 
 	counters Counters
 	events   []Event
 }
 
-// New returns an oracle that does not lead. The options must be valid.
+// New returns an idle oracle. The options must be valid.
 func New(o Options) *Oracle {
 	o.setDefaults()
 	return &Oracle{opt: o, windowMS: o.Election.Milliseconds()}
 }
 
-// Lead says that this node became leader of the system range. Call it before the node applies
-// the first entry of its term. Lead copies voters.
+// Lead notifies the oracle that this node has become leader of the system range. Call it before the
+// node applies the first entry of its term. Lead copies voters.
 func (o *Oracle) Lead(term uint64, self base.NodeID, voters []base.NodeID, now clock.Mono) {
 	o.StepDown()
 	o.observe(now)
@@ -151,8 +158,8 @@ func (o *Oracle) Lead(term uint64, self base.NodeID, voters []base.NodeID, now c
 // SetVoters changes the voters of the system range.
 func (o *Oracle) SetVoters(voters []base.NodeID) { o.round.setVoters(voters) }
 
-// Ready says that this leader has applied the first entry of its term. bound is the persisted
-// bound. No earlier term issued a timestamp at or above it.
+// Ready notifies the oracle that this leader has applied the first entry of its term. bound is the
+// persisted upper bound: no earlier term has issued a timestamp at or above it.
 func (o *Oracle) Ready(bound base.Timestamp, now clock.Mono) {
 	if o.term == 0 || o.ready {
 		return
@@ -163,8 +170,8 @@ func (o *Oracle) Ready(bound base.Timestamp, now clock.Mono) {
 	o.proposed = bound
 }
 
-// StepDown says that this node no longer leads the system range. Call it before the node
-// applies an entry of a later term.
+// StepDown notifies the oracle that this node no longer leads the system range. Call it before the
+// node applies an entry of a later term.
 func (o *Oracle) StepDown() {
 	o.term = 0
 	o.ready, o.waiting, o.serving, o.anchored, o.transferRequested = false, false, false, false, false
@@ -172,8 +179,8 @@ func (o *Oracle) StepDown() {
 	o.round = round{}
 }
 
-// Sampled reports a voter's wall clock. It counts as the clock's time now, when the answer
-// arrives. So a delay can make oracle time late, but never early.
+// Sampled reports a voter's wall clock. The oracle treats the reading as taken at now, when the
+// response arrived. Network delay can therefore make oracle time late, but never early.
 func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -181,8 +188,8 @@ func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	}
 }
 
-// Failed reports that a voter will not answer a question that was asked at asked, because the
-// call failed. It may answer in the next round.
+// Failed reports that the clock request sent to a voter at sentAt has failed, so the round need not
+// wait for it. The voter is polled again in the next round.
 func (o *Oracle) Failed(node base.NodeID, sentAt, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -200,7 +207,7 @@ func (o *Oracle) BoundApplied(b base.Timestamp, now clock.Mono) {
 	}
 }
 
-// Tick advances the oracle to now and returns what to do.
+// Tick advances the oracle to now and returns the actions that the caller must perform.
 func (o *Oracle) Tick(now clock.Mono) Effects {
 	o.observe(now)
 	var e Effects
@@ -215,10 +222,11 @@ func (o *Oracle) Tick(now clock.Mono) Effects {
 	return e
 }
 
-// endWait lets the oracle issue timestamps once its time has passed the floor. It waits at most
-// one window after the first entry of the term, and then continues from the floor. By then the
-// earlier oracle, which persisted its bound at most one window ahead, would have reached it
-// too. So the wait makes events late by at most one window, and continuing makes none early.
+// endWait lets a new oracle start issuing once its time has passed the floor, the previous oracle's
+// bound. It waits at most one window after the first entry of the term was applied, and then steps
+// its time forward to the floor. That step is safe: the previous oracle persisted its bound at most
+// one window ahead, so its own time would have reached the bound by then too. The wait therefore
+// delays events by at most one window, and the step never makes an event fire early.
 func (o *Oracle) endWait() {
 	if o.serving || !o.ready || !o.anchored {
 		return
@@ -232,7 +240,7 @@ func (o *Oracle) endWait() {
 			return
 		}
 		jump := o.time.raiseTo(msCeil(o.floor), o.now)
-		o.proposed = o.bound // the bound under way is too low now
+		o.proposed = o.bound // the bound in flight is too low after the step, so allow a new proposal
 		o.counters.Continued++
 		o.emit(Event{Kind: ContinuedFromBound, By: jump})
 	}
@@ -240,16 +248,17 @@ func (o *Oracle) endWait() {
 	o.emit(Event{Kind: Serving, By: o.now.Sub(o.readyAt)})
 }
 
-// Retire says that this node will soon hand over leadership. For one election timeout the
-// oracle keeps the bound only a tenth of a window ahead, so that the next leader hardly has to
-// wait. Retire returns whether the bound is that near. Call it until it is.
+// Retire notifies the oracle that this node is about to transfer leadership. For the next election
+// timeout, the oracle persists its bound only a tenth of a window ahead, so that the next leader
+// hardly has to wait. Retire reports whether the current bound is already that close. Call it
+// repeatedly until it returns true.
 func (o *Oracle) Retire(now clock.Mono) (near bool) {
 	o.observe(now)
 	o.retiringUntil = o.now.Add(o.opt.Election)
 	return !o.serving || o.bound.Millis()-o.time.ms(o.now) <= o.aheadMS()
 }
 
-// aheadMS returns how far the persisted bound is ahead of oracle time, in milliseconds.
+// aheadMS returns how far ahead of oracle time a new bound is placed, in milliseconds.
 func (o *Oracle) aheadMS() int64 {
 	if o.now < o.retiringUntil {
 		return max(o.windowMS/10, 1)
@@ -257,9 +266,9 @@ func (o *Oracle) aheadMS() int64 {
 	return o.windowMS
 }
 
-// renewBound returns the next bound to propose, or 0. The bound is one window ahead of oracle
-// time. The oracle proposes it when half of the current window is used, so that issuing need
-// not wait for the log.
+// renewBound returns the next bound to propose, or 0. The new bound is one window ahead of oracle
+// time. The oracle proposes it when half of the current window has passed, so that Issue normally
+// does not have to wait for replication.
 func (o *Oracle) renewBound() base.Timestamp {
 	if o.renewAt() > o.now {
 		return 0
@@ -288,14 +297,15 @@ func (o *Oracle) renewAt() clock.Mono {
 	return at
 }
 
-// Issue returns the first of n consecutive timestamps. They are above all timestamps that this
-// or any earlier term has issued, and below the persisted bound. Issue fails with
-// fault.Unavailable, and says why, if the oracle cannot issue now. It fails with fault.Invalid
-// if n is not in 1 … MaxBatch.
+// Issue returns the first of n consecutive timestamps. They are above all timestamps that this or
+// any earlier term has issued, and below the persisted bound. Issue fails with fault.Unavailable if
+// the oracle cannot issue timestamps at the moment, and with fault.Invalid if n is not between 1
+// and MaxBatch.
 func (o *Oracle) Issue(n int, now clock.Mono) (base.Timestamp, error) {
 	o.observe(now)
 	if n < 1 || n > MaxBatch {
-		return 0, fault.New(fault.Invalid, "%d timestamps were asked for, not 1 to %d", n, MaxBatch)
+		return 0, fault.New(fault.Invalid, "cannot issue %d timestamps at once: the count must be between 1 and %d",
+			n, MaxBatch)
 	}
 	if err := o.Unavailable(); err != nil {
 		return 0, err
@@ -303,35 +313,41 @@ func (o *Oracle) Issue(n int, now clock.Mono) (base.Timestamp, error) {
 	first := max(o.latest+1, o.floor, base.TimestampAt(o.time.ms(o.now)))
 	if first+base.Timestamp(n) > o.bound {
 		o.counters.BoundStalls++
-		return 0, fault.New(fault.Unavailable, "the oracle's bound is not yet persisted").
-			WithRemedy("retry; if it lasts, the system range cannot commit: see cluster status")
+		return 0, fault.New(fault.Unavailable, "the timestamp oracle has not yet persisted its next upper bound").
+			WithRemedy(
+				"retry; if the error persists, the system range cannot commit writes: run `almanac cluster status`")
 	}
 	o.latest = first + base.Timestamp(n) - 1
 	o.counters.Issued += uint64(n)
 	return first, nil
 }
 
-// Unavailable returns why the oracle cannot issue timestamps yet, or nil if it can.
+// Unavailable returns an error that explains why the oracle cannot issue timestamps yet, or nil if
+// it can.
 func (o *Oracle) Unavailable() error {
 	switch o.Phase() {
 	case Idle:
-		return fault.New(fault.Unavailable, "the oracle is not on this node").
-			WithRemedy("ask the leader of the system range")
+		return fault.New(fault.Unavailable, "the timestamp oracle does not run on this node").
+			WithRemedy("send the request to the leader of the system range")
 	case Anchoring:
-		return fault.New(fault.Unavailable, "the oracle is anchoring: %d of %d voters told their clocks",
+		return fault.New(fault.Unavailable,
+			"the timestamp oracle is still setting its time: %d of %d voters have reported their clocks",
 			o.round.responses(), len(o.round.voters)).WithRemedy("retry within an election timeout")
 	case Starting:
-		return fault.New(fault.Unavailable, "the oracle's node has not applied its first entry of the term").
-			WithRemedy("retry; if it lasts, the system range has no majority")
+		return fault.New(fault.Unavailable,
+			"the timestamp oracle is starting: its node has not yet applied the first log entry of its term").
+			WithRemedy("retry; if the error persists, the system range has lost its quorum")
 	case Waiting:
-		return fault.New(fault.Unavailable, "the oracle is waiting for an earlier oracle's bound").
+		return fault.New(fault.Unavailable,
+			"the timestamp oracle is waiting for its time to pass the previous leader's upper bound").
 			WithRemedy("retry within an election timeout")
 	}
 	return nil
 }
 
-// Latest returns a timestamp that is at or above all that this and earlier terms have issued,
-// and below all that will follow. It returns 0 if the oracle does not know one yet.
+// Latest returns a timestamp that is at or above every timestamp issued so far, in this or an
+// earlier term, and below every future one. It returns 0 if the oracle does not know such a
+// timestamp yet.
 func (o *Oracle) Latest() base.Timestamp {
 	if !o.ready {
 		return 0
@@ -339,8 +355,8 @@ func (o *Oracle) Latest() base.Timestamp {
 	return max(o.latest, o.floor-1)
 }
 
-// NextWake returns when to call Tick if nothing else happens. A time that is not after now
-// means at once, and 0 means never.
+// NextWake returns when the caller must call Tick if nothing else happens. A time at or before now
+// means immediately, and 0 means never.
 func (o *Oracle) NextWake(now clock.Mono) clock.Mono {
 	o.observe(now)
 	if o.term == 0 {

@@ -293,8 +293,8 @@ func TestTakeoversWithBadClocks(t *testing.T) {
 	}
 }
 
-// If all clocks are within the offset, a new oracle issues after at most one window plus the
-// time to commit the bound. Its time is then not later than that by more than the offset.
+// If all clocks are within the maximum offset, a new oracle starts issuing after at most one window
+// plus the time to commit the bound. Its time then lags by at most that delay plus the offset.
 func TestTakeoverIsLateByAtMostOneWindow(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		o := make([]*Oracle, 2)
@@ -379,7 +379,7 @@ func TestLogicalOverflowSpillsBelowBound(t *testing.T) {
 	}
 }
 
-// A batch that does not fit below the bound uses no timestamps.
+// A batch that does not fit below the bound consumes no timestamps.
 func TestRejectedBatchConsumesNoTimestamps(t *testing.T) {
 	o, now := anchored(t, base.TimestampAt(startMS)+10)
 	if _, err := o.Issue(11, now); fault.KindOf(err) != fault.Unavailable {
@@ -471,7 +471,7 @@ func TestMedian(t *testing.T) {
 	}
 }
 
-// Only samples of the open round and of voters count.
+// The oracle accepts samples only from voters, and only while a round is open.
 func TestStaleAndNonVoterSamplesAreIgnored(t *testing.T) {
 	o := New(Options{Election: window})
 	now := clock.Mono(time.Second)

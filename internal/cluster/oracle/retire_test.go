@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// An oracle that retires brings its bound near within one window and continues to issue. If
-// leadership does not move after all, it returns to a whole window.
+// A retiring oracle brings its bound close to its time within one window, and keeps issuing. If
+// leadership does not move after all, it returns to a full window.
 func TestRetireShortensTheBound(t *testing.T) {
 	const step = 10 * time.Millisecond
 	o := New(Options{})

@@ -8,16 +8,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Phase says what an oracle is doing.
+// Phase is the stage that an oracle has reached since its node became leader.
 type Phase uint8
 
-// These are the phases, in their order after an election.
+// The phases, in the order in which an oracle passes through them after an election.
 const (
 	Idle      Phase = iota // this node does not lead the system range
-	Anchoring              // it collects the voters' wall clocks
-	Starting               // it waits until the node applies the first entry of its term
-	Waiting                // it waits until its time passes the bound of an earlier oracle
-	Issuing                // it issues timestamps below the persisted bound
+	Anchoring              // collecting the voters' wall clocks to set oracle time
+	Starting               // waiting for the node to apply the first entry of its term
+	Waiting                // waiting for oracle time to pass the previous oracle's bound
+	Issuing                // issuing timestamps below the persisted bound
 )
 
 var phases = [...]string{"idle", "anchoring", "starting", "waiting", "issuing"}
@@ -45,19 +45,20 @@ func (o *Oracle) Phase() Phase {
 	return Issuing
 }
 
-// EventKind says what happened.
+// EventKind identifies the type of an Event.
 type EventKind uint8
 
-// These are the kinds of events. Comments name the fields that are set.
+// The event kinds. Each comment names the fields of Event that are set.
 const (
-	Anchored           EventKind = iota + 1 // the oracle has its anchor, from the clocks of Voters
-	RoundFailed                             // only Voters answered, which is no majority
-	WaitingForBound                         // the bound of an earlier oracle is ahead of oracle time by By
-	ContinuedFromBound                      // oracle time moved forward by By, to the bound of an earlier oracle
-	// the oracle issues timestamps; this took By after the first entry of the term
+	Anchored           EventKind = iota + 1 // oracle time was set from the clocks of Voters voters
+	RoundFailed                             // only Voters voters responded, which is not a quorum
+	WaitingForBound                         // the previous oracle's bound is By ahead of oracle time
+	ContinuedFromBound                      // oracle time stepped forward by By, to the previous bound
+	// Serving means that the oracle has started to issue timestamps. By is the time since the first
+	// entry of the term was applied.
 	Serving
 	SteppedForward // oracle time was too far behind and stepped forward by By
-	HandedOver     // this node's clock is ahead of the median by By, so Node should lead
+	HandedOver     // this node's clock is By ahead of the median, so Node should lead
 	BoundRetried   // a proposed bound was not applied within By
 )
 
@@ -68,7 +69,7 @@ var eventKinds = [...]string{
 	BoundRetried: "bound retried",
 }
 
-// String returns the kind in words.
+// String returns the name of the kind, for log lines.
 func (k EventKind) String() string {
 	if int(k) < len(eventKinds) && eventKinds[k] != "" {
 		return eventKinds[k]
@@ -76,7 +77,8 @@ func (k EventKind) String() string {
 	return fmt.Sprintf("event_%d", uint8(k))
 }
 
-// Event is something for a log line or a metric. The kind says which fields are set.
+// Event describes a change in the oracle, for logs and metrics. Kind determines which other fields
+// are set.
 type Event struct {
 	Kind   EventKind
 	By     time.Duration
@@ -101,36 +103,36 @@ func (e Event) String() string {
 
 func (o *Oracle) emit(e Event) { o.events = append(o.events, e) }
 
-// Counters count events since New, over all terms.
+// Counters holds cumulative counts since New, across all terms.
 type Counters struct {
-	Issued       uint64        // timestamps
-	Rounds       uint64        // rounds in which a majority answered
-	RoundsFailed uint64        // rounds in which it did not
-	Steps        uint64        // steps forward
-	SteppedBy    time.Duration // sum of all steps forward
-	Continued    uint64        // takeovers in which oracle time moved forward to an earlier bound
-	Transfers    uint64        // handovers of leadership because of this node's clock
+	Issued       uint64        // timestamps issued
+	Rounds       uint64        // sampling rounds in which a quorum responded
+	RoundsFailed uint64        // sampling rounds without a quorum
+	Steps        uint64        // forward steps of oracle time
+	SteppedBy    time.Duration // total size of the forward steps
+	Continued    uint64        // failovers in which oracle time stepped to the previous bound
+	Transfers    uint64        // leadership transfers because this node's clock was wrong
 	BoundRetries uint64        // proposed bounds that were not applied in time
-	BoundStalls  uint64        // requests that were refused because the bound was used up
+	BoundStalls  uint64        // requests rejected because the oracle had reached its bound
 }
 
-// VoterClock is a voter's wall clock in the last round that the voter answered.
+// VoterClock describes a voter's wall clock, as of the last round in which the voter responded.
 type VoterClock struct {
 	Node    base.NodeID
-	Known   bool          // the voter answered the last round
-	Ahead   time.Duration // distance from the median; negative if behind
-	Outside bool          // farther from the median than the maximum offset
+	Known   bool          // the voter responded in the last successful round
+	Ahead   time.Duration // offset from the median; negative if behind
+	Outside bool          // the offset exceeds the maximum clock offset
 }
 
 // Status is the state of the oracle, for `cluster status`.
 type Status struct {
 	Phase   Phase
 	Term    uint64
-	TimeMS  int64         // oracle time in milliseconds since 1970; 0 before the anchor
+	TimeMS  int64         // oracle time as Unix milliseconds; 0 until it is anchored
 	Ahead   time.Duration // how far oracle time is ahead of the median; negative if behind
 	Bound   base.Timestamp
 	Latest  base.Timestamp // see Oracle.Latest
-	Clocks  []VoterClock   // in order of node
+	Clocks  []VoterClock   // sorted by node ID
 	Counted Counters
 }
 

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// TestTranscripts plays testdata/transcripts on an oracle. Every command has at=, in
-// milliseconds of monotonic time. Clocks and bounds are in milliseconds too. After each command
-// the test ticks the oracle and prints its effects.
+// TestTranscripts runs the scripts in testdata/transcripts against an oracle. Every command has
+// at=, in milliseconds of monotonic time. Clocks and bounds are in milliseconds too. After each
+// command, the test ticks the oracle and prints its effects.
 func TestTranscripts(t *testing.T) {
 	datadriven.Walk(t, "testdata/transcripts", func(t *testing.T, path string) {
 		var o *Oracle
