@@ -1,9 +1,13 @@
-// Package bootstrap turns processes into a cluster. It keeps what a node knows about itself and
-// the other nodes. It lets one node decide about the cluster for all, and helps nodes that come
-// late or have moved to find it. It does not know what a member does.
+// Package bootstrap forms a cluster and lets further nodes join it. It stores a node's identity and
+// the addresses of the other nodes, and helps a node to find the cluster again after addresses have
+// changed. What a node does once it has joined is outside this package.
 //
-// Nodes use gRPC calls with JSON on the peer port for this. They cannot use the transport,
-// because that needs an identity on both sides.
+// The nodes that form a cluster are its founders. The founder with the lowest peer address
+// coordinates: it chooses the cluster ID and the node IDs, persists them, and offers them to the
+// other founders.
+//
+// These calls use gRPC with JSON bodies on the peer port. They cannot use the regular node-to-node
+// transport, because that requires an identity on both sides.
 package bootstrap
 
 import (
@@ -19,45 +23,47 @@ import (
 	"github.com/almanacdb/almanac/internal/network/ports"
 )
 
-// Bootstrapper is a node's part in forming its cluster. Safe for concurrent use.
+// Bootstrapper runs one node's side of forming or joining a cluster. It is safe for concurrent use.
 type Bootstrapper struct {
 	self     *Self
-	joins    []string // peer addresses in --join
+	joins    []string // peer addresses from --join
 	dial     Dial
 	logger   *slog.Logger
 	member   atomic.Pointer[Member]
-	deciding sync.Mutex // one decision on the node's identity at a time
+	deciding sync.Mutex // serializes the operations that can give this node an identity
 }
 
-// Member has the parts of a member that help other nodes join.
+// Member holds the components that a running cluster member needs to admit other nodes.
 type Member struct {
 	Directory *Directory
-	// Register asks placement for the id of a node, and returns it with the cluster's nodes.
+	// Register requests an ID for a node from placement, and returns it with the list of the
+	// cluster's nodes.
 	Register func(context.Context, *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error)
-	// Level returns the cluster's feature level, as far as the node knows it.
+	// Level returns the cluster's feature level, as last seen by this node.
 	Level func() uint32
 }
 
-// New returns the part of a node that forms a cluster with the nodes in joins.
+// New returns a Bootstrapper that forms or joins a cluster with the nodes at the peer addresses in
+// joins.
 func New(self *Self, joins []string, dial Dial, logger *slog.Logger) *Bootstrapper {
 	return &Bootstrapper{self: self, joins: joins, dial: dial, logger: logger}
 }
 
-// SetMember says that the node serves as a member, and can let others join.
+// SetMember records that the node is running as a cluster member and can admit other nodes.
 func (f *Bootstrapper) SetMember(m *Member) { f.member.Store(m) }
 
-// address is the peer address by which others know this node.
+// address returns the peer address that this node advertises.
 func (f *Bootstrapper) address() string { return f.self.advertised.Peer }
 
-// founders returns the peer addresses that form the cluster, sorted: those of --join
-// and this node's own. The first decides.
+// founders returns the sorted peer addresses of the nodes that form the cluster: those in --join
+// and this node's own. The first one coordinates the bootstrap.
 func (f *Bootstrapper) founders() []string {
 	list := append(slices.Clone(f.joins), f.address())
 	slices.Sort(list)
 	return slices.Compact(list)
 }
 
-// Init forms the cluster, or returns the one that was formed, and this node's id in it.
+// Init forms the cluster unless it already exists. It returns the cluster ID and this node's ID.
 func (f *Bootstrapper) Init(ctx context.Context) (base.ClusterID, base.NodeID, error) {
 	if _, err := f.init(ctx, nil); err != nil {
 		return base.ClusterID{}, 0, err
@@ -65,7 +71,7 @@ func (f *Bootstrapper) Init(ctx context.Context) (base.ClusterID, base.NodeID, e
 	return f.joined(ctx)
 }
 
-// joined returns the cluster and this node's id, once the node has them.
+// joined waits until the node has joined a cluster, and returns the cluster ID and the node ID.
 func (f *Bootstrapper) joined(ctx context.Context) (base.ClusterID, base.NodeID, error) {
 	select {
 	case <-f.self.Joined():
@@ -76,8 +82,9 @@ func (f *Bootstrapper) joined(ctx context.Context) (base.ClusterID, base.NodeID,
 	}
 }
 
-// init forms the cluster, or says that it is formed. It may be called on several nodes
-// at once and again after a failure: the first node in the sorted list decides, once.
+// init forms the cluster unless it already exists, and returns its ID. It is idempotent: it may run
+// on several nodes concurrently and may be retried, because all founders forward it to the first
+// one, which decides only once.
 func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, error) {
 	founders := f.founders()
 	decides := founders[0] == f.address()
@@ -94,13 +101,16 @@ func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, 
 	if err != nil {
 		return nil, err
 	}
-	return f.offerAll(ctx, id) // also if it was decided before, so that a majority knows
+	// Send the offers even if the decision was made earlier, to ensure that a majority has accepted
+	// it.
+	return f.offerAll(ctx, id)
 }
 
-// decide makes the cluster's identity and this node's, and saves them before any other node gets an
-// offer. If the node has an identity already, decide returns that. The instance of a node that does
-// not answer is unknown. Its replicas never begin; when it registers, it gets others in their
-// place.
+// decide chooses the identity of the cluster and of this node, and persists both before any other
+// node receives an offer. If this node already has an identity, decide returns it.
+//
+// A founder that does not respond is recorded without an instance ID. The replicas assigned to it
+// are never created. When it registers later, it gets new replicas in their place.
 func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
@@ -124,8 +134,8 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 			continue
 		case !rep.Cluster.IsZero():
 			return nil, fault.New(fault.AlreadyExists,
-				"peer %s belongs to cluster %s already; this node will register there",
-				addr, rep.Cluster).WithRemedy("wait a moment and see `almanac cluster status`")
+				"peer %s already belongs to cluster %s; this node will join that cluster",
+				addr, rep.Cluster).WithRemedy("wait a moment, then run `almanac cluster status`")
 		}
 		nodes[i] = rep.Node
 		responded++
@@ -144,11 +154,12 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 }
 
 func noMajority(responded, of int) *fault.Error {
-	return fault.New(fault.Unavailable, "only %d of the %d nodes named in --join answer", responded, of).
-		WithRemedy("start the others, then run `almanac init` again")
+	return fault.New(fault.Unavailable, "only %d of the %d nodes named in --join responded, but a majority is required",
+		responded, of).
+		WithRemedy("start the other nodes, then run `almanac init` again")
 }
 
-// known returns the cluster's nodes as this member knows them.
+// known returns this node's current list of the cluster's nodes.
 func (f *Bootstrapper) known() []base.NodeDescriptor {
 	if m := f.member.Load(); m != nil {
 		return m.Directory.List()
@@ -156,7 +167,8 @@ func (f *Bootstrapper) known() []base.NodeDescriptor {
 	return f.self.Identity().Known
 }
 
-// offerAll offers the cluster to the founders; a majority must have accepted.
+// offerAll offers membership to all other founders. It fails unless a majority of the founders,
+// counting this node, accepts.
 func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.ClusterID, error) {
 	nodes := id.Bootstrap.Nodes
 	errs := make([]error, len(nodes))
@@ -190,7 +202,7 @@ func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.Cluste
 	return &id.Bootstrap.Cluster, nil
 }
 
-// describe returns this node's descriptor and its cluster.
+// describe returns this node's descriptor and, if it has joined one, its cluster.
 func (f *Bootstrapper) describe(context.Context, *struct{}) (*describeReply, error) {
 	d := &describeReply{Node: f.self.Descriptor()}
 	if id := f.self.Identity(); id != nil {
@@ -199,7 +211,8 @@ func (f *Bootstrapper) describe(context.Context, *struct{}) (*describeReply, err
 	return d, nil
 }
 
-// offer accepts the first cluster offered, durably, and refuses others (R7).
+// offer handles an offer of membership. A node durably accepts the first cluster that it is
+// offered, and rejects all others (R7).
 func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
@@ -207,37 +220,40 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 		return nil, err
 	}
 	if nodes := len(req.Bootstrap.Nodes); req.Node == 0 || uint64(req.Node) > uint64(nodes) {
-		return nil, fault.New(fault.Invalid, "a cluster of %d nodes was offered, with the place of node %d",
+		return nil, fault.New(fault.Invalid, "invalid offer: the cluster has %d nodes, but the offered node ID is %d",
 			nodes, req.Node).
 			WithRemedy("run the same release on all nodes")
 	}
 	if id := f.self.Identity(); id != nil {
 		if id.Bootstrap.Cluster != req.Bootstrap.Cluster {
-			return nil, fault.New(fault.WrongCluster, "node %s belongs to cluster %s",
+			return nil, fault.New(fault.WrongCluster, "node %s already belongs to cluster %s",
 				f.address(), id.Bootstrap.Cluster).
-				WithRemedy("give it an empty --data-dir, or take it out of --join")
+				WithRemedy("give that node an empty --data-dir, or remove it from --join")
 		}
 		return &struct{}{}, nil
 	}
-	own := req.Bootstrap.Nodes[req.Node-1] // a founder's id is its place in the list
+	own := req.Bootstrap.Nodes[req.Node-1] // a founder's ID is its 1-based position in the list
 	if own.Peer != f.address() {
-		return nil, fault.New(fault.Invalid, "node %s was offered the place of %s in a cluster", f.address(), own.Peer).
-			WithRemedy("write the same addresses in --join on every node")
+		return nil, fault.New(fault.Invalid, "node %s received a membership offer that was meant for %s",
+			f.address(), own.Peer).
+			WithRemedy("use the same addresses in --join on every node")
 	}
 	if own.Instance != f.self.Descriptor().Instance {
-		return nil, fault.New(fault.Invalid, "node %s has a data directory that the cluster was not formed with",
+		return nil, fault.New(fault.Invalid,
+			"node %s does not have the data directory that the cluster was formed with",
 			f.address()).
-			WithRemedy("wait: it registers by itself")
+			WithRemedy("wait for the node to register automatically")
 	}
 	return &struct{}{}, f.self.join(req)
 }
 
-// register gives a node its id. Placement decides, except about a founding instance that has missed
-// the offer: the system range may need it for its majority.
+// register assigns an ID to a joining node. Normally placement assigns it. A founder that missed
+// its offer gets its original ID without placement, because the system range, on which placement
+// runs, may need that founder for its quorum.
 func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membership, error) {
 	id := f.self.Identity()
 	if id == nil {
-		return nil, fault.New(fault.Uninitialized, "node %s belongs to no cluster yet", f.address())
+		return nil, fault.New(fault.Uninitialized, "node %s has not joined a cluster yet", f.address())
 	}
 	for flag, addr := range map[string]string{"advertise": n.Address, "advertise-peer": n.Peer} {
 		if err := ports.CheckAddress(flag, addr, true); err != nil {
@@ -250,9 +266,9 @@ func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membershi
 	}
 	if supported, level := max(n.Level, defaultLevel), m.Level(); supported < level {
 		return nil, fault.New(fault.Unimplemented,
-			"the cluster uses features of level %d, and the version of Almanac on node %s knows those up to %d",
+			"the cluster uses feature level %d, but the version of Almanac on node %s supports only levels up to %d",
 			level, n.Peer, supported).
-			WithRemedy("run a newer version on that node")
+			WithRemedy("upgrade Almanac on that node")
 	}
 	founder := func(k base.NodeDescriptor) bool { return k.Peer == n.Peer && k.Instance == n.Instance }
 	if i := slices.IndexFunc(id.Bootstrap.Nodes, founder); i >= 0 {

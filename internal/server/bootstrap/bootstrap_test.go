@@ -29,7 +29,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestMain names a proxy that never answers. A process reads such variables only once.
+// TestMain configures an HTTP proxy that never responds. It must do so here, because a process
+// reads the proxy environment variables only once.
 func TestMain(m *testing.M) {
 	proxy, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -40,8 +41,8 @@ func TestMain(m *testing.M) {
 	leaktest.Main(m)
 }
 
-// Nodes find each other whatever the environment says about proxies, and if no DNS server answers
-// for a name that the machine knows.
+// Nodes reach each other regardless of proxy environment variables, and without a DNS server if the
+// machine can resolve the name locally.
 func TestPeersAreReachedDirectly(t *testing.T) {
 	was := net.DefaultResolver
 	defer func() { net.DefaultResolver = was }()
@@ -277,7 +278,7 @@ func TestInconsistentOffersAreRejected(t *testing.T) {
 	}
 }
 
-// One node under two addresses would count as two of a majority.
+// A node that is listed under two addresses would count twice toward a majority.
 func TestNodesUnderOtherAddressesAreRejected(t *testing.T) {
 	t.Run("decider", func(t *testing.T) {
 		p := places(t, 1)[0]
@@ -314,8 +315,7 @@ func TestRegisteringNeedsAddresses(t *testing.T) {
 	}
 }
 
-// A node whose version does not know what the cluster uses gets no place in it, and its process
-// ends.
+// A node that does not support the cluster's feature level cannot join, and its process exits.
 func TestOldVersionsCannotJoin(t *testing.T) {
 	list := places(t, 2)
 	list[0].joins = nil

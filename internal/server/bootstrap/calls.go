@@ -21,36 +21,38 @@ import (
 const serviceName = "almanac.peer.v1.Formation"
 
 type describeReply struct {
-	Node    base.NodeDescriptor  `json:"node"` // its id is 0 if it has none yet
+	Node    base.NodeDescriptor  `json:"node"` // the ID is 0 until the node has joined
 	Cluster base.ClusterID       `json:"cluster"`
-	System  base.RangeDescriptor `json:"system"` // the system range as the node last heard of it
+	System  base.RangeDescriptor `json:"system"` // the node's last known system range descriptor
 }
 
-// joinRequest is a node that asks for its place in the cluster.
+// joinRequest is the request with which a node registers with a cluster.
 type joinRequest struct {
 	base.NodeDescriptor
-	Level uint32 `json:"level"` // the highest feature level that it supports; 0: defaultLevel at most
+	Level uint32 `json:"level"` // highest supported feature level; 0 means defaultLevel
 }
 
-// defaultLevel is the feature level of the last version that did not tell it when it registered.
+// defaultLevel is the feature level assumed for a node that reports none. It is the level of the
+// last version that did not send its level when registering.
 const defaultLevel = 2
 
-// membership is a node's place in a cluster. A founder offers one, and a member that registers a
-// node answers with one.
+// membership assigns a node its ID in a cluster. It is the body of an offer to a founder, and the
+// response to a registration.
 type membership struct {
 	Node      base.NodeID           `json:"node"`
 	Bootstrap catalogue.Bootstrap   `json:"bootstrap"`
 	Known     []base.NodeDescriptor `json:"known"`
-	Closed    bool                  `json:"closed,omitempty"` // the cluster was formed with access on
+	Closed    bool                  `json:"closed,omitempty"` // formed with access control enabled
 }
 
-// envelope carries an answer or a fault, so that a fault's kind and remedy survive.
+// envelope wraps either a response or an error, so that an error's kind and remedy survive the gRPC
+// call.
 type envelope struct {
 	Fault *fault.Error    `json:"fault,omitempty"`
 	Body  json.RawMessage `json:"body,omitempty"`
 }
 
-// Register adds the service to the server of the peer port.
+// Register adds the bootstrap service to the gRPC server of the peer port.
 func (f *Bootstrapper) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: serviceName,
@@ -83,11 +85,11 @@ func method[Req, Rep any](name string, do func(context.Context, *Req) (*Rep, err
 		}}
 }
 
-// encode returns a request or an answer as JSON.
+// encode returns a request or a response as JSON.
 func encode(x any) []byte {
 	b, err := json.Marshal(x)
 	if err != nil {
-		invariant.Violated("what formation sends is JSON: %v", err)
+		invariant.Violated("a bootstrap message must be encodable as JSON: %v", err)
 	}
 	return b
 }
@@ -95,12 +97,12 @@ func encode(x any) []byte {
 func decodeRequest[Req any](body []byte) (*Req, error) {
 	req := new(Req)
 	if err := json.Unmarshal(body, req); err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "the request does not parse")
+		return nil, fault.Wrap(fault.Invalid, err, "cannot parse the request")
 	}
 	return req, nil
 }
 
-// decodeEnvelope returns the answer or the fault that a peer sent.
+// decodeEnvelope returns the response or the error that a peer sent.
 func decodeEnvelope[Rep any](addr string, body []byte) (*Rep, error) {
 	var o envelope
 	rep := new(Rep)
@@ -112,7 +114,7 @@ func decodeEnvelope[Rep any](addr string, body []byte) (*Rep, error) {
 		err = json.Unmarshal(o.Body, rep)
 	}
 	if err != nil {
-		return nil, fault.Wrap(fault.Corrupt, err, "the answer of peer %s does not parse", addr)
+		return nil, fault.Wrap(fault.Corrupt, err, "cannot parse the response of peer %s", addr)
 	}
 	return rep, nil
 }
@@ -120,8 +122,8 @@ func decodeEnvelope[Rep any](addr string, body []byte) (*Rep, error) {
 // Dial connects to the peer port of another node.
 type Dial func(ctx context.Context, addr string) (net.Conn, error)
 
-// call calls a method of a peer's service. A node resets young connections in the moment when it
-// becomes a member, so call tries again twice. All methods may be repeated.
+// call invokes a method of a peer's bootstrap service. A node resets recently opened connections at
+// the moment when it becomes a member, so call retries up to twice. All methods are idempotent.
 func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (*Rep, error) {
 	out := &wrapperspb.BytesValue{}
 	err := invoke(ctx, dial, addr, name, wrapperspb.Bytes(encode(req)), out)
@@ -134,44 +136,46 @@ func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (
 		err = invoke(ctx, dial, addr, name, wrapperspb.Bytes(encode(req)), out)
 	}
 	if status.Code(err) == codes.Unimplemented {
-		return nil, fault.New(fault.Invalid, "%s is not the peer address of a node, but another port", addr).
-			WithRemedy("name the address that the node has as --peer, by default with port 7401")
+		return nil, fault.New(fault.Invalid,
+			"%s is not the peer address of a node: a different service listens on that port", addr).
+			WithRemedy("use the node's --peer address, whose default port is 7401")
 	}
 	if err != nil {
-		return nil, fault.New(fault.Unavailable, "peer %s does not answer: %s", addr, status.Convert(err).Message()).
-			WithRemedy("start the node there, and check --join and --advertise-peer; either all nodes have " +
-				"certificates of one CA (--certs), or none has")
+		return nil, fault.New(fault.Unavailable, "peer %s does not respond: %s", addr, status.Convert(err).Message()).
+			WithRemedy("start that node, and check --join and --advertise-peer; either all nodes must have " +
+				"certificates from the same CA (--certs), or none may have certificates")
 	}
 	return decodeEnvelope[Rep](addr, out.Value)
 }
 
-// invoke makes one attempt, on a connection of its own. Without passthrough, gRPC would ask a DNS
-// server for settings of the service, even if the machine knows the address without one.
+// invoke makes one attempt, on a new connection. It uses the passthrough resolver because gRPC's
+// default resolver queries DNS for a service config, even for names that the machine can resolve
+// without a DNS server.
 func invoke(ctx context.Context, dial Dial, addr, name string, in, out *wrapperspb.BytesValue) error {
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(dial))
 	if err != nil {
-		return status.Errorf(codes.InvalidArgument, "its address is none: %v", err)
+		return status.Errorf(codes.InvalidArgument, "invalid address: %v", err)
 	}
 	defer conn.Close()
 	return conn.Invoke(ctx, "/"+serviceName+"/"+name, in, out)
 }
 
-// describe asks the node at an address for its descriptor and its cluster.
+// describe fetches the descriptor and the cluster ID of the node at addr.
 func describe(ctx context.Context, dial Dial, addr string) (*describeReply, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	return call[describeReply](ctx, dial, addr, "Describe", struct{}{})
 }
 
-// describeFounder asks a node that --join names for its descriptor and its cluster. It
-// refuses one that goes by another address: under two addresses, one node would count as
-// two.
+// describeFounder is like describe for a node listed in --join. It rejects a node that advertises a
+// different address, because a node that is listed under two addresses would count twice toward a
+// majority.
 func describeFounder(ctx context.Context, dial Dial, addr string) (*describeReply, error) {
 	rep, err := describe(ctx, dial, addr)
 	if err == nil && rep.Node.Peer != addr {
 		return nil, fault.New(fault.Invalid, "--join names %s, but the node there advertises %s", addr, rep.Node.Peer).
-			WithRemedy("write the same address in --join on every node and in that node's --advertise-peer")
+			WithRemedy("use the same address in --join on every node and in that node's --advertise-peer")
 	}
 	return rep, err
 }

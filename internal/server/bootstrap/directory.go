@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Directory has the newest descriptor of each node of the cluster: its addresses, and the last
-// process that ran as this node. Safe for concurrent use.
+// Directory holds the newest known descriptor of each node in the cluster, with its addresses and
+// its latest incarnation (process start). It is safe for concurrent use.
 type Directory struct {
 	mu    sync.RWMutex
 	nodes map[base.NodeID]base.NodeDescriptor
@@ -26,8 +26,8 @@ func NewDirectory(lists ...[]base.NodeDescriptor) *Directory {
 	return d
 }
 
-// Learn takes descriptors in, except those of earlier processes than the known ones. It
-// returns the nodes whose peer address changed.
+// Learn merges descriptors into the directory, ignoring those from an older incarnation than the
+// known one. It returns the nodes whose peer address has changed.
 func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -44,9 +44,10 @@ func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 	return moved
 }
 
-// Meet keeps the descriptor with which a peer introduced itself. It refuses the peer if another
-// process has run as the same node since, or, with elsewhere set, still runs. It accepts a node
-// that it does not know, because placement has given that node its id and reports it soon.
+// Meet records the descriptor that a peer presented when it connected. It rejects the peer if
+// another process has run under the same node ID more recently, or is still running under it, which
+// the caller indicates with elsewhere. It accepts an unknown node, because placement has assigned
+// that node's ID and will report it soon.
 func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -54,12 +55,13 @@ func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	switch was, is := old.Incarnation, n.Incarnation; {
 	case !ok || is == was:
 	case is.Directory == was.Directory && (is.Starts == was.Starts || n.Instance != old.Instance && old.Instance != 0):
-		return fault.New(fault.Invalid, "two processes run as node %d, on copies of one data directory", n.Node)
+		return fault.New(fault.Invalid, "two processes are running as node %d, on copies of one data directory", n.Node)
 	case !is.After(was):
 		return fault.New(fault.Invalid,
-			"node %d has run since then on a newer data directory, or a newer state of this one", n.Node)
+			"the data directory is stale: node %d has since run on a newer directory or on a newer state of this one",
+			n.Node)
 	case elsewhere:
-		return fault.New(fault.Unavailable, "another process is node %d now", n.Node)
+		return fault.New(fault.Unavailable, "another process is currently running as node %d", n.Node)
 	}
 	if ok {
 		d.nodes[n.Node] = n
@@ -67,7 +69,7 @@ func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	return nil
 }
 
-// List returns all nodes, by id.
+// List returns all nodes, sorted by ID.
 func (d *Directory) List() []base.NodeDescriptor {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
@@ -76,7 +78,7 @@ func (d *Directory) List() []base.NodeDescriptor {
 	})
 }
 
-// Peer returns a node's peer address; false if it is unknown.
+// Peer returns a node's peer address, and whether it is known.
 func (d *Directory) Peer(id base.NodeID) (string, bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
@@ -84,7 +86,7 @@ func (d *Directory) Peer(id base.NodeID) (string, bool) {
 	return n.Peer, ok && n.Peer != ""
 }
 
-// Client returns a node's client address; empty if it is unknown.
+// Client returns a node's client address, or "" if it is unknown.
 func (d *Directory) Client(id base.NodeID) string {
 	d.mu.RLock()
 	defer d.mu.RUnlock()

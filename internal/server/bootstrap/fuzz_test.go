@@ -33,8 +33,8 @@ func FuzzDecodeIdentity(f *testing.F) {
 	})
 }
 
-// Formation's requests and answers come from whoever reaches the peer port, or answers
-// there.
+// Bootstrap requests and responses are untrusted input from any process that can reach, or listen
+// on, a peer port.
 func FuzzDecodeFormation(f *testing.F) {
 	n := base.NodeDescriptor{Node: 3, Address: "a:1", Peer: "a:2"}
 	f.Add(encode(membership{Node: 3, Bootstrap: catalogue.Bootstrap{Nodes: []base.NodeDescriptor{n}}}))

@@ -12,37 +12,37 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Identity says durably which member of which cluster a node is. The log store has its record, and
-// a copy stands beside the stores in case they are lost. A node accepts one cluster in its life
-// (R7). Nobody changes an Identity once others can see it.
+// Identity records durably which cluster a node belongs to, and under which ID. It is stored in the
+// log store, with a copy in the data directory in case the stores are lost. A node joins only one
+// cluster in its lifetime (R7). An Identity is immutable once it is shared.
 type Identity struct {
 	Node      base.NodeID
 	Instance  base.InstanceID
 	Directory uint64 // see base.Incarnation
-	Starts    uint64 // 0: the instance is new and has no stores yet
+	Starts    uint64 // process starts of this instance; 0 until it has stores
 	Bootstrap catalogue.Bootstrap
-	// Founded says that the node's first replicas were created; from then on the
-	// catalogue alone says which ranges it holds.
+	// Founded is set once the node has created its initial replicas. From then on, only the
+	// catalogue determines which ranges it holds.
 	Founded bool
-	// Known are the cluster's nodes as this one last heard of them, to reach them after a
-	// restart.
+	// Known is the last known list of the cluster's nodes, used to reach them after a restart.
 	Known []base.NodeDescriptor
-	// System is the system range as this node last heard of it, for the same reason.
+	// System is the last known descriptor of the system range, used to reach it after a restart.
 	System base.RangeDescriptor
-	// Closed says that access was on when this node last heard of it, or that it never has. Then it
-	// answers no client before it hears of it again.
+	// Closed is set if access control was enabled when this node last checked, or if the node has
+	// never learned the setting. After a restart, such a node serves no clients until it has
+	// received the current access control state.
 	Closed bool
-	// FormedClosed says that the cluster was formed with access on.
+	// FormedClosed is set if the cluster was formed with access control enabled.
 	FormedClosed bool
 }
 
-// incarnation returns the start of the node that the identity is from.
+// incarnation identifies the process start that wrote this identity.
 func (id *Identity) incarnation() base.Incarnation {
 	return base.Incarnation{Directory: id.Directory, Starts: id.Starts}
 }
 
-// newIdentity makes a member of a node that has no identity yet. known are the cluster's nodes as
-// another member knows them.
+// newIdentity returns the identity of a node that joins a cluster for the first time. known is the
+// list of the cluster's nodes that another member supplied.
 func newIdentity(
 	node base.NodeID, instance base.InstanceID, b catalogue.Bootstrap, known []base.NodeDescriptor,
 ) *Identity {
@@ -51,7 +51,8 @@ func newIdentity(
 	}
 }
 
-// instance returns the id of the data directory's instance; an empty directory gets one now.
+// instance returns the instance ID stored in the data directory. For an empty directory, it
+// generates and stores one.
 func instance(d *datadir.Dir) (base.InstanceID, error) {
 	id, err := d.Instance()
 	if id != 0 || err != nil {
@@ -67,26 +68,27 @@ func newInstance() base.InstanceID {
 	return base.InstanceID(max(1, binary.BigEndian.Uint64(b[:])))
 }
 
-// Renew makes a new instance of a node whose stores were set aside: the same node, that remembers
-// nothing. The cluster replaces the replicas of the instance before.
+// Renew gives a node a new instance ID after its stores were quarantined. The node keeps its node
+// ID but has no data. The cluster replaces the replicas of the previous instance.
 func Renew(d *datadir.Dir) error {
 	id, err := SavedIdentity(d)
 	if err != nil {
 		return err
 	}
 	id.Instance, id.Directory, id.Starts = newInstance(), id.Directory+1, 0
-	id.Founded = true // the replicas that the cluster was formed with are lost, not to be created again
+	id.Founded = true // the initial replicas are lost and must not be recreated empty
 	if err := d.SaveInstance(id.Instance); err != nil {
 		return err
 	}
 	return d.SaveIdentity(id.Encode())
 }
 
-// SavedIdentity reads the copy of the identity that stands beside the stores. It returns nil if
+// SavedIdentity reads the copy of the identity that is kept outside the stores. It returns nil if
 // there is none.
 func SavedIdentity(d *datadir.Dir) (*Identity, error) { return identityIn(d.Identity()) }
 
-// identityIn returns the identity in a record that was looked up; nil if there is none.
+// identityIn decodes the identity from the result of a record lookup. It returns nil if the record
+// does not exist.
 func identityIn(record []byte, ok bool, err error) (*Identity, error) {
 	if err != nil || !ok {
 		return nil, err
@@ -94,17 +96,20 @@ func identityIn(record []byte, ok bool, err error) (*Identity, error) {
 	return decodeIdentity(record)
 }
 
-// identityFormat is the version of the node record's format. On disk; it only goes up.
+// identityFormat is the format version of the node record. It is stored on disk and must never
+// decrease.
 const identityFormat = 1
 
-// Encode returns the node record.
+// Encode returns the identity in its on-disk form, the node record.
 func (id *Identity) Encode() []byte {
 	b := binary.AppendUvarint([]byte{identityFormat}, uint64(id.Node))
 	b = binary.BigEndian.AppendUint64(b, uint64(id.Instance))
 	b = binary.AppendUvarint(binary.AppendUvarint(b, id.Directory), id.Starts)
 	b = codec.AppendBool(catalogue.AppendBootstrap(b, &id.Bootstrap), id.Founded)
 	b = codec.AppendRange(codec.AppendList(b, id.Known, codec.AppendNode), &id.System)
-	if id.Closed || id.FormedClosed { // only versions of command.AccessLevel read it
+	// These trailing fields are written only if set, because versions below feature level
+	// command.AccessLevel cannot read them.
+	if id.Closed || id.FormedClosed {
 		b = codec.AppendBool(b, id.Closed)
 	}
 	if id.FormedClosed {
@@ -125,7 +130,7 @@ func decodeIdentity(record []byte) (*Identity, error) {
 	for _, flag := range [...]*bool{&id.Closed, &id.FormedClosed} {
 		if r.Len() > 0 {
 			if *flag = r.Bool(); r.Len() == 0 && !*flag {
-				r.Fail("it ends with something that does not hold")
+				r.Fail("its last optional flag is false and should have been omitted")
 			}
 		}
 	}
@@ -133,13 +138,14 @@ func decodeIdentity(record []byte) (*Identity, error) {
 		return nil, err
 	}
 	if err := id.Bootstrap.Check(); err != nil || id.Node == 0 {
-		return nil, fault.New(fault.Corrupt, "the node record is of node %d of a cluster that does not add up", id.Node)
+		return nil, fault.New(fault.Corrupt,
+			"the node record of node %d has an invalid node ID or cluster configuration", id.Node)
 	}
 	return id, nil
 }
 
-// save keeps the identity in the log store, then beside the stores. Because of that order,
-// a copy without a record means that the log store was lost.
+// save writes the identity to the log store first, and then to its copy outside the stores. Because
+// of that order, a copy without a record in the log store means that the log store was lost.
 func (id *Identity) save(s *logstore.Store, d *datadir.Dir) error {
 	record := id.Encode()
 	b := s.NewBatch()
@@ -150,11 +156,12 @@ func (id *Identity) save(s *logstore.Store, d *datadir.Dir) error {
 	return d.SaveIdentity(record)
 }
 
-// newBootstrap returns the first records of a new cluster. Its nodes get their ids in order.
+// newBootstrap returns the initial configuration of a new cluster. It assigns node IDs in list
+// order, starting at 1.
 func newBootstrap(nodes []base.NodeDescriptor) (catalogue.Bootstrap, error) {
 	b := catalogue.Bootstrap{Nodes: nodes}
 	if _, err := rand.Read(b.Cluster[:]); err != nil {
-		return b, fault.Wrap(fault.Internal, err, "no randomness for a cluster id")
+		return b, fault.Wrap(fault.Internal, err, "cannot generate a random cluster ID")
 	}
 	for i := range b.Nodes {
 		b.Nodes[i].Node = base.NodeID(i + 1)

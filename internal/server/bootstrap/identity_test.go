@@ -16,8 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
-// One process of a node at a time is taken: a copy of a data directory must not vote beside the
-// original.
+// Only one process at a time is accepted for a node, because a copy of a data directory must not
+// vote alongside the original.
 func TestDirectoryAcceptsOneProcessPerNode(t *testing.T) {
 	was := base.Incarnation{Directory: 2, Starts: 5, Process: 77}
 	for name, c := range map[string]struct {
@@ -58,8 +58,8 @@ func TestDirectoryAcceptsOneProcessPerNode(t *testing.T) {
 	}
 }
 
-// The copy beside the stores is written after the record in the log store. A record of an
-// earlier start is what a store leaves that lost its end.
+// The identity copy is written after the record in the log store. If the log store's record is from
+// an earlier start, the store has lost its most recent writes.
 func TestLogStoreOlderThanIdentityCopyIsCorrupt(t *testing.T) {
 	p := places(t, 1)[0]
 	first := p.start(t)
@@ -85,8 +85,8 @@ func TestLogStoreOlderThanIdentityCopyIsCorrupt(t *testing.T) {
 	}
 }
 
-// A node whose stores were set aside is the same node, and another instance, even if that takes two
-// attempts. The stores before are of no use any more.
+// A node whose stores were quarantined keeps its node ID and gets a new instance ID, even if Renew
+// has to run twice. The old stores can no longer be used.
 func TestRenew(t *testing.T) {
 	p := places(t, 1)[0]
 	x := p.start(t)

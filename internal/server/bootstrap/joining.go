@@ -11,11 +11,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Join has the node join the cluster of the first peer that answers as a member, and returns the
-// cluster and this node's id. A node that is in that cluster already is well; one that is in
-// another stays there, and gets an error.
+// Join makes this node join the cluster of the first peer that responds as a member, and returns
+// the cluster ID and this node's ID. It succeeds if the node is already in that cluster. If the
+// node is in a different cluster, it stays there and Join fails.
 func (f *Bootstrapper) Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error) {
-	err := error(fault.New(fault.Invalid, "no peer is named").WithRemedy("name the peer address of a member"))
+	err := error(fault.New(fault.Invalid, "no peer address was given").
+		WithRemedy("pass the peer address of a node in the cluster"))
 	for _, addr := range peers {
 		if err = f.joinAt(ctx, addr); err == nil {
 			return f.joined(ctx)
@@ -30,8 +31,8 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 		return err
 	}
 	if rep.Cluster.IsZero() {
-		return fault.New(fault.Uninitialized, "peer %s belongs to no cluster yet", addr).
-			WithRemedy("name a member, or form a new cluster with `almanac init`")
+		return fault.New(fault.Uninitialized, "peer %s has not joined a cluster yet", addr).
+			WithRemedy("pass the address of a node in the cluster, or form a new cluster with `almanac init`")
 	}
 	if f.self.Identity() == nil {
 		if err := f.registerAt(ctx, addr); err != nil {
@@ -39,16 +40,17 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 		}
 	}
 	if ours := f.self.Identity().Bootstrap.Cluster; ours != rep.Cluster {
-		return fault.New(fault.WrongCluster, "node %s belongs to cluster %s, and peer %s to cluster %s",
+		return fault.New(fault.WrongCluster, "node %s belongs to cluster %s, but peer %s belongs to cluster %s",
 			f.address(), ours, addr, rep.Cluster).
 			WithRemedy("to move the node, start it with an empty --data-dir and --join %s", addr)
 	}
 	return nil
 }
 
-// Wait waits until the node has an identity, or ctx ends. The node that decides may offer
-// one; if a founder belongs to a cluster already, this node registers there. It returns an
-// error if the cluster needs a newer version.
+// Wait blocks until the node has an identity or ctx is done. The identity comes either from the
+// coordinating founder's offer or, if a node in --join already belongs to a cluster, from
+// registering with that node. Wait returns an error if the cluster requires a newer version of
+// Almanac.
 func (f *Bootstrapper) Wait(ctx context.Context) error {
 	t := time.NewTicker(300 * time.Millisecond)
 	defer t.Stop()
@@ -66,7 +68,7 @@ func (f *Bootstrapper) Wait(ctx context.Context) error {
 					return err
 				}
 				if err != nil {
-					f.logger.Warn("cannot register yet", "peer", addr, "err", err)
+					f.logger.Warn("cannot register with the cluster yet", "peer", addr, "err", err)
 				}
 				break
 			}
@@ -82,8 +84,8 @@ func (f *Bootstrapper) Wait(ctx context.Context) error {
 	return nil
 }
 
-// unreachableLog tells once of each node in --join that it cannot be asked. Nodes that start together get
-// a moment to answer.
+// unreachableLog logs one warning for each node in --join that cannot be reached. It allows a short
+// grace period, because nodes that are started together do not come up at the same instant.
 type unreachableLog struct {
 	began  time.Time
 	logged map[string]bool
@@ -111,15 +113,19 @@ func (f *Bootstrapper) registerAt(ctx context.Context, addr string) error {
 		return nil
 	}
 	if err := rep.Bootstrap.Check(); err != nil || rep.Node == 0 {
-		return fault.New(fault.Corrupt, "peer %s gave node %d of a cluster that does not add up", addr, rep.Node)
+		return fault.New(fault.Corrupt, "peer %s returned an invalid node ID (%d) or cluster configuration",
+			addr, rep.Node)
 	}
 	return f.self.joinLater(rep)
 }
 
-// FindMoved asks each node in --join, until it has answered, for its descriptor, and passes that to
-// learn. It also learns where the system range is now. Addresses may have changed while this node
-// was down, and an operator writes new ones in --join. Whatever --join says, a node with data stays
-// in its cluster; it logs an error if a node in --join belongs to another one.
+// FindMoved rediscovers the cluster after a restart. Addresses may have changed while this node was
+// down, in which case an operator lists the new ones in --join. FindMoved polls each node in --join
+// until it responds, passes its descriptor to learn, and records the current location of the system
+// range.
+//
+// A node that has data always stays in its own cluster. If a node in --join belongs to a different
+// cluster, FindMoved only logs an error.
 func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDescriptor)) {
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
@@ -138,7 +144,7 @@ func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDesc
 	}
 }
 
-// find asks one node in --join; false if it did not answer as a member.
+// find queries one node in --join, and reports whether it responded as a member of a cluster.
 func (f *Bootstrapper) find(ctx context.Context, addr string, learn func([]base.NodeDescriptor)) bool {
 	rep, err := describe(ctx, f.dial, addr)
 	if err != nil || rep.Cluster.IsZero() {
@@ -146,16 +152,16 @@ func (f *Bootstrapper) find(ctx context.Context, addr string, learn func([]base.
 	}
 	id := f.self.Identity()
 	if ours := id.Bootstrap.Cluster; rep.Cluster != ours {
-		f.logger.Error("a node in --join belongs to another cluster, and this one stays where its data is from",
+		f.logger.Error("a node in --join belongs to a different cluster; this node stays in its own cluster",
 			"peer", addr, "its_cluster", rep.Cluster, "this_cluster", ours,
-			"remedy", "to move this node give it an empty --data-dir; else take that peer out of --join")
+			"remedy", "to move this node, give it an empty --data-dir; otherwise remove that peer from --join")
 		return true
 	}
 	if rep.Node.Node != id.Node {
 		learn([]base.NodeDescriptor{rep.Node})
 	}
 	if err := f.self.Remember(id.Known, &rep.System); err != nil {
-		f.logger.Warn("cannot remember where the system range is", "err", err)
+		f.logger.Warn("cannot save the location of the system range", "err", err)
 	}
 	return true
 }

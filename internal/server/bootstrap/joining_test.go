@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node that waits for others says soon if --join names a client port, or an address where nobody
-// listens.
+// A waiting node soon logs a warning if --join names a client port or an address on which no
+// process listens.
 func TestWaitLogsBadJoinAddresses(t *testing.T) {
 	client, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -39,7 +39,7 @@ func TestWaitLogsBadJoinAddresses(t *testing.T) {
 		_ = log.Close()
 		close(ended)
 	}()
-	missing := map[string]string{client.Addr().String(): "is not the peer address", nobody: "does not answer"}
+	missing := map[string]string{client.Addr().String(): "is not the peer address", nobody: "does not respond"}
 	for lines := bufio.NewScanner(logged); len(missing) > 0 && lines.Scan(); {
 		for address, says := range missing {
 			if strings.Contains(lines.Text(), "peer="+address) && strings.Contains(lines.Text(), says) {

@@ -9,11 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// rootFormat is the version of the format of root's saved records. On disk; it only goes up.
+// rootFormat is the format version of root's saved records. It is stored on disk and must never
+// decrease.
 const rootFormat = 1
 
-// SaveRoot keeps the records that authenticate root, so that root can use the node after a restart
-// without a quorum. It writes only if they have changed.
+// SaveRoot persists the records that authenticate root, so that root can use the node after a
+// restart even without a quorum. It writes only if they have changed.
 func (s *Self) SaveRoot(b *rbac.Snapshot) error {
 	record := encodeRoot(b.RootOnly())
 	if saved, _, _ := s.dir.Root(); bytes.Equal(saved, record) {
@@ -22,7 +23,7 @@ func (s *Self) SaveRoot(b *rbac.Snapshot) error {
 	return s.dir.SaveRoot(record)
 }
 
-// SavedRoot returns the records of SaveRoot; nil if there are none.
+// SavedRoot returns the records that SaveRoot persisted, or nil if there are none.
 func (s *Self) SavedRoot() (*rbac.Snapshot, error) {
 	record, ok, err := s.dir.Root()
 	if err != nil || !ok {

@@ -11,31 +11,32 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 )
 
-// Self has a node's addresses and, once the node belongs to a cluster, its identity, which Self
-// keeps on disk. Safe for concurrent use once loaded.
+// Self holds a node's own addresses and, once the node has joined a cluster, its identity, which
+// Self persists. It is safe for concurrent use after Load.
 type Self struct {
 	logger     *slog.Logger
-	advertised base.NodeDescriptor // as other nodes see it, without the fields of the identity
+	advertised base.NodeDescriptor // the addresses that other nodes use, without the node ID
 	log        *logstore.Store
 	dir        *datadir.Dir
 	joined     chan struct{} // closed once the node has an identity
 
-	// FormsClosed says that a cluster which this node forms has access on.
+	// FormsClosed is set if a cluster that this node forms starts with access control enabled.
 	FormsClosed bool
 
 	mu sync.Mutex
 	id *Identity
 }
 
-// NewSelf returns the Self of a process that has not read its data directory yet. reached has its
-// addresses, its version and the process's random number.
+// NewSelf returns the Self of a process that has not read its data directory yet. advertised
+// contains the node's addresses, its version and the random ID of the process.
 func NewSelf(advertised base.NodeDescriptor, logger *slog.Logger) *Self {
 	return &Self{advertised: advertised, logger: logger, joined: make(chan struct{})}
 }
 
-// Load reads the node's identity from the log store, or from beside the stores if these are new,
-// and makes the two the same. A node that belongs to no cluster yet has none. If a store turns out
-// to be damaged, the caller may set the stores aside, call Renew, and load again.
+// Load reads the node's identity from the log store, or from the copy outside the stores if the
+// stores are new, and brings both up to date. A node that has not joined a cluster has no identity.
+// If Load finds a store corrupt, the caller may quarantine the stores, call Renew, and call Load
+// again.
 func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 	s.log, s.dir = log, dir
 	id, err := identityIn(log.Node())
@@ -51,35 +52,37 @@ func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 		return err
 	case id == nil && saved.Starts > 0:
 		return fault.New(fault.Corrupt,
-			"the log store does not know node %d of cluster %s, whose data directory this is",
+			"the data directory belongs to node %d of cluster %s, but its log store has no node record",
 			saved.Node, saved.Bootstrap.Cluster)
 	case id == nil:
 		id = saved
 	case saved != nil && saved.incarnation().After(id.incarnation()):
-		// The log store has the record first, so it lost more than that since.
-		return fault.New(fault.Corrupt, "the log store is from start %d of instance %d of this node, which has come "+
-			"to start %d of instance %d: the log's end is lost",
+		// The log store is always written before the copy. If its record is older, it has lost
+		// writes.
+		return fault.New(fault.Corrupt,
+			"the log store dates from start %d of instance %d, but this node has already reached "+
+				"start %d of instance %d: the log's end is lost",
 			id.Starts, id.Directory, saved.Starts, saved.Directory)
 	}
 	id.Starts++
 	s.advertised.Instance = id.Instance
 	if savedErr != nil {
-		s.logger.Warn("writing the copy of the node's identity anew", "err", savedErr)
+		s.logger.Warn("the copy of the node's identity is unreadable; rewriting it", "err", savedErr)
 	}
 	return s.adopt(id)
 }
 
-// Identity returns the node's identity; nil if it belongs to no cluster.
+// Identity returns the node's identity, or nil if it has not joined a cluster.
 func (s *Self) Identity() *Identity {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.id
 }
 
-// Joined is closed once the node has an identity.
+// Joined returns a channel that is closed once the node has an identity.
 func (s *Self) Joined() <-chan struct{} { return s.joined }
 
-// Descriptor returns the node's addresses, its id and the incarnation of this process.
+// Descriptor returns the node's addresses, its ID and the incarnation of this process.
 func (s *Self) Descriptor() base.NodeDescriptor {
 	d := s.advertised
 	if id := s.Identity(); id != nil {
@@ -90,7 +93,7 @@ func (s *Self) Descriptor() base.NodeDescriptor {
 	return d
 }
 
-// FormAlone makes a cluster of this node alone.
+// FormAlone forms a single-node cluster.
 func (s *Self) FormAlone() error {
 	b, err := newBootstrap([]base.NodeDescriptor{s.Descriptor()})
 	if err != nil {
@@ -106,23 +109,23 @@ func (s *Self) join(m *membership) error {
 	return s.adopt(id)
 }
 
-// joinLater is join for a node that was not there when the cluster was formed. Access may be on by
-// now.
+// joinLater is like join for a node that joins an existing cluster. Access control may have been
+// enabled since the cluster was formed, so the node assumes that it is until it learns otherwise.
 func (s *Self) joinLater(m *membership) error {
 	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
 	id.Closed, id.FormedClosed = true, m.Closed
 	return s.adopt(id)
 }
 
-// SetFounded notes on disk that the node has created its first replicas.
+// SetFounded records durably that the node has created its initial replicas.
 func (s *Self) SetFounded() error {
 	next := *s.Identity()
 	next.Founded = true
 	return s.adopt(&next)
 }
 
-// Remember keeps the cluster's nodes and the system range, unless it knows a later state of that,
-// to reach them after a restart.
+// Remember persists the list of nodes and the system range descriptor, so that this node can reach
+// them after a restart. It keeps the stored descriptor unless the given one is newer.
 func (s *Self) Remember(nodes []base.NodeDescriptor, system *base.RangeDescriptor) error {
 	next := *s.Identity()
 	later := system.ConfigEpoch > next.System.ConfigEpoch
@@ -135,7 +138,7 @@ func (s *Self) Remember(nodes []base.NodeDescriptor, system *base.RangeDescripto
 	return s.adopt(&next)
 }
 
-// SetClosed keeps whether access is on.
+// SetClosed records durably whether access control is enabled.
 func (s *Self) SetClosed(on bool) error {
 	next := *s.Identity()
 	if next.Closed == on {
@@ -145,7 +148,7 @@ func (s *Self) SetClosed(on bool) error {
 	return s.adopt(&next)
 }
 
-// adopt makes an identity durable, then the node's own.
+// adopt persists an identity and then makes it the node's current one.
 func (s *Self) adopt(id *Identity) error {
 	if err := id.save(s.log, s.dir); err != nil {
 		return err

@@ -1,12 +1,15 @@
-// Package format1 converts data directories of format 1, which the release of 2026-11-28 wrote. It
-// reads what both stores of a node contain and writes new ones. It does not know how the old files
-// are replaced.
+// Package format1 converts data directories from format 1, which the release of 2026-11-28 wrote,
+// to the current format. It reads a node's log store and state store and writes new ones. Package
+// datadir takes care of replacing the old files.
 //
-// Each node converts its own directory, and the results must fit together. So whatever the old
-// records lack follows from what all nodes have in common. Replicas may have applied different
-// numbers of entries; after the conversion, raft sends snapshots to those that are behind. For
-// that, each replica must have applied every write that its log has: a replica that knows less than
-// it once acknowledged could be elected, and writes would be lost.
+// Each node converts its own directory independently, and the results must be consistent with each
+// other. Fields that the old records lack are therefore derived only from data that all nodes
+// share.
+//
+// Replicas may have applied different numbers of entries. After the conversion, Raft sends
+// snapshots to those that are behind. The conversion discards the logs, so it requires each replica
+// to have applied every write in its log. Otherwise a replica that has forgotten entries that it
+// acknowledged could be elected, and writes would be lost.
 package format1
 
 import (
@@ -27,42 +30,43 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Convert converts a data directory that is outdated. The old stores stay in a directory of their
-// own.
+// Convert converts a data directory from format 1. The old stores are kept in a separate directory.
 func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	switch what, damaged, err := d.Corruption(); {
 	case err != nil:
 		return err
 	case damaged:
-		return needsOldRelease("data directory %s is marked as damaged: %s", d.Path(), what)
+		return needsOldRelease("data directory %s is marked as corrupt: %s", d.Path(), what)
 	}
-	logger.Info("converting the data directory to a new format; this needs as much space again", "directory", d.Path(),
+	logger.Info("converting the data directory to a new format; this needs free space equal to its current size",
+		"directory", d.Path(),
 		"from", datadir.First, "to", datadir.Format)
 	began := time.Now()
-	// Without space, the engines try again until there is some.
+	// On a full disk, the storage engines retry until space is available.
 	full := func() {
-		logger.Warn("the disk is full, and the conversion waits", "remedy", "free space or add a disk")
+		logger.Warn("the conversion is waiting because the disk is full", "remedy", "free space or add a disk")
 	}
 	err := d.Convert(func(to *datadir.Dir) error { return convert(d, to, full) })
 	if err != nil {
 		f := fault.As(err)
 		return fault.Wrap(f.Kind, err, "cannot convert data directory %s", d.Path()).
-			WithRemedy("%s", cmp.Or(f.Remedy, "check the disk, and whether the directory's FORMAT file is right; if "+
-				"it is, restore the directory from a copy"))
+			WithRemedy("%s", cmp.Or(f.Remedy, "check the disk and the directory's FORMAT file; if "+
+				"the file is correct, restore the directory from a copy"))
 	}
-	logger.Info("converted the data directory; remove the old one once you will not go back", "took",
+	logger.Info("converted the data directory; remove the old one once you no longer need to downgrade", "took",
 		time.Since(began).Round(time.Millisecond), "old", d.Former())
 	return nil
 }
 
-// needsOldRelease is the error of a directory that only its own release can bring in order.
+// needsOldRelease returns the error for a directory that cannot be converted until the release that
+// wrote it has brought it into a clean state.
 func needsOldRelease(format string, args ...any) *fault.Error {
 	return fault.New(fault.Invalid, format, args...).
-		WithRemedy("if the other nodes run with this version already, give this one an empty --data-dir; else start " +
-			"all nodes with the release of 2026-11-28 once more, stop the clients, and the nodes a few seconds later")
+		WithRemedy("if the other nodes already run this version, give this node an empty --data-dir; otherwise start " +
+			"all nodes with the release of 2026-11-28 again, stop the clients, and stop the nodes a few seconds later")
 }
 
-// storePair has the engines of a directory's two stores.
+// storePair holds the engines of a directory's log store and state store.
 type storePair struct {
 	log   engine.KV
 	state engine.Engine
@@ -86,7 +90,7 @@ func openPair(d *datadir.Dir, full func()) (p storePair, err error) {
 
 func (p *storePair) close() error { return errors.Join(p.log.Close(), p.state.Close()) }
 
-// convert writes to a new directory what another one has.
+// convert copies the contents of one data directory to a new one, in the current format.
 func convert(from, to *datadir.Dir, full func()) error {
 	old, err := openPair(from, full)
 	if err != nil {
@@ -115,8 +119,8 @@ type converter struct {
 	state   engine.Engine
 	cluster base.ClusterID
 
-	batch engine.Batch // to state
-	bytes int          // in batch
+	batch engine.Batch // uncommitted writes to state
+	bytes int          // size of batch
 }
 
 // batchBytes is the size at which a batch is committed.
@@ -144,7 +148,7 @@ func (c *converter) commit() error {
 func (c *converter) run(to *datadir.Dir) error {
 	value, ok, err := c.old.log.Get(nodeKey)
 	if err != nil || !ok {
-		return err // the node belongs to no cluster, and has no data
+		return err // the node has not joined a cluster, so it has no data
 	}
 	id, err := decodeIdentity(value)
 	if err != nil {
@@ -168,13 +172,14 @@ func (c *converter) run(to *datadir.Dir) error {
 	return errors.Join(b.Commit(true), to.SaveInstance(id.Instance), to.SaveIdentity(id.Encode()))
 }
 
-// replica is what a node has of a range.
+// replica is this node's replica of a range in the old stores.
 type replica struct {
 	state *command.State
-	term  uint64 // in which it voted last
+	term  uint64 // the term in its Raft hard state
 }
 
-// replicas returns those that have a log, and checks that all writes in it are applied.
+// replicas returns the replicas that have a log, and checks that each has applied all writes in its
+// log.
 func (c *converter) replicas() (list []replica, err error) {
 	var current *replica
 	err = c.old.log.Scan([]byte{keyRange}, []byte{keyRange + 1}, func(key, value []byte) error {
@@ -193,8 +198,9 @@ func (c *converter) replicas() (list []replica, err error) {
 		case rec.kind == recordHard:
 			current.term = rec.term
 		case rec.kind == recordEntry && rec.index > current.state.Applied.Index && rec.writes:
-			return needsOldRelease("the log of range %d has a write at %d, but only %d is applied: the node was not stopped "+
-				"in good order, or clients wrote until the end",
+			return needsOldRelease(
+				"the log of range %d has a write at index %d, but the applied index is %d: the node was not shut down "+
+					"cleanly, or clients were still writing when it stopped",
 				rec.rangeID, rec.index, current.state.Applied.Index)
 		}
 		return nil
@@ -202,8 +208,8 @@ func (c *converter) replicas() (list []replica, err error) {
 	return list, err
 }
 
-// stateOf returns the state of a range. A replica that never applied anything has only its first
-// one, in the log store.
+// stateOf returns the state record of a range. A replica that has never applied an entry has only
+// its initial state record, which is in the log store.
 func (c *converter) stateOf(r base.RangeID) (*command.State, error) {
 	value, ok, err := c.old.state.Get(keys.RangeState(r))
 	if err == nil && !ok {
@@ -212,7 +218,7 @@ func (c *converter) stateOf(r base.RangeID) (*command.State, error) {
 		}
 	}
 	if err == nil && !ok {
-		err = fault.New(fault.Corrupt, "range %d has a log and no state", r)
+		err = fault.New(fault.Corrupt, "range %d has a log but no state record", r)
 	}
 	if err != nil {
 		return nil, err
@@ -220,14 +226,15 @@ func (c *converter) stateOf(r base.RangeID) (*command.State, error) {
 	return decodeState(value, c.cluster)
 }
 
-// replica writes a range with an empty log, which begins behind what is applied. So no entry needs
-// to be converted.
+// replica converts one replica. Its new log is empty and starts after the applied index, so no log
+// entries need to be converted.
 func (c *converter) replica(r replica) error {
 	st := r.state
 	b := c.log.NewBatch()
 	l := c.log.Log(st.Descriptor.Range)
 	b.Reset(l, st.Applied)
-	// A vote counts in its term only, so that of the last one can be forgotten if the term is over.
+	// A vote is valid only in its own term. Advancing the term therefore makes it safe to drop the
+	// old vote.
 	b.SetHardState(l, replication.HardState{Term: r.term + 1, Commit: st.Applied.Index})
 	if err := b.Commit(true); err != nil {
 		return err
@@ -241,8 +248,8 @@ func (c *converter) replica(r replica) error {
 	return c.set(keys.RangeState(st.Descriptor.Range), command.EncodeState(nil, st))
 }
 
-// versions copies the versions of keys. Those in the system keyspace are records, which are encoded
-// in another way now.
+// versions copies the MVCC versions of keys. Values in the system keyspace are catalogue records,
+// which it re-encodes in the current format.
 func (c *converter) versions(span base.Span) error {
 	return c.family(keys.FamilyVersion, span, func(key, logical, _, value []byte) (err error) {
 		if keys.KeyspaceSpan(base.SystemKeyspace).ContainsKey(logical) {
@@ -254,7 +261,7 @@ func (c *converter) versions(span base.Span) error {
 	})
 }
 
-// partitions converts the events and groups of a range.
+// partitions converts the events and consumer groups of a range.
 func (c *converter) partitions(st *command.State) error {
 	span := st.Descriptor.Span
 	err := c.family(keys.FamilyPartition, span, func(_, logical, _, value []byte) error {
@@ -280,7 +287,8 @@ func (c *converter) partitions(st *command.State) error {
 	if err != nil {
 		return err
 	}
-	// A partition has a record only after its first event, but it has the cursors of groups before.
+	// Convert the groups in a separate pass. A partition gets its own record only with its first
+	// event, but it can hold group cursors before that.
 	err = c.family(keys.FamilyGroup, span, func(key, _, suffix, value []byte) error {
 		g, err := decodeGroup(suffix, value)
 		if err != nil {
@@ -294,13 +302,13 @@ func (c *converter) partitions(st *command.State) error {
 	return c.family(keys.FamilyAcked, span, func(key, _, _, value []byte) error { return c.set(key, value) })
 }
 
-// family calls fn with each key of a span in a family.
+// family calls fn for each key of a key family within a span.
 func (c *converter) family(f keys.Family, span base.Span, fn func(key, logical, suffix, value []byte) error) error {
 	lower, upper := keys.FamilySpan(f, span)
 	return c.old.state.Scan(lower, upper, func(key, value []byte) error {
 		_, logical, suffix, err := keys.Decode(key)
 		if err != nil {
-			return fault.Wrap(fault.Corrupt, err, "the state store holds a bad key")
+			return fault.Wrap(fault.Corrupt, err, "the state store contains a malformed key")
 		}
 		return fn(key, logical, suffix, value)
 	})

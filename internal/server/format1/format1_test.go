@@ -92,7 +92,8 @@ func TestConvert(t *testing.T) {
 	}
 }
 
-// A node that was killed has writes in its log that its state store lacks.
+// A node that was killed has writes in its log that are missing from its state store, so it cannot
+// be converted.
 func TestConvertRejectsUnappliedWrites(t *testing.T) {
 	d := written(t, noop, txn)
 	err := Convert(d, slog.New(slog.DiscardHandler))

@@ -18,7 +18,7 @@ func sealed(key, body []byte) []byte {
 
 const identity = `{"node":1,"bootstrap":{"cluster":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16],"nodes":[{"Node":1,"Address":"a:1","Peer":"a:2"}]},"founded":true}`
 
-// All that the conversion reads comes from disk.
+// The conversion reads all its input from disk, so its decoders must handle arbitrary bytes.
 func FuzzDecode(f *testing.F) {
 	f.Add([]byte("node/\x01\x01"), []byte(`{"Node":1,"Address":"a:1"}`))
 	f.Add([]byte("topic/t"), []byte(`{"id":1,"name":"t","partitions":3,"retention_ms":5,"protocol":"raft"}`))

@@ -17,8 +17,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Keys of the log store: keyNode has the node record, keyRange stands before a range's id and the
-// kind of a record. Each value begins with a checksum of key and value.
+// The key layout of a format 1 log store. The key keyNode holds the node record. Other keys consist
+// of keyRange, a range ID and a record kind. Each value starts with a checksum of the key and the
+// value.
 const (
 	keyNode  = 0x01
 	keyRange = 0x03
@@ -36,28 +37,28 @@ func initialKey(r base.RangeID) []byte {
 	return append(binary.BigEndian.AppendUint64([]byte{keyRange}, uint64(r)), recordInitial)
 }
 
-// verifyChecksum returns a value of the log store without its checksum.
+// verifyChecksum checks a log store value against its checksum, and returns the value without it.
 func verifyChecksum(key, value []byte) ([]byte, error) {
 	castagnoli := crc32.MakeTable(crc32.Castagnoli)
 	if len(value) < checksumSize || binary.BigEndian.Uint32(value) != crc32.Update(crc32.Checksum(key, castagnoli),
 		castagnoli, value[checksumSize:]) {
-		return nil, fault.New(fault.Corrupt, "the record of the log store at %x fails its checksum", key)
+		return nil, fault.New(fault.Corrupt, "checksum mismatch in the log store record at key %x", key)
 	}
 	return value[checksumSize:], nil
 }
 
-// logRecord is what the conversion needs to know of a record about a range in the log store.
+// logRecord holds the fields of a range's log store record that the conversion needs.
 type logRecord struct {
 	rangeID base.RangeID
 	kind    byte
-	term    uint64 // of a hard state
+	term    uint64 // set for a hard state record
 
-	index  uint64 // of an entry
+	index  uint64 // set for a log entry
 	writes bool   // the entry may be a client's write
 }
 
-// Kinds of commands that no client can notice: without effect, to raise the clock, the oracle's
-// bound, and the feature level.
+// internalKinds are the command kinds whose loss no client can observe: no-op, advancing the range
+// clock, setting the oracle's bound, and setting the feature level.
 var internalKinds = []byte{1, 4, 8, 9}
 
 const entryCommand = 1
@@ -81,19 +82,20 @@ func decodeLogRecord(key, value []byte) (rec logRecord, err error) {
 			rec.index = binary.BigEndian.Uint64(index)
 		}
 		isCommand := v.Byte() == entryCommand
-		v.Uvarint() // its term
+		v.Uvarint() // skip the entry's term
 		if isCommand {
-			v.Byte() // format of the command
+			v.Byte() // skip the command's format version
 			rec.writes = !slices.Contains(internalKinds, v.Byte())
 		}
 	}
 	if k.Failed() || v.Failed() {
-		return rec, fault.New(fault.Corrupt, "the record of the log store at %x does not parse", key)
+		return rec, fault.New(fault.Corrupt, "cannot parse the log store record at key %x", key)
 	}
 	return rec, nil
 }
 
-// instanceOf returns the instance of a node after the conversion. Every node must come to the same.
+// instanceOf returns the instance ID that a node gets in the conversion. It is deterministic,
+// because every node must compute the same ID.
 func instanceOf(cluster base.ClusterID, n base.NodeID) base.InstanceID {
 	return max(1, base.InstanceID(binary.BigEndian.Uint64(cluster[:])+uint64(n)))
 }
@@ -103,7 +105,8 @@ func completeNode(cluster base.ClusterID, n *base.NodeDescriptor) {
 	n.Incarnation = base.Incarnation{Directory: 1, Starts: 1}
 }
 
-// completeRange adds what descriptors of ranges lacked. No range had ever changed its replicas.
+// completeRange fills in the descriptor fields that format 1 lacks. It can derive them because
+// ranges never changed their replicas in that release.
 func completeRange(cluster base.ClusterID, d *base.RangeDescriptor) {
 	d.NextReplica = 1
 	for i := range d.Replicas {
@@ -113,7 +116,7 @@ func completeRange(cluster base.ClusterID, d *base.RangeDescriptor) {
 	}
 }
 
-// decodeIdentity reads the node record, as it stands in the log store.
+// decodeIdentity decodes the node record from its value in the old log store.
 func decodeIdentity(value []byte) (*bootstrap.Identity, error) {
 	value, err := verifyChecksum(nodeKey, value)
 	if err != nil {
@@ -126,10 +129,10 @@ func decodeIdentity(value []byte) (*bootstrap.Identity, error) {
 		Known     []base.NodeDescriptor
 	}
 	if err := json.Unmarshal(value, &old); err != nil {
-		return nil, fault.Wrap(fault.Corrupt, err, "the node record does not parse")
+		return nil, fault.Wrap(fault.Corrupt, err, "cannot parse the node record")
 	}
 	if err := old.Bootstrap.Check(); err != nil {
-		return nil, fault.Wrap(fault.Corrupt, err, "the node record does not add up")
+		return nil, fault.Wrap(fault.Corrupt, err, "the node record is inconsistent")
 	}
 	cluster := old.Bootstrap.Cluster
 	for _, list := range [][]base.NodeDescriptor{old.Bootstrap.Nodes, old.Known} {
@@ -143,8 +146,8 @@ func decodeIdentity(value []byte) (*bootstrap.Identity, error) {
 	}, nil
 }
 
-// decodeState reads the state record of a range. Only the descriptor in it is encoded in another
-// way now.
+// decodeState decodes the state record of a range. Only its descriptor field differs from the
+// current encoding.
 func decodeState(value []byte, cluster base.ClusterID) (*command.State, error) {
 	const format, tagDescriptor = 1, 1
 	r := codec.NewReader(value)
@@ -189,18 +192,18 @@ func decodeDescriptor(value []byte) (*base.RangeDescriptor, error) {
 	return d, r.End("a range descriptor")
 }
 
-// decodeRecord reads a version of a key in the system keyspace, and returns the same version with
-// today's encoding of the record.
+// decodeRecord converts one MVCC version of a key in the system keyspace. It keeps the version
+// header and re-encodes the catalogue record in the current format.
 func decodeRecord(key, version []byte, cluster base.ClusterID) ([]byte, error) {
 	const tombstone = 1
 	r := codec.NewReader(version)
 	if r.Byte() == tombstone {
 		return version, nil
 	}
-	r.Uvarint() // age
-	r.Uvarint() // number of versions
+	r.Uvarint() // skip the key's age
+	r.Uvarint() // skip the version count
 	if r.Failed() {
-		return nil, fault.New(fault.Corrupt, "a version of %q does not parse", key)
+		return nil, fault.New(fault.Corrupt, "cannot parse a version of key %q", key)
 	}
 	head, value := version[:len(version)-r.Len()], version[len(version)-r.Len():]
 	table, _, _ := strings.Cut(string(key), "/")
@@ -220,12 +223,13 @@ func decodeRecord(key, version []byte, cluster base.ClusterID) ([]byte, error) {
 	case "keyspace", "topic", "group":
 		record, err = decodePolicy(table, value)
 	default:
-		err = fault.New(fault.Corrupt, "the catalogue has a record at %q", key)
+		err = fault.New(fault.Corrupt, "the catalogue has an unexpected record at key %q", key)
 	}
 	return slices.Concat(head, record), err
 }
 
-// recode reads a record with the fields that it has today, adds those that are new, and encodes it.
+// recode decodes a JSON record into its current type, calls complete to fill in the fields that
+// format 1 lacks, and returns the current encoding.
 func recode[T any](value []byte, table *catalogue.Table[T], complete func(*T)) ([]byte, error) {
 	record, err := decodeJSON[T](value)
 	complete(&record)
@@ -234,12 +238,12 @@ func recode[T any](value []byte, table *catalogue.Table[T], complete func(*T)) (
 
 func decodeJSON[T any](value []byte) (record T, err error) {
 	if err := json.Unmarshal(value, &record); err != nil {
-		return record, fault.Wrap(fault.Corrupt, err, "a record of the catalogue does not parse")
+		return record, fault.Wrap(fault.Corrupt, err, "cannot parse a catalogue record")
 	}
 	return record, nil
 }
 
-// decodePolicy reads a keyspace, a topic or a group, and encodes it as today.
+// decodePolicy converts the record of a keyspace, topic or consumer group to the current encoding.
 func decodePolicy(table string, value []byte) ([]byte, error) {
 	old, err := decodeJSON[struct {
 		ID         uint64
@@ -265,7 +269,7 @@ func decodePolicy(table string, value []byte) ([]byte, error) {
 			Protocol:   base.ProtocolRaft,
 		}
 		t.Limit(base.TopicPolicy{DedupWindowMS: base.WhilePending, RetentionMS: old.Retention})
-		t.Known = catalogue.LimitsUnknown // the first publish tells the topic's ranges
+		t.Known = catalogue.LimitsUnknown // the first publish sends the limits to the topic's ranges
 		return catalogue.TopicTable.Encode(&t), err
 	}
 	return catalogue.GroupTable.Encode(&catalogue.Group{
@@ -278,24 +282,25 @@ func decodePolicy(table string, value []byte) ([]byte, error) {
 	}), err
 }
 
-// decodeNextSequence reads the record of a partition, as far as it cannot be counted.
+// decodeNextSequence returns the next sequence number from a partition's record. The record's other
+// fields are counts, which the conversion recomputes.
 func decodeNextSequence(value []byte) (uint64, error) {
 	r := codec.NewReader(value)
 	r.Format(1, "a partition's record")
 	next := r.Uvarint()
-	r.Uvarint() // events
-	r.Uvarint() // their bytes
+	r.Uvarint() // skip the event count
+	r.Uvarint() // skip the total event size
 	return next, r.End("a partition's record")
 }
 
 func decodeEvent(suffix, value []byte) (timeline.Event, error) {
 	at, _, err := keys.DecodePosition(suffix)
 	if err != nil {
-		return timeline.Event{}, fault.Wrap(fault.Corrupt, err, "an event has no position")
+		return timeline.Event{}, fault.Wrap(fault.Corrupt, err, "cannot decode the position of an event")
 	}
 	r := codec.NewReader(value)
 	r.Format(1, "an event")
-	r.Take(2) // flags and moves, which did not exist yet
+	r.Take(2) // skip the flags and the move count, which format 1 did not use
 	e := timeline.Event{Position: at, Handle: at}
 	if revision := r.Take(8); revision != nil {
 		e.Revision = base.Timestamp(binary.BigEndian.Uint64(revision))
@@ -308,7 +313,7 @@ func decodeEvent(suffix, value []byte) (timeline.Event, error) {
 func decodeGroup(suffix, value []byte) (timeline.Group, error) {
 	id, _, err := keys.DecodeOrdered(suffix)
 	if err != nil {
-		return timeline.Group{}, fault.Wrap(fault.Corrupt, err, "a group has no id")
+		return timeline.Group{}, fault.Wrap(fault.Corrupt, err, "cannot decode the ID of a consumer group")
 	}
 	r := codec.NewReader(value)
 	r.Format(1, "a group's record")
@@ -322,9 +327,9 @@ func decodeGroup(suffix, value []byte) (timeline.Group, error) {
 		g.Cursor, _, err = keys.DecodePosition(cursor)
 	}
 	g.Acked = r.Uint32()
-	r.Bytes() // the policy, which did not exist yet
+	r.Bytes() // skip the policy, which format 1 did not use
 	if err != nil {
-		return g, fault.Wrap(fault.Corrupt, err, "a group's record does not parse")
+		return g, fault.Wrap(fault.Corrupt, err, "cannot parse the record of a consumer group")
 	}
 	return g, r.End("a group's record")
 }

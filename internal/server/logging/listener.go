@@ -10,12 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 )
 
-// Listener returns functions that write a line for each event that a person should know of. Events
-// that may come in crowds get a line only now and then.
+// Listener returns callbacks that log the node events that matter to an operator. Events that can
+// occur in bursts are rate-limited.
 func Listener(log *slog.Logger) observe.Listener {
 	cuts := rateLimited(3, time.Second)
 	rejections := rateLimited(0, 10*time.Second)
-	flushes, full := rateLimited(0, 10*time.Second), rateLimited(0, 10*time.Second) // a store tries again for as long as it takes
+	// A store retries a failed operation indefinitely, so these events repeat until the cause is
+	// fixed.
+	flushes, full := rateLimited(0, 10*time.Second), rateLimited(0, 10*time.Second)
 	peers := rateLimited(10, time.Second)
 	return observe.Listener{
 		LeadershipWon: func(l observe.Leadership) { log.Info("leads range", "range", l.Range, "term", l.Term) },
@@ -30,7 +32,7 @@ func Listener(log *slog.Logger) observe.Listener {
 		},
 		SnapshotSent: func(s observe.Snapshot) {
 			if s.Err != nil {
-				log.Warn("a snapshot was not sent", "range", s.Range, "to", s.To, "err", s.Err)
+				log.Warn("failed to send a snapshot", "range", s.Range, "to", s.To, "err", s.Err)
 				return
 			}
 			log.Info("sent a snapshot", "range", s.Range, "to", s.To, "index", s.Index)
@@ -39,11 +41,12 @@ func Listener(log *slog.Logger) observe.Listener {
 			log.Info("installed a snapshot", "range", s.Range, "index", s.Index)
 		},
 		DiskScarce: func(s observe.Space) {
-			log.Warn("space on the disk", "scarce", s.Scarce, "free_bytes", s.Free, "reserve_bytes", s.Reserve)
+			log.Warn("low disk space status changed", "scarce", s.Scarce, "free_bytes", s.Free, "reserve_bytes",
+				s.Reserve)
 		},
 		DiskFull: func(store string) {
 			full(store, func() {
-				log.Error("the disk is full: free space on it", "store", store)
+				log.Error("the disk is full; free some space", "store", store)
 			})
 		},
 		DiskSlow: func(s observe.SlowOperation) {
@@ -51,12 +54,12 @@ func Listener(log *slog.Logger) observe.Listener {
 		},
 		FlushFailed: func(e observe.StoreError) {
 			flushes(e.Store, func() {
-				log.Error("a flush or compaction failed; it is tried again", "store", e.Store, "err", e.Err)
+				log.Error("a flush or compaction failed; it will be retried", "store", e.Store, "err", e.Err)
 			})
 		},
 		ConnectionRejected: func(c observe.Connections) {
 			rejections(c.Port, func() {
-				log.Warn("connections were closed: they sent nothing, or there were too many",
+				log.Warn("closed connections that were idle or exceeded the connection limit",
 					"port", c.Port, "silent", c.Idle, "refused", c.Rejected, "open", c.Open, "limit", c.Limit)
 			})
 		},
@@ -67,13 +70,14 @@ func Listener(log *slog.Logger) observe.Listener {
 		},
 		PeerRejected: func(c observe.PeerConnection) {
 			peers("refused", func() {
-				log.Warn("refused a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class,
+				log.Warn("rejected a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class,
 					"error", c.Err)
 			})
 		},
 		PeerBroken: func(c observe.PeerConnection) {
 			peers("broken", func() {
-				log.Error("broke a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class,
+				log.Error("closed a peer's connection after an error", "address", c.Address, "node", c.Node,
+					"class", c.Class,
 					"error", c.Err)
 			})
 		},
@@ -81,7 +85,7 @@ func Listener(log *slog.Logger) observe.Listener {
 	}
 }
 
-// oracleFields returns the fields that are set, as the kind of the event says.
+// oracleFields returns the log attributes for those fields of e that are set.
 func oracleFields(e observe.OracleEvent) (fields []any) {
 	if e.Node != 0 {
 		fields = append(fields, "node", e.Node)
@@ -95,8 +99,8 @@ func oracleFields(e observe.OracleEvent) (fields []any) {
 	return fields
 }
 
-// rateLimited returns a function that calls f unless it did so too lately for the same thing. The first
-// calls for a thing are free.
+// rateLimited returns a function that calls f at most once per interval for each key. The initial
+// calls for a key, up to the number given by first, are exempt from the limit.
 func rateLimited(first int, interval time.Duration) func(key string, f func()) {
 	var mu sync.Mutex
 	limits := make(map[string]*rate.Sometimes)

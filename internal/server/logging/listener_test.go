@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 )
 
-// A crowd of connections gets one line for each port, so that it cannot fill the log.
+// A burst of rejected connections produces one line per port, so that it cannot flood the log.
 func TestRejectedConnectionsLogOneLinePerPort(t *testing.T) {
 	var b bytes.Buffer
 	l := observe.Join(Listener(slog.New(slog.NewTextHandler(&b, nil))))

@@ -1,5 +1,5 @@
-// Package logging writes the log without ever blocking the code that logs. If nobody reads the
-// log, it drops lines and counts them.
+// Package logging writes the log without ever blocking the code that logs. If the output cannot
+// keep up, it drops lines and counts them.
 package logging
 
 import (
@@ -10,35 +10,35 @@ import (
 	"time"
 )
 
-// maxBufferedBytes limits the lines that wait to be written. The lines that are being written can
-// take as much again.
+// maxBufferedBytes limits the total size of the lines that are waiting to be written. The batch
+// that is currently being written can take the same amount again.
 const maxBufferedBytes = 1 << 20
 
-// Writer accepts lines without blocking. One goroutine writes them. It is safe for concurrent
-// use.
+// Writer is an asynchronous, non-blocking log writer. It buffers lines, and a background goroutine
+// writes them to the output. It is safe for concurrent use.
 type Writer struct {
 	out     io.Writer
 	dropped atomic.Uint64
-	wake    chan struct{} // has a token if lines wait or closed is set
+	wake    chan struct{} // signalled when lines are buffered or closed is set
 	ended   chan struct{}
 
 	mu        sync.Mutex
-	lines     []byte // complete lines that wait
-	lost      uint64 // number of dropped lines that the log does not mention yet
+	lines     []byte // complete lines waiting to be written
+	lost      uint64 // dropped lines not yet reported to onDropped
 	onDropped func(lost uint64)
 	closed    bool
-	stopped   bool // the goroutine accepts no more lines
+	stopped   bool // the goroutine has exited, so further lines are dropped
 }
 
-// New returns a Writer that writes to out. Close it.
+// New returns a Writer that writes to out. The caller must close it.
 func New(out io.Writer) *Writer {
 	w := &Writer{out: out, wake: make(chan struct{}, 1), ended: make(chan struct{})}
 	go w.run()
 	return w
 }
 
-// Tell sets a function that the Writer's goroutine calls when it can write again after it
-// dropped lines. f may log.
+// Tell sets a callback that reports dropped lines. The Writer's goroutine calls f with their number
+// once it can write again. f may log.
 func (w *Writer) Tell(f func(lost uint64)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -48,8 +48,8 @@ func (w *Writer) Tell(f func(lost uint64)) {
 // Dropped returns the number of dropped lines.
 func (w *Writer) Dropped() uint64 { return w.dropped.Load() }
 
-// Write implements io.Writer. p must consist of complete lines. Write keeps all of p or drops
-// it.
+// Write implements io.Writer. p must consist of complete lines. Write either buffers all of p or
+// drops all of it.
 func (w *Writer) Write(p []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -62,7 +62,7 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Close waits until all lines are written, but not longer than patience.
+// Close waits until all lines are written, or until the timeout expires.
 func (w *Writer) Close(timeout time.Duration) {
 	w.mu.Lock()
 	w.closed = true
@@ -81,7 +81,7 @@ func (w *Writer) notify() {
 	}
 }
 
-// drop counts lines that will not be written. mu is held.
+// drop counts lines that will not be written. The caller must hold mu.
 func (w *Writer) drop(lines []byte) {
 	n := uint64(max(1, bytes.Count(lines, []byte{'\n'})))
 	w.lost += n
@@ -91,7 +91,7 @@ func (w *Writer) drop(lines []byte) {
 func (w *Writer) run() {
 	defer close(w.ended)
 	var batch []byte
-	lastWriteOK := false // the last write succeeded
+	lastWriteOK := false
 	for range w.wake {
 		for {
 			var lost uint64
@@ -108,7 +108,7 @@ func (w *Writer) run() {
 				return
 			}
 			if lost > 0 {
-				onDropped(lost) // there is room, because no lines wait
+				onDropped(lost) // the buffer was just emptied, so the callback's own log line fits
 			}
 			if len(batch) > 0 {
 				lastWriteOK = w.write(batch)
@@ -119,7 +119,8 @@ func (w *Writer) run() {
 	}
 }
 
-// write writes lines. If that fails, for example because nobody reads any more, it drops them.
+// write writes lines to the output and reports whether it succeeded. If it fails, for example
+// because the reader has closed the pipe, the unwritten lines are dropped.
 func (w *Writer) write(lines []byte) bool {
 	n, err := w.out.Write(lines)
 	if err != nil {

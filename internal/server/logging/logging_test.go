@@ -67,8 +67,8 @@ func TestEveryLineIsWritten(t *testing.T) {
 	}
 }
 
-// A reader that stops delays nobody. When it continues, it gets the lines that were kept, and
-// then the number of those that were not.
+// A stalled reader does not block the code that logs. When it resumes, it gets the buffered lines,
+// followed by the number of dropped ones.
 func TestStuckReaderDropsLinesWithoutBlocking(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var r reader
@@ -119,7 +119,7 @@ func TestCloseWaitsUntilTimeout(t *testing.T) {
 	})
 }
 
-// If the reader is gone, lines are dropped and counted until there is another one.
+// If the reader has gone, lines are dropped and counted until a new reader appears.
 func TestFailedWritesAreCountedAsDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := reader{err: errors.New("broken pipe")}
