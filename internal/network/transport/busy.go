@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// busyWatch gives a peer that takes no data as much time as Options.Stall says, while its kernel
+// zeroWindowWatch gives a peer that takes no data as much time as Options.Stall says, while its kernel
 // still answers. For Linux such a peer is as deaf as one that acknowledges nothing, so the watch
 // changes the time after which the kernel breaks the connection.
-type busyWatch struct {
+type zeroWindowWatch struct {
 	conn  *net.TCPConn
 	stall time.Duration
 
@@ -17,21 +17,21 @@ type busyWatch struct {
 	timer *time.Timer // nil once the watch has ended
 }
 
-// watchBusy starts a watch over a connection on which keepAlive was called. The caller must call
+// watchZeroWindow starts a watch over a connection on which keepAlive was called. The caller must call
 // the function that it returns.
-func watchBusy(conn net.Conn, stall time.Duration) (stop func()) {
+func watchZeroWindow(conn net.Conn, stall time.Duration) (stop func()) {
 	c := tcpOf(conn)
 	if c == nil {
 		return func() {}
 	}
-	w := &busyWatch{conn: c, stall: max(stall, deafTimeout)}
+	w := &zeroWindowWatch{conn: c, stall: max(stall, ackTimeout)}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.timer = time.AfterFunc(deafTimeout/4, w.look)
+	w.timer = time.AfterFunc(ackTimeout/4, w.poll)
 	return w.stop
 }
 
-func (w *busyWatch) look() {
+func (w *zeroWindowWatch) poll() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.timer == nil {
@@ -41,13 +41,13 @@ func (w *busyWatch) look() {
 		if busy(fd) {
 			breakStalled(fd, w.stall)
 		} else {
-			breakStalled(fd, deafTimeout)
+			breakStalled(fd, ackTimeout)
 		}
 	})
-	w.timer.Reset(deafTimeout / 4)
+	w.timer.Reset(ackTimeout / 4)
 }
 
-func (w *busyWatch) stop() {
+func (w *zeroWindowWatch) stop() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.timer.Stop()

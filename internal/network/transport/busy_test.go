@@ -10,7 +10,7 @@ import (
 )
 
 // A peer whose machine answers has as long as Stall says to take a frame.
-func TestABusyPeerKeepsItsLink(t *testing.T) {
+func TestLinkSurvivesPeerWithZeroWindow(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -52,6 +52,6 @@ func TestABusyPeerKeepsItsLink(t *testing.T) {
 	select {
 	case err := <-broke:
 		t.Errorf("the link broke after %v: %v", time.Since(began), err)
-	case <-time.After(3 * deafTimeout / 2):
+	case <-time.After(3 * ackTimeout / 2):
 	}
 }

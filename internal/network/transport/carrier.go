@@ -21,20 +21,20 @@ const (
 
 // Check returns an Invalid error if there is no such carrier.
 func (c Carrier) Check() error {
-	if greeters[c] == nil {
+	if handshakers[c] == nil {
 		return fault.New(fault.Invalid, "there is no peer transport %q", string(c)).WithRemedy("use tcp, grpc or http")
 	}
 	return nil
 }
 
-// greeter sends our handshake on a new connection, whose deadline is set, to a peer at addr. It
+// handshaker sends our handshake on a new connection, whose deadline is set, to a peer at addr. It
 // returns the peer's answer and a stream that carries the bytes of frames. Reading from the
 // stream returns when it ends. Closing it closes the connection too.
-type greeter func(conn net.Conn, addr string, ours handshake) (stream io.ReadWriteCloser, theirs handshake, err error)
+type handshaker func(conn net.Conn, addr string, ours handshake) (stream io.ReadWriteCloser, theirs handshake, err error)
 
-var greeters = map[Carrier]greeter{TCP: greetTCP, GRPC: greetGRPC, HTTP: greetHTTP}
+var handshakers = map[Carrier]handshaker{TCP: handshakeTCP, GRPC: handshakeGRPC, HTTP: handshakeHTTP}
 
-func greetTCP(conn net.Conn, _ string, ours handshake) (io.ReadWriteCloser, handshake, error) {
+func handshakeTCP(conn net.Conn, _ string, ours handshake) (io.ReadWriteCloser, handshake, error) {
 	if _, err := conn.Write(ours.append([]byte(Preface))); err != nil {
 		return nil, handshake{}, err
 	}
@@ -42,16 +42,16 @@ func greetTCP(conn net.Conn, _ string, ours handshake) (io.ReadWriteCloser, hand
 	return conn, theirs, err
 }
 
-// hearTCP reads and answers the handshake of a peer that uses TCP.
-func (t *Links) hearTCP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
+// acceptTCP reads and answers the handshake of a peer that uses TCP.
+func (t *Links) acceptTCP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
 	h, err := readHandshake(conn)
 	if fault.KindOf(err) == fault.Corrupt {
 		return h, nil, err
 	}
 	if err != nil {
-		return h, nil, silent(err)
+		return h, nil, noHandshakeError(err)
 	}
-	answer, refusal := t.admit(&h, in)
-	_, err = conn.Write(answer.append(nil))
-	return h, conn, errors.Join(refusal, err)
+	response, rejection := t.admit(&h, in)
+	_, err = conn.Write(response.append(nil))
+	return h, conn, errors.Join(rejection, err)
 }

@@ -37,7 +37,7 @@ func keepAlive(conn net.Conn) {
 	_ = c.SetKeepAliveConfig(net.KeepAliveConfig{
 		Enable: true, Idle: 10 * time.Second, Interval: 2 * time.Second, Count: 3,
 	})
-	control(c, func(fd uintptr) { breakStalled(fd, deafTimeout) })
+	control(c, func(fd uintptr) { breakStalled(fd, ackTimeout) })
 }
 
 // control calls f with the file descriptor of a socket that is open.

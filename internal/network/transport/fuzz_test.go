@@ -95,7 +95,7 @@ func FuzzRequest(f *testing.F) {
 	}
 	var in inbound
 	f.Fuzz(func(t *testing.T, b []byte) {
-		h, frames, err := g.hearHTTP(said{Reader: bytes.NewReader(b)}, &in)
+		h, frames, err := g.acceptHTTP(said{Reader: bytes.NewReader(b)}, &in)
 		if err != nil {
 			return
 		}

@@ -47,16 +47,16 @@ func (s *grpcStream) Write(b []byte) (int, error) {
 
 // Read implements io.Reader. The stream ends with an error, because it has no answer.
 func (s *grpcStream) Read([]byte) (int, error) {
-	return 0, plain(s.RecvMsg(&wrapperspb.BytesValue{}))
+	return 0, withoutStatusCode(s.RecvMsg(&wrapperspb.BytesValue{}))
 }
 
-// plain returns an error with the message of err alone, without gRPC's code.
-func plain(err error) error { return errors.New(status.Convert(err).Message()) }
+// withoutStatusCode returns an error with the message of err alone, without gRPC's code.
+func withoutStatusCode(err error) error { return errors.New(status.Convert(err).Message()) }
 
 // Close implements io.Closer.
 func (s *grpcStream) Close() error { return s.client.Close() }
 
-func greetGRPC(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, handshake, error) {
+func handshakeGRPC(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, handshake, error) {
 	conns := make(chan net.Conn, 1)
 	conns <- conn
 	client, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -84,11 +84,11 @@ func openGRPC(client *grpc.ClientConn, ours handshake) (handshake, grpc.ClientSt
 	stream, err := client.NewStream(ctx, &grpc.StreamDesc{StreamName: grpcMethod, ClientStreams: true},
 		"/"+grpcService+"/"+grpcMethod)
 	if err != nil {
-		return handshake{}, nil, plain(err)
+		return handshake{}, nil, withoutStatusCode(err)
 	}
 	header, err := stream.Header()
 	if err != nil {
-		return handshake{}, nil, plain(err)
+		return handshake{}, nil, withoutStatusCode(err)
 	}
 	if len(header.Get(grpcPeer)) == 0 {
 		ended := stream.RecvMsg(&wrapperspb.BytesValue{})
@@ -96,7 +96,7 @@ func openGRPC(client *grpc.ClientConn, ours handshake) (handshake, grpc.ClientSt
 			return handshake{}, nil, fault.New(fault.Unavailable, "the node there accepts no messages over gRPC").
 				WithRemedy("wait until it belongs to the cluster; run the same release on all nodes")
 		}
-		return handshake{}, nil, plain(ended)
+		return handshake{}, nil, withoutStatusCode(ended)
 	}
 	theirs, err := readMetadata(header)
 	return theirs, stream, err
@@ -116,13 +116,13 @@ func (t *Links) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: grpcService,
 		HandlerType: (*any)(nil),
-		Streams:     []grpc.StreamDesc{{StreamName: grpcMethod, ClientStreams: true, Handler: t.hearGRPC}},
+		Streams:     []grpc.StreamDesc{{StreamName: grpcMethod, ClientStreams: true, Handler: t.acceptGRPC}},
 	}, t)
 }
 
-// hearGRPC serves the stream of a peer that uses gRPC. Only its return ends the stream, so another
+// acceptGRPC serves the stream of a peer that uses gRPC. Only its return ends the stream, so another
 // goroutine receives.
-func (t *Links) hearGRPC(_ any, stream grpc.ServerStream) error {
+func (t *Links) acceptGRPC(_ any, stream grpc.ServerStream) error {
 	ctx, end := context.WithCancel(stream.Context())
 	defer end()
 	in := &inbound{end: end, done: make(chan struct{})}
@@ -137,9 +137,9 @@ func (t *Links) hearGRPC(_ any, stream grpc.ServerStream) error {
 			if err != nil {
 				return h, nil, err
 			}
-			answer, refusal := t.admit(&h, in)
-			err = stream.SendHeader(metadata.Pairs(grpcPeer, string(answer.append(nil))))
-			return h, &values{stream: stream}, errors.Join(refusal, err)
+			response, rejection := t.admit(&h, in)
+			err = stream.SendHeader(metadata.Pairs(grpcPeer, string(response.append(nil))))
+			return h, &valueReader{stream: stream}, errors.Join(rejection, err)
 		})
 	}()
 	select {
@@ -150,14 +150,14 @@ func (t *Links) hearGRPC(_ any, stream grpc.ServerStream) error {
 	}
 }
 
-// values reads the bytes that the values of a stream carry.
-type values struct {
+// valueReader reads the bytes that the values of a stream carry.
+type valueReader struct {
 	stream grpc.ServerStream
 	rest   []byte
 }
 
 // Read implements io.Reader.
-func (v *values) Read(b []byte) (int, error) {
+func (v *valueReader) Read(b []byte) (int, error) {
 	for len(v.rest) == 0 {
 		var next wrapperspb.BytesValue
 		if err := v.stream.RecvMsg(&next); err != nil {

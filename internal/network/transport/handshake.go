@@ -20,12 +20,12 @@ const protocolVersion = 7
 // handshake is the first message in each direction. Its head has the same form in every version
 // and contains the version and the cluster.
 type handshake struct {
-	version byte
-	cluster base.ClusterID
-	class   Class
-	node    base.NodeDescriptor // of the sender
-	refusal fault.Kind          // in an answer: why the dialer is refused; 0 if it is not
-	why     string              // the reason as a sentence
+	version   byte
+	cluster   base.ClusterID
+	class     Class
+	node      base.NodeDescriptor // of the sender
+	rejection fault.Kind          // in an answer: why the dialer is refused; 0 if it is not
+	reason    string              // the reason as a sentence
 }
 
 const (
@@ -39,8 +39,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // the refusal and its sentence.
 func (h *handshake) append(b []byte) []byte {
 	start := len(b)
-	body := append(codec.AppendNode(nil, &h.node), byte(h.refusal))
-	body = codec.AppendBytes(body, h.why[:min(len(h.why), maxHandshake-binary.MaxVarintLen16-len(body))])
+	body := append(codec.AppendNode(nil, &h.node), byte(h.rejection))
+	body = codec.AppendBytes(body, h.reason[:min(len(h.reason), maxHandshake-binary.MaxVarintLen16-len(body))])
 	b = append(b, h.version)
 	b = append(b, h.cluster[:]...)
 	b = append(b, byte(h.class))
@@ -79,7 +79,7 @@ func readHandshake(r io.Reader) (handshake, error) {
 func (h *handshake) decodeBody(body []byte) error {
 	r := codec.NewReader(body)
 	r.Node(&h.node)
-	h.refusal, h.why = fault.Kind(r.Byte()), r.Text()
+	h.rejection, h.reason = fault.Kind(r.Byte()), r.Text()
 	return r.End("a peer's handshake")
 }
 

@@ -33,9 +33,9 @@ const (
 // httpStream carries frames to a peer as chunks.
 type httpStream struct {
 	net.Conn
-	buffer *bufio.Writer // collects the parts of a chunk
-	chunks io.Writer
-	answer io.Reader
+	buffer   *bufio.Writer // collects the parts of a chunk
+	chunks   io.Writer
+	response io.Reader
 }
 
 // Write implements io.Writer.
@@ -45,9 +45,9 @@ func (s *httpStream) Write(b []byte) (int, error) {
 }
 
 // Read implements io.Reader.
-func (s *httpStream) Read(b []byte) (int, error) { return s.answer.Read(b) }
+func (s *httpStream) Read(b []byte) (int, error) { return s.response.Read(b) }
 
-func greetHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, handshake, error) {
+func handshakeHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, handshake, error) {
 	_, err := fmt.Fprintf(conn, "%s %s%s HTTP/1.1\r\nHost: %s\r\n%s: %s\r\nContent-Type: application/octet-stream\r\n"+
 		"Transfer-Encoding: chunked\r\n\r\n",
 		httpPreface, httpPath, ours.class, addr, httpPeer, base64.StdEncoding.EncodeToString(ours.append(nil)))
@@ -55,26 +55,26 @@ func greetHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, 
 		return nil, handshake{}, err
 	}
 	r := bufio.NewReader(io.LimitReader(conn, maxHead)) // nothing is expected after the head
-	answer, err := http.ReadResponse(r, &http.Request{Method: http.MethodPost})
+	response, err := http.ReadResponse(r, &http.Request{Method: http.MethodPost})
 	if err != nil {
 		return nil, handshake{}, fault.Wrap(fault.Unavailable, err, "%s did not answer a request over HTTP", addr).
 			WithRemedy("a proxy on the way must pass a request on before it ends; the node there must know " +
 				"--peer-transport http")
 	}
-	theirs, err := readHeader(answer.Header)
+	theirs, err := readHeader(response.Header)
 	if err != nil {
-		return nil, handshake{}, notANode(addr, answer)
+		return nil, handshake{}, notANode(addr, response)
 	}
 	w := bufio.NewWriterSize(conn, readBuffer)
-	return &httpStream{Conn: conn, buffer: w, chunks: httputil.NewChunkedWriter(w), answer: answer.Body}, theirs, nil
+	return &httpStream{Conn: conn, buffer: w, chunks: httputil.NewChunkedWriter(w), response: response.Body}, theirs, nil
 }
 
 // notANode describes an answer that does not come from a node, but from a proxy, for example.
-func notANode(addr string, answer *http.Response) error {
-	page, _ := io.ReadAll(io.LimitReader(answer.Body, 200))
+func notANode(addr string, response *http.Response) error {
+	page, _ := io.ReadAll(io.LimitReader(response.Body, 200))
 	text := strings.Join(strings.Fields(string(page)), " ")
 	return fault.New(fault.Unavailable, "%s answers with HTTP status %s, and not like a node: %q",
-		addr, answer.Status, text).
+		addr, response.Status, text).
 		WithRemedy("check the proxies on the way to the node, and that it runs the same release")
 }
 
@@ -87,8 +87,8 @@ func readHeader(header http.Header) (handshake, error) {
 	return readHandshake(bytes.NewReader(b))
 }
 
-// hearHTTP reads and answers the request of a peer that uses HTTP.
-func (t *Links) hearHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
+// acceptHTTP reads and answers the request of a peer that uses HTTP.
+func (t *Links) acceptHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
 	head := &io.LimitedReader{R: io.MultiReader(strings.NewReader(httpPreface), conn), N: maxHead}
 	request, err := http.ReadRequest(bufio.NewReader(head))
 	if err != nil {
@@ -101,17 +101,17 @@ func (t *Links) hearHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, erro
 	}
 	if err != nil {
 		return h, nil, errors.Join(err,
-			answerHTTP(conn, http.StatusBadRequest, nil, "This port is for other nodes of the cluster."))
+			respondHTTP(conn, http.StatusBadRequest, nil, "This port is for other nodes of the cluster."))
 	}
-	answer, refusal := t.admit(&h, in)
-	if refusal != nil {
-		return h, nil, errors.Join(refusal, answerHTTP(conn, http.StatusForbidden, &answer, answer.why))
+	response, rejection := t.admit(&h, in)
+	if rejection != nil {
+		return h, nil, errors.Join(rejection, respondHTTP(conn, http.StatusForbidden, &response, response.reason))
 	}
-	return h, request.Body, answerHTTP(conn, http.StatusOK, &answer, "")
+	return h, request.Body, respondHTTP(conn, http.StatusOK, &response, "")
 }
 
-// answerHTTP writes the answer to a peer's request. If the text is empty, the answer stays open.
-func answerHTTP(conn net.Conn, status int, ours *handshake, text string) error {
+// respondHTTP writes the answer to a peer's request. If the text is empty, the answer stays open.
+func respondHTTP(conn net.Conn, status int, ours *handshake, text string) error {
 	var b bytes.Buffer
 	fmt.Fprintf(&b, "HTTP/1.1 %d %s\r\n", status, http.StatusText(status))
 	if ours != nil {

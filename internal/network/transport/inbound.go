@@ -16,12 +16,12 @@ import (
 
 // inbound is a stream of frames from a peer.
 type inbound struct {
-	address string        // the peer's, for the log
-	end     func()        // ends the stream; several goroutines may call it, more than once
-	done    chan struct{} // closed when the handler gets no more messages of this stream
-	process base.Incarnation
-	heard   atomic.Int64 // when the last data arrived, in ms since 1970
-	before  *inbound     // the stream of the same peer and class that this one replaces, until it has ended
+	address        string        // the peer's, for the log
+	end            func()        // ends the stream; several goroutines may call it, more than once
+	done           chan struct{} // closed when the handler gets no more messages of this stream
+	process        base.Incarnation
+	lastReceivedMS atomic.Int64 // when the last data arrived, in ms since 1970
+	previous       *inbound     // the stream of the same peer and class that this one replaces, until it has ended
 }
 
 // Begins says whether a connection that begins with these bytes is one for Serve. first has as
@@ -36,13 +36,13 @@ func (t *Links) Serve(conn net.Conn) {
 		_ = conn.SetDeadline(time.Now().Add(dialTimeout)) // if this fails, so does the next read
 		var first [len(Preface)]byte
 		if _, err := io.ReadFull(conn, first[:]); err != nil {
-			return handshake{}, nil, silent(err)
+			return handshake{}, nil, noHandshakeError(err)
 		}
-		hear := t.hearTCP
+		accept := t.acceptTCP
 		if string(first[:]) == httpPreface {
-			hear = t.hearHTTP
+			accept = t.acceptHTTP
 		}
-		h, frames, err := hear(conn, in)
+		h, frames, err := accept(conn, in)
 		if err != nil {
 			return h, nil, err
 		}
@@ -51,13 +51,13 @@ func (t *Links) Serve(conn net.Conn) {
 	})
 }
 
-func silent(err error) error {
+func noHandshakeError(err error) error {
 	return fault.Wrap(fault.Deadline, err, "the peer sent no handshake within %v", dialTimeout)
 }
 
 // serve passes the messages of a stream to the handler until the stream ends. greet exchanges
 // handshakes, and returns that of the peer and the peer's frames.
-func (t *Links) serve(in *inbound, greet func() (handshake, io.Reader, error)) error {
+func (t *Links) serve(in *inbound, shakeHands func() (handshake, io.Reader, error)) error {
 	t.mu.Lock()
 	if t.closed {
 		t.mu.Unlock()
@@ -73,12 +73,12 @@ func (t *Links) serve(in *inbound, greet func() (handshake, io.Reader, error)) e
 		t.wg.Done()
 	}()
 	defer close(in.done)
-	h, frames, err := greet()
-	defer t.leave(linkKey{h.node.Node, h.class}, in)
-	if in.before != nil {
-		in.before.end()
-		<-in.before.done
-		in.before = nil
+	h, frames, err := shakeHands()
+	defer t.removeInbound(linkKey{h.node.Node, h.class}, in)
+	if in.previous != nil {
+		in.previous.end()
+		<-in.previous.done
+		in.previous = nil
 	}
 	if err != nil {
 		t.opts.Observe.PeerRejected(in.ended(&h, err))
@@ -99,27 +99,27 @@ func (in *inbound) ended(h *handshake, err error) observe.PeerConnection {
 // admit decides whether this node accepts a peer's messages. The answer goes to the peer in
 // either case, so that the peer can report the reason. The peer sends nothing before it has the
 // answer, so its streams replace each other in the order in which it began them.
-func (t *Links) admit(h *handshake, in *inbound) (answer handshake, refusal error) {
-	refusal = h.check(t.opts.Cluster)
-	if refusal == nil {
-		refusal = t.opts.Meet(h.node, t.elsewhere(&h.node))
+func (t *Links) admit(h *handshake, in *inbound) (response handshake, rejection error) {
+	rejection = h.check(t.opts.Cluster)
+	if rejection == nil {
+		rejection = t.opts.Meet(h.node, t.otherProcessActive(&h.node))
 	}
-	answer = t.introduction(h.class)
-	if refusal != nil {
-		answer.refusal, answer.why = fault.KindOf(refusal), refusal.Error()
-		return answer, refusal
+	response = t.ownHandshake(h.class)
+	if rejection != nil {
+		response.rejection, response.reason = fault.KindOf(rejection), rejection.Error()
+		return response, rejection
 	}
 	in.process = h.node.Incarnation
-	in.heard.Store(time.Now().UnixMilli())
+	in.lastReceivedMS.Store(time.Now().UnixMilli())
 	key := linkKey{h.node.Node, h.class}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	in.before, t.inbound[key] = t.inbound[key], in
-	return answer, nil
+	in.previous, t.inbound[key] = t.inbound[key], in
+	return response, nil
 }
 
-// leave forgets a stream, unless another one has replaced it.
-func (t *Links) leave(key linkKey, in *inbound) {
+// removeInbound forgets a stream, unless another one has replaced it.
+func (t *Links) removeInbound(key linkKey, in *inbound) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.inbound[key] == in {
@@ -127,20 +127,20 @@ func (t *Links) leave(key linkKey, in *inbound) {
 	}
 }
 
-// introduction returns the handshake of this node.
-func (t *Links) introduction(class Class) handshake {
+// ownHandshake returns the handshake of this node.
+func (t *Links) ownHandshake(class Class) handshake {
 	return handshake{version: protocolVersion, cluster: t.opts.Cluster, class: class, node: t.opts.Self}
 }
 
-// elsewhere says whether another process of the peer's node is connected and has sent something
+// otherProcessActive says whether another process of the peer's node is connected and has sent something
 // recently.
-func (t *Links) elsewhere(peer *base.NodeDescriptor) bool {
-	lately := time.Now().Add(-heardLately).UnixMilli()
+func (t *Links) otherProcessActive(peer *base.NodeDescriptor) bool {
+	since := time.Now().Add(-activeWindow).UnixMilli()
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for class := range classes {
 		in := t.inbound[linkKey{peer.Node, class}]
-		if in != nil && in.process != peer.Incarnation && in.heard.Load() >= lately {
+		if in != nil && in.process != peer.Incarnation && in.lastReceivedMS.Load() >= since {
 			return true
 		}
 	}
@@ -162,7 +162,7 @@ func (t *Links) receive(h *handshake, in *inbound, frames io.Reader) error {
 		if t.ctx.Err() != nil {
 			return t.ctx.Err()
 		}
-		in.heard.Store(time.Now().UnixMilli())
+		in.lastReceivedMS.Store(time.Now().UnixMilli())
 		t.opts.Listener.Received(h.node.Node, h.class, len(msgs), len(frame))
 		t.opts.Handler.Receive(h.node.Node, msgs)
 	}

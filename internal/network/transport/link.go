@@ -49,19 +49,19 @@ func (l *link) run() {
 	for failures := 0; ; {
 		addr, ok := l.t.opts.Resolve(l.key.node)
 		if !ok {
-			l.t.forget(l)
+			l.t.removeLink(l)
 			return
 		}
 		l.queue.open()
-		stood, err := l.session(addr)
+		uptime, err := l.session(addr)
 		if l.t.ctx.Err() != nil {
 			return
 		}
-		if stood == 0 {
+		if uptime == 0 {
 			l.drop()
 			l.t.opts.Listener.Unreachable(l.key.node, l.key.class, refused(err))
 		}
-		if stood > backoffMax {
+		if uptime > backoffMax {
 			failures = 0
 		}
 		level := slog.LevelDebug
@@ -98,7 +98,7 @@ func permanent(err error) bool {
 func (l *link) backoff(failures int, err error) time.Duration {
 	d := backoffMax
 	if permanent(err) {
-		d = backoffRefuse
+		d = backoffRejected
 	} else if failures < 6 {
 		d = min(d, backoffMin<<failures)
 	}
@@ -121,7 +121,7 @@ func (l *link) wait(d time.Duration) (kicked, ok bool) {
 
 // session dials and sends until the connection breaks. It returns how long the connection
 // lasted, or 0 if there was none.
-func (l *link) session(addr string) (stood time.Duration, err error) {
+func (l *link) session(addr string) (uptime time.Duration, err error) {
 	ctx, cancel := context.WithTimeout(l.t.ctx, dialTimeout)
 	defer cancel()
 	conn, err := l.t.opts.Dial(ctx, addr)
@@ -130,12 +130,12 @@ func (l *link) session(addr string) (stood time.Duration, err error) {
 	}
 	defer conn.Close() // the only possible error is that it is closed already
 	defer context.AfterFunc(l.t.ctx, func() { conn.Close() })()
-	stream, err := l.greet(conn, addr)
+	stream, err := l.shakeHands(conn, addr)
 	if err != nil {
 		return 0, err
 	}
 	keepAlive(conn)
-	defer watchBusy(conn, l.t.opts.Stall)()
+	defer watchZeroWindow(conn, l.t.opts.Stall)()
 	start := time.Now()
 	l.log.Info("connected to peer", "address", addr, "over", l.t.opts.Carrier)
 	l.t.opts.Listener.Connected(l.key.node, l.key.class)
@@ -146,18 +146,18 @@ func (l *link) session(addr string) (stood time.Duration, err error) {
 	return max(time.Since(start), 1), err
 }
 
-// greet exchanges handshakes on a new connection. It returns the stream that carries frames to
+// shakeHands exchanges handshakes on a new connection. It returns the stream that carries frames to
 // the peer, if both nodes accept each other.
-func (l *link) greet(conn net.Conn, addr string) (io.ReadWriteCloser, error) {
+func (l *link) shakeHands(conn net.Conn, addr string) (io.ReadWriteCloser, error) {
 	_ = conn.SetDeadline(time.Now().Add(dialTimeout)) // if this fails, so does the next write
-	stream, theirs, err := greeters[l.t.opts.Carrier](conn, addr, l.t.introduction(l.key.class))
+	stream, theirs, err := handshakers[l.t.opts.Carrier](conn, addr, l.t.ownHandshake(l.key.class))
 	if err != nil && fault.KindOf(err) == fault.Internal {
 		return nil, fault.Wrap(fault.Unavailable, err, "node %d did not answer the handshake", l.key.node)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if err = l.judge(&theirs); err == nil {
+	if err = l.checkPeer(&theirs); err == nil {
 		err = conn.SetDeadline(time.Time{})
 	}
 	if err != nil {
@@ -167,8 +167,8 @@ func (l *link) greet(conn net.Conn, addr string) (io.ReadWriteCloser, error) {
 	return stream, nil
 }
 
-// judge returns an error if the peer refuses this node, or this node the peer.
-func (l *link) judge(theirs *handshake) error {
+// checkPeer returns an error if the peer refuses this node, or this node the peer.
+func (l *link) checkPeer(theirs *handshake) error {
 	if err := theirs.check(l.t.opts.Cluster); err != nil {
 		return err
 	}
@@ -176,12 +176,12 @@ func (l *link) judge(theirs *handshake) error {
 		return fault.New(fault.Invalid, "node %d answers where node %d should be", theirs.node.Node, l.key.node).
 			WithRemedy("check the peer addresses of both nodes")
 	}
-	if theirs.refusal != 0 {
-		why := fault.New(theirs.refusal, "node %d refuses this node: %s", l.key.node, theirs.why)
-		l.t.opts.Listener.Refused(l.key.node, why)
-		return why
+	if theirs.rejection != 0 {
+		err := fault.New(theirs.rejection, "node %d refuses this node: %s", l.key.node, theirs.reason)
+		l.t.opts.Listener.Refused(l.key.node, err)
+		return err
 	}
-	return l.t.opts.Meet(theirs.node, l.t.elsewhere(&theirs.node))
+	return l.t.opts.Meet(theirs.node, l.t.otherProcessActive(&theirs.node))
 }
 
 // pump sends queued messages until the stream ends or the transport closes. It returns why the
@@ -220,7 +220,7 @@ func linkError(err error) error {
 
 // send sends one frame of queued messages, if there are any.
 func (l *link) send(stream io.Writer) error {
-	l.batch, _ = l.queue.take(l.batch[:0], coalesce)
+	l.batch, _ = l.queue.take(l.batch[:0], targetFrameBytes)
 	if len(l.batch) == 0 {
 		return nil
 	}
@@ -236,7 +236,7 @@ func (l *link) send(stream io.Writer) error {
 		return err
 	}
 	l.t.opts.Listener.Sent(l.key.node, l.key.class, len(l.batch), len(l.buf))
-	if cap(l.buf) > 2*coalesce {
+	if cap(l.buf) > 2*targetFrameBytes {
 		l.buf = nil
 	}
 	return nil

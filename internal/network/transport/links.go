@@ -96,8 +96,8 @@ func (t *Links) link(key linkKey) *link {
 	return l
 }
 
-// forget ends a link to a node that is no longer known.
-func (t *Links) forget(l *link) {
+// removeLink ends a link to a node that is no longer known.
+func (t *Links) removeLink(l *link) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.links, l.key)

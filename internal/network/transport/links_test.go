@@ -55,8 +55,8 @@ func listen(t testing.TB, g *Links) (addr string) {
 
 // A node refuses peers that speak another version of the protocol, over each carrier, and they hear
 // why.
-func TestAnotherVersionIsRefused(t *testing.T) {
-	for carrier, greet := range greeters {
+func TestHandshakeRejectsOtherProtocolVersion(t *testing.T) {
+	for carrier, greet := range handshakers {
 		g, err := NewLinks(Options{
 			Self: base.NodeDescriptor{Node: 1}, Cluster: base.ClusterID{1}, Handler: &callLog{}, Carrier: carrier,
 			Resolve: func(base.NodeID) (string, bool) { return "", false },
@@ -75,8 +75,8 @@ func TestAnotherVersionIsRefused(t *testing.T) {
 			t.Fatal(carrier, err)
 		}
 		stream.Close()
-		if theirs.refusal != fault.Invalid ||
-			!strings.Contains(theirs.why, fmt.Sprint("speaks peer protocol ", protocolVersion+1)) {
+		if theirs.rejection != fault.Invalid ||
+			!strings.Contains(theirs.reason, fmt.Sprint("speaks peer protocol ", protocolVersion+1)) {
 			t.Errorf("over %s, the node answers %+v", carrier, theirs)
 		}
 	}
@@ -97,7 +97,7 @@ func (h held) Write(b []byte) (int, error) {
 
 // A peer has connected again, but the goroutine of its first connection was held up after it had
 // answered the handshake. What the peer sent first does not arrive after what it sent later.
-func TestAnOldConnectionStaysOld(t *testing.T) {
+func TestOldConnectionDoesNotOvertakeNewOne(t *testing.T) {
 	var got callLog
 	g, err := NewLinks(Options{
 		Self: base.NodeDescriptor{Node: 1}, Cluster: base.ClusterID{1}, Handler: &got,
@@ -113,7 +113,7 @@ func TestAnOldConnectionStaysOld(t *testing.T) {
 	connect := func(id uint64, until chan struct{}) (sent <-chan struct{}) {
 		ours, theirs := net.Pipe()
 		serving.Go(func() { g.Serve(held{theirs, until}) })
-		_, _, err := greetTCP(ours, "",
+		_, _, err := handshakeTCP(ours, "",
 			handshake{version: protocolVersion, cluster: base.ClusterID{1}, node: base.NodeDescriptor{Node: 2}})
 		if err != nil {
 			t.Fatal(err)
@@ -141,7 +141,7 @@ func TestAnOldConnectionStaysOld(t *testing.T) {
 }
 
 // A node that waits for a cluster answers gRPC, but takes no messages. The error says so.
-func TestWaitingNodeTakesNoMessages(t *testing.T) {
+func TestUninitializedNodeAcceptsNoMessages(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -155,7 +155,7 @@ func TestWaitingNodeTakesNoMessages(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, _, err = greetGRPC(conn, l.Addr().String(), handshake{})
+	_, _, err = handshakeGRPC(conn, l.Addr().String(), handshake{})
 	if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "accepts no messages over gRPC") {
 		t.Errorf("the error is %v", err)
 	}
@@ -166,7 +166,7 @@ func TestHandshake(t *testing.T) {
 		version: protocolVersion, cluster: base.ClusterID{1, 2, 3}, class: ClassBulk,
 		node: base.NodeDescriptor{Node: 1 << 60, Peer: "10.0.0.1:7401", Instance: 7,
 			Incarnation: base.Incarnation{Directory: 2, Starts: 3, Process: 1 << 63}},
-		refusal: fault.Unavailable, why: "because",
+		rejection: fault.Unavailable, reason: "because",
 	}
 	b := h.append(nil)
 	if got, err := readHandshake(bytes.NewReader(b)); err != nil || got != h {

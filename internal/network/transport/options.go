@@ -18,15 +18,15 @@ const (
 	// MaxMessage is the largest message that Send accepts, in bytes (wire.Size).
 	MaxMessage = 30 << 20
 
-	maxFrame      = 32 << 20  // largest frame that a node accepts
-	coalesce      = 256 << 10 // several messages share a frame of about this size
-	dialTimeout   = 5 * time.Second
-	stallTimeout  = 15 * time.Second // default of Options.Stall
-	deafTimeout   = 4 * time.Second  // or if the peer's kernel acknowledges nothing for this time; see keepAlive
-	backoffMin    = 50 * time.Millisecond
-	backoffMax    = 2 * time.Second
-	backoffRefuse = 30 * time.Second // pause after a refusal that only an operator can resolve
-	heardLately   = 2 * time.Second  // a process that has sent something within this time is still running
+	maxFrame         = 32 << 20  // largest frame that a node accepts
+	targetFrameBytes = 256 << 10 // several messages share a frame of about this size
+	dialTimeout      = 5 * time.Second
+	stallTimeout     = 15 * time.Second // default of Options.Stall
+	ackTimeout       = 4 * time.Second  // or if the peer's kernel acknowledges nothing for this time; see keepAlive
+	backoffMin       = 50 * time.Millisecond
+	backoffMax       = 2 * time.Second
+	backoffRejected  = 30 * time.Second // pause after a refusal that only an operator can resolve
+	activeWindow     = 2 * time.Second  // a process that has sent something within this time is still running
 )
 
 // Bounds limit a queue. An empty queue accepts the messages of one Send, whatever their size.

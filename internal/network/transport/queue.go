@@ -12,11 +12,11 @@ type queue struct {
 	bounds Bounds
 	ready  chan struct{} // has a token if there may be messages to take
 
-	mu    sync.Mutex
-	msgs  []wire.Message // those before head are taken
-	head  int
-	bytes int // size of the messages that wait
-	shut  bool
+	mu     sync.Mutex
+	msgs   []wire.Message // those before head are taken
+	head   int
+	bytes  int // size of the messages that wait
+	closed bool
 }
 
 func newQueue(b Bounds) *queue { return &queue{bounds: b, ready: make(chan struct{}, 1)} }
@@ -27,7 +27,7 @@ func (q *queue) add(msgs []wire.Message, size int) bool {
 	q.mu.Lock()
 	waiting := len(q.msgs) - q.head
 	full := waiting > 0 && (q.bytes+size > q.bounds.Bytes || waiting+len(msgs) > q.bounds.Count)
-	if q.shut || full {
+	if q.closed || full {
 		q.mu.Unlock()
 		return false
 	}
@@ -77,7 +77,7 @@ func (q *queue) close() []wire.Message {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	dropped := q.msgs[q.head:]
-	q.msgs, q.head, q.bytes, q.shut = nil, 0, 0, true
+	q.msgs, q.head, q.bytes, q.closed = nil, 0, 0, true
 	return dropped
 }
 
@@ -85,5 +85,5 @@ func (q *queue) close() []wire.Message {
 func (q *queue) open() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.shut = false
+	q.closed = false
 }

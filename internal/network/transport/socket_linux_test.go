@@ -12,7 +12,7 @@ import (
 
 // A link breaks soon if the peer's kernel acknowledges nothing. Otherwise it would come back late
 // after a cut of the network, because the kernel repeats lost data after longer and longer pauses.
-func TestLinksBreakWhenThePeerIsDeaf(t *testing.T) {
+func TestLinkBreaksWithoutTCPAcks(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -54,7 +54,7 @@ func TestLinksBreakWhenThePeerIsDeaf(t *testing.T) {
 	}
 	err = raw.Control(func(fd uintptr) {
 		if ms, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT); err != nil ||
-			ms != int(deafTimeout.Milliseconds()) {
+			ms != int(ackTimeout.Milliseconds()) {
 			t.Errorf("the link would break after %d ms, %v", ms, err)
 		}
 	})

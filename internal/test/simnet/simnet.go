@@ -35,7 +35,7 @@ type Network struct {
 	nodes    map[base.NodeID]*Endpoint
 	defaults Faults
 	faults   map[route]Faults
-	lanes    map[lane]*laneState
+	channels map[channel]*channelState
 	parts    map[base.NodeID]int // nodes with different numbers cannot reach each other
 	seq      uint64
 	pending  packets
@@ -45,13 +45,13 @@ type Network struct {
 // route is the connection from one node to another, in one direction.
 type route struct{ from, to base.NodeID }
 
-// lane is a class on a route. It keeps messages in order.
-type lane struct {
+// channel is a class on a route. It keeps messages in order.
+type channel struct {
 	route
 	class transport.Class
 }
 
-type laneState struct {
+type channelState struct {
 	last  clock.Mono // when the last message that keeps the order arrives
 	count int        // number of messages under way
 }
@@ -60,9 +60,9 @@ type laneState struct {
 func New(rand transport.Rand, c *clock.Manual) *Network {
 	return &Network{
 		rand: rand, clock: c,
-		nodes:  make(map[base.NodeID]*Endpoint),
-		faults: make(map[route]Faults),
-		lanes:  make(map[lane]*laneState),
+		nodes:    make(map[base.NodeID]*Endpoint),
+		faults:   make(map[route]Faults),
+		channels: make(map[channel]*channelState),
 	}
 }
 
@@ -138,10 +138,10 @@ func (e *Endpoint) Send(to base.NodeID, class transport.Class, msgs ...wire.Mess
 			return false
 		}
 	}
-	l := lane{route{e.node, to}, class}
+	l := channel{route{e.node, to}, class}
 	f := n.Faults(e.node, to)
-	if s := n.lane(l); f.Capacity > 0 && s.count > 0 && s.count+len(msgs) > f.Capacity {
-		n.note(TraceRefused, &packet{lane: l, seq: n.seq}, nil)
+	if s := n.stateOf(l); f.Capacity > 0 && s.count > 0 && s.count+len(msgs) > f.Capacity {
+		n.record(TraceRefused, &packet{channel: l, seq: n.seq}, nil)
 		return false
 	}
 	for i := range msgs {
@@ -150,22 +150,22 @@ func (e *Endpoint) Send(to base.NodeID, class transport.Class, msgs ...wire.Mess
 	return true
 }
 
-func (n *Network) lane(l lane) *laneState {
-	s := n.lanes[l]
+func (n *Network) stateOf(l channel) *channelState {
+	s := n.channels[l]
 	if s == nil {
-		s = &laneState{}
-		n.lanes[l] = s
+		s = &channelState{}
+		n.channels[l] = s
 	}
 	return s
 }
 
 // send decides what happens to a message.
-func (n *Network) send(l lane, f *Faults, m *wire.Message) {
-	p := &packet{lane: l, frame: wire.AppendFrame(nil, []wire.Message{*m}), target: n.nodes[l.to]}
+func (n *Network) send(l channel, f *Faults, m *wire.Message) {
+	p := &packet{channel: l, frame: wire.AppendFrame(nil, []wire.Message{*m}), target: n.nodes[l.to]}
 	p.seq = n.nextSeq()
-	n.note(TraceSent, p, m)
+	n.record(TraceSent, p, m)
 	if f.Cut || n.parts[l.from] != n.parts[l.to] || n.chance(f.Loss) {
-		n.note(TraceLost, p, m)
+		n.record(TraceLost, p, m)
 		return
 	}
 	n.schedule(p, f)
@@ -173,7 +173,7 @@ func (n *Network) send(l lane, f *Faults, m *wire.Message) {
 		again := *p
 		again.frame = slices.Clone(p.frame)
 		again.seq = n.nextSeq()
-		n.note(TraceDuplicated, &again, m)
+		n.record(TraceDuplicated, &again, m)
 		n.schedule(&again, f)
 	}
 }
@@ -188,7 +188,7 @@ func (n *Network) schedule(p *packet, f *Faults) {
 	if f.Jitter > 0 {
 		delay += time.Duration(n.rand.Uint64() % uint64(f.Jitter))
 	}
-	s := n.lane(p.lane)
+	s := n.stateOf(p.channel)
 	p.at = n.clock.Mono().Add(delay)
 	if !n.chance(f.Reorder) {
 		p.at = max(p.at, s.last)
@@ -219,17 +219,17 @@ func (n *Network) Step() bool {
 		return false
 	}
 	p := heap.Pop(&n.pending).(*packet)
-	n.lanes[p.lane].count--
+	n.channels[p.channel].count--
 	n.advance(p.at)
 	msgs, err := wire.DecodeMessages(p.frame)
 	if err != nil {
 		invariant.Violated("the codec does not read what it wrote: %v", err)
 	}
 	if p.target == nil || n.nodes[p.to] != p.target {
-		n.note(TraceLost, p, &msgs[0])
+		n.record(TraceLost, p, &msgs[0])
 		return true
 	}
-	n.note(TraceDelivered, p, &msgs[0])
+	n.record(TraceDelivered, p, &msgs[0])
 	p.target.handler.Receive(p.from, msgs)
 	return true
 }
@@ -251,7 +251,7 @@ func (n *Network) advance(to clock.Mono) {
 
 // packet is a message under way.
 type packet struct {
-	lane
+	channel
 	at     clock.Mono
 	seq    uint64
 	frame  []byte

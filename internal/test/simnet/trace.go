@@ -34,7 +34,7 @@ type TraceEvent struct {
 // Trace makes the network call f at every step.
 func (n *Network) Trace(f func(TraceEvent)) { n.trace = f }
 
-func (n *Network) note(k TraceKind, p *packet, m *wire.Message) {
+func (n *Network) record(k TraceKind, p *packet, m *wire.Message) {
 	if n.trace != nil {
 		n.trace(TraceEvent{n.clock.Mono(), k, p.seq, p.from, p.to, p.class, m})
 	}

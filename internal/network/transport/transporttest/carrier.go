@@ -24,19 +24,19 @@ func RunCarrier(t *testing.T, c transport.Carrier) {
 	for name, test := range map[string]func(t *testing.T, p *Peers){
 		"AnotherCluster":           testAnotherCluster,
 		"WrongNode":                testWrongNode,
-		"RefusedPeerHearsWhy":      testRefusedPeerHearsWhy,
+		"RefusedPeerHearsWhy":      testRejectedPeerLearnsReason,
 		"AnotherProcess":           testAnotherProcess,
 		"Unsent":                   testUnsent,
 		"Restart":                  testRestart,
-		"InboundStreamEndsTheWait": testInboundStreamEndsTheWait,
+		"InboundStreamEndsTheWait": testInboundStreamEndsBackoff,
 		"NewerStreamTakesOver":     testNewerStreamTakesOver,
 		"ForgottenNode":            testForgottenNode,
-		"Damage":                   testDamage,
+		"Damage":                   testCorruption,
 		"Garbage":                  testGarbage,
 		"Unreachable":              testUnreachable,
-		"GetsItsAnswers":           testGetsItsAnswers,
+		"GetsItsAnswers":           testKickReopensQueue,
 		"Stall":                    testStall,
-		"Silence":                  testSilence,
+		"Silence":                  testHandshakeTimeout,
 	} {
 		t.Run(name, func(t *testing.T) {
 			checkLeaks(t)
@@ -53,8 +53,8 @@ func testAnotherCluster(t *testing.T, p *Peers) {
 	b := p.start(2, func(o *transport.Options) { o.Cluster = base.ClusterID{2} })
 	a.Send(2, calls, call(1, ""))
 	await(t, a.unreachable)
-	if why := await(t, b.refuses); fault.KindOf(why) != fault.WrongCluster {
-		t.Errorf("the other cluster says %v", why)
+	if cause := await(t, b.rejectedPeer); fault.KindOf(cause) != fault.WrongCluster {
+		t.Errorf("the other cluster says %v", cause)
 	}
 	a.stop()
 	b.stop()
@@ -78,7 +78,7 @@ func testWrongNode(t *testing.T, p *Peers) {
 }
 
 // If Meet refuses a peer, the peer's messages are ignored, and the peer learns why.
-func testRefusedPeerHearsWhy(t *testing.T, p *Peers) {
+func testRejectedPeerLearnsReason(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
 		o.Meet = func(peer base.NodeDescriptor, _ bool) error {
 			return fault.New(fault.Unavailable, "node %d is not welcome", peer.Node)
@@ -86,7 +86,7 @@ func testRefusedPeerHearsWhy(t *testing.T, p *Peers) {
 	})
 	b := p.start(2, nil)
 	b.Send(1, calls, call(1, ""))
-	err := await(t, b.refused)
+	err := await(t, b.rejectedByPeer)
 	if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "node 2 is not welcome") {
 		t.Errorf("the refused node heard %v", err)
 	}
@@ -111,7 +111,7 @@ func testAnotherProcess(t *testing.T, p *Peers) {
 	}
 	second := p.start(2, func(o *transport.Options) { o.Self.Incarnation.Process = 2 })
 	noticed := false
-	for end := time.Now().Add(patience); !noticed && time.Now().Before(end); {
+	for end := time.Now().Add(waitTimeout); !noticed && time.Now().Before(end); {
 		first.Send(1, calls, call(1, "")) // it counts only if it has sent something a moment ago
 		second.Send(1, calls, call(2, ""))
 		select {
@@ -178,7 +178,7 @@ func testRestart(t *testing.T, p *Peers) {
 }
 
 // A link that waits after failures tries again when its peer connects to this node.
-func testInboundStreamEndsTheWait(t *testing.T, p *Peers) {
+func testInboundStreamEndsBackoff(t *testing.T, p *Peers) {
 	// it waits for a minute or so
 	a := p.start(1, func(o *transport.Options) { o.Rand = func() float64 { return 1000 } })
 	a.Send(2, calls, call(1, ""))
@@ -222,21 +222,21 @@ func testForgottenNode(t *testing.T, p *Peers) {
 	}
 }
 
-// forger changes a word in the data that a node sends.
-type forger struct{ net.Conn }
+// corruptingConn changes a word in the data that a node sends.
+type corruptingConn struct{ net.Conn }
 
 // Write implements net.Conn.
-func (f forger) Write(b []byte) (int, error) {
+func (f corruptingConn) Write(b []byte) (int, error) {
 	return f.Conn.Write(bytes.ReplaceAll(b, []byte("honest"), []byte("forged")))
 }
 
 // A node notices that a message was changed on the way. It hands on nothing of the frame, and ends
 // the stream.
-func testDamage(t *testing.T, p *Peers) {
+func testCorruption(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
 		o.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			c, err := p.dial(ctx, addr)
-			return forger{c}, err
+			return corruptingConn{c}, err
 		}
 	})
 	b := p.start(2, nil)
@@ -250,14 +250,14 @@ func testDamage(t *testing.T, p *Peers) {
 	}
 }
 
-// babbler sends garbage while it is set.
-type babbler struct {
+// garbageConn sends garbage while it is set.
+type garbageConn struct {
 	net.Conn
 	on *atomic.Bool
 }
 
 // Write implements net.Conn.
-func (c babbler) Write(b []byte) (int, error) {
+func (c garbageConn) Write(b []byte) (int, error) {
 	if c.on.Load() {
 		b = bytes.Repeat([]byte{0xff}, len(b))
 	}
@@ -271,16 +271,16 @@ func testGarbage(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
 		o.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			c, err := p.dial(ctx, addr)
-			return babbler{c, &garbage}, err
+			return garbageConn{c, &garbage}, err
 		}
 	})
 	b := p.start(2, nil)
-	const said = "something that makes sense"
-	a.Send(2, calls, call(1, said))
+	const text = "something that makes sense"
+	a.Send(2, calls, call(1, text))
 	await(t, b.inbox)
 	garbage.Store(true)
 	for ended := false; !ended; { // a few bytes may be the beginning of something
-		a.Send(2, calls, call(2, said))
+		a.Send(2, calls, call(2, text))
 		select {
 		case <-a.disconnected:
 			ended = true
@@ -289,10 +289,10 @@ func testGarbage(t *testing.T, p *Peers) {
 	}
 	garbage.Store(false)
 	for again := false; !again; {
-		a.Send(2, calls, call(3, said))
+		a.Send(2, calls, call(3, text))
 		select {
 		case got := <-b.inbox: // also those that waited for the next connection
-			if again = got.msg.Call.ID == 3; string(got.msg.Call.Body) != said {
+			if again = got.msg.Call.ID == 3; string(got.msg.Call.Body) != text {
 				t.Errorf("got call %d: %q", got.msg.Call.ID, got.msg.Call.Body)
 			}
 		case <-time.After(time.Millisecond):
@@ -303,12 +303,12 @@ func testGarbage(t *testing.T, p *Peers) {
 // If a node cannot connect, it says whether nothing listens at the address, or the network is the
 // problem.
 func testUnreachable(t *testing.T, p *Peers) {
-	for why, refused := range map[error]bool{syscall.ECONNREFUSED: true, syscall.EHOSTUNREACH: false} {
+	for cause, refused := range map[error]bool{syscall.ECONNREFUSED: true, syscall.EHOSTUNREACH: false} {
 		var down atomic.Bool
 		a := p.start(1, func(o *transport.Options) {
 			o.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 				if down.Load() {
-					return nil, &net.OpError{Op: "dial", Err: os.NewSyscallError("connect", why)}
+					return nil, &net.OpError{Op: "dial", Err: os.NewSyscallError("connect", cause)}
 				}
 				return p.dial(ctx, addr)
 			}
@@ -323,7 +323,7 @@ func testUnreachable(t *testing.T, p *Peers) {
 		b.stop()
 		await(t, a.disconnected)
 		if got := await(t, a.unreachable); got != refused {
-			t.Errorf("%v: refused is %v", why, got)
+			t.Errorf("%v: refused is %v", cause, got)
 		}
 		a.stop()
 	}
@@ -331,7 +331,7 @@ func testUnreachable(t *testing.T, p *Peers) {
 
 // A peer that has connected to this node gets its answers, although the link to it had given up:
 // they wait for the connection that the link makes now.
-func testGetsItsAnswers(t *testing.T, p *Peers) {
+func testKickReopensQueue(t *testing.T, p *Peers) {
 	var failed atomic.Bool
 	a := p.start(1, func(o *transport.Options) {
 		o.Rand = func() float64 { return 1 }
@@ -350,16 +350,16 @@ func testGetsItsAnswers(t *testing.T, p *Peers) {
 	}
 }
 
-// stuck is a Handler that accepts nothing until its channel is closed.
-type stuck chan struct{}
+// blockedHandler is a Handler that accepts nothing until its channel is closed.
+type blockedHandler chan struct{}
 
 // Receive implements transport.Handler.
-func (s stuck) Receive(base.NodeID, []wire.Message) { <-s }
+func (s blockedHandler) Receive(base.NodeID, []wire.Message) { <-s }
 
 // The connection breaks if the peer accepts no more data.
 func testStall(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) { o.Stall = 50 * time.Millisecond })
-	free := make(stuck)
+	free := make(blockedHandler)
 	p.start(2, func(o *transport.Options) { o.Handler = free })
 	defer close(free)
 	for body := strings.Repeat("x", 1<<20); ; {
@@ -375,11 +375,11 @@ func testStall(t *testing.T, p *Peers) {
 	}
 }
 
-// hasty is a connection whose deadlines come early.
-type hasty struct{ net.Conn }
+// shortDeadlineConn is a connection whose deadlines come early.
+type shortDeadlineConn struct{ net.Conn }
 
 // SetDeadline implements net.Conn.
-func (h hasty) SetDeadline(at time.Time) error {
+func (h shortDeadlineConn) SetDeadline(at time.Time) error {
 	if !at.IsZero() {
 		at = time.Now().Add(50 * time.Millisecond)
 	}
@@ -387,7 +387,7 @@ func (h hasty) SetDeadline(at time.Time) error {
 }
 
 // A link does not wait for ever for a peer that accepts the connection and does not answer.
-func testSilence(t *testing.T, p *Peers) {
+func testHandshakeTimeout(t *testing.T, p *Peers) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -397,7 +397,7 @@ func testSilence(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
 		o.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			c, err := p.dial(ctx, addr)
-			return hasty{c}, err
+			return shortDeadlineConn{c}, err
 		}
 	})
 	a.Send(2, calls, call(1, ""))

@@ -73,16 +73,16 @@ func (p *Peers) dial(ctx context.Context, addr string) (net.Conn, error) {
 // peer is a running node. Its channels report what its transport tells its listener.
 type peer struct {
 	*transport.Links
-	inbox        inbox
-	connected    chan transport.Class
-	disconnected chan error
-	dropped      chan int // numbers of messages
-	unsent       chan wire.Message
-	unreachable  chan bool  // whether nothing listens there
-	refused      chan error // why another node refuses this one
-	refuses      chan error // why this node refuses another one
-	broke        chan error // why this node ended a stream
-	stop         func()
+	inbox          inbox
+	connected      chan transport.Class
+	disconnected   chan error
+	dropped        chan int // numbers of messages
+	unsent         chan wire.Message
+	unreachable    chan bool  // whether nothing listens there
+	rejectedByPeer chan error // why another node refuses this one
+	rejectedPeer   chan error // why this node refuses another one
+	broke          chan error // why this node ended a stream
+	stop           func()
 }
 
 // start runs a node until the test ends or stop is called.
@@ -91,7 +91,7 @@ func (p *Peers) start(id base.NodeID, change func(*transport.Options)) *peer {
 	n := &peer{
 		inbox: make(inbox, 1<<16), connected: make(chan transport.Class, 1<<10), disconnected: make(chan error, 1<<10),
 		dropped: make(chan int, 1<<16), unsent: make(chan wire.Message, 1<<16), unreachable: make(chan bool, 1<<16),
-		refused: make(chan error, 1<<10), refuses: make(chan error, 1<<10), broke: make(chan error, 1<<10),
+		rejectedByPeer: make(chan error, 1<<10), rejectedPeer: make(chan error, 1<<10), broke: make(chan error, 1<<10),
 	}
 	o := transport.Options{
 		Self:     base.NodeDescriptor{Node: id},
@@ -103,7 +103,7 @@ func (p *Peers) start(id base.NodeID, change func(*transport.Options)) *peer {
 		Rand:     func() float64 { return 0 },
 		Listener: n.listener(),
 		Observe: observe.Join(observe.Listener{
-			PeerRejected: func(c observe.PeerConnection) { n.refuses <- c.Err },
+			PeerRejected: func(c observe.PeerConnection) { n.rejectedPeer <- c.Err },
 			PeerBroken:   func(c observe.PeerConnection) { n.broke <- c.Err },
 		}),
 	}
@@ -127,7 +127,7 @@ func (n *peer) listener() transport.Listener {
 	return transport.Listener{
 		Connected:    func(_ base.NodeID, c transport.Class) { n.connected <- c },
 		Disconnected: func(_ base.NodeID, _ transport.Class, err error) { n.disconnected <- err },
-		Refused:      func(_ base.NodeID, why error) { n.refused <- why },
+		Refused:      func(_ base.NodeID, cause error) { n.rejectedByPeer <- cause },
 		Dropped:      func(_ base.NodeID, _ transport.Class, k int) { n.dropped <- k },
 		Unreachable:  func(_ base.NodeID, _ transport.Class, refused bool) { n.unreachable <- refused },
 		Unsent: func(_ base.NodeID, msgs []wire.Message) {
@@ -169,23 +169,23 @@ func checkLeaks(t *testing.T) {
 	t.Cleanup(func() { leaktest.None(t) })
 }
 
-// lines keeps what a node logs.
-type lines struct {
+// logBuffer keeps what a node logs.
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (l *lines) logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
+func (l *logBuffer) logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
 
 // Write implements io.Writer.
-func (l *lines) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(b)
 }
 
 // String returns all lines.
-func (l *lines) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.String()

@@ -75,12 +75,12 @@ func testErrorPage(t *testing.T, p *Peers) {
 		_ = http.NewResponseController(w).EnableFullDuplex()
 		http.Error(w, "the backend is\ndown", http.StatusBadGateway)
 	}))
-	said := new(lines)
-	a := p.start(1, func(o *transport.Options) { o.Logger = said.logger() })
+	logged := new(logBuffer)
+	a := p.start(1, func(o *transport.Options) { o.Logger = logged.logger() })
 	a.Send(2, calls, call(1, ""))
 	await(t, a.unreachable)
 	a.stop()
-	if !strings.Contains(said.String(), "502") {
-		t.Errorf("the log says:\n%s", said)
+	if !strings.Contains(logged.String(), "502") {
+		t.Errorf("the log says:\n%s", logged)
 	}
 }

@@ -28,12 +28,12 @@ type Net interface {
 // Bound is how many messages a queue of a Net holds.
 const Bound = 3
 
-const patience = time.Minute // only a failing test waits this long
+const waitTimeout = time.Minute // only a failing test waits this long
 
 // Run tests an implementation. open returns a new Net.
 func Run(t *testing.T, open func(t *testing.T) Net) {
 	for name, test := range map[string]func(t *testing.T, n Net){
-		"Order": testOrder, "Sizes": testSizes, "Refusals": testRefusals, "Bounds": testBounds, "Memory": testMemory,
+		"Order": testOrder, "Sizes": testSizes, "Refusals": testInvalidSends, "Bounds": testBounds, "Memory": testMemory,
 	} {
 		t.Run(name, func(t *testing.T) {
 			checkLeaks(t)
@@ -61,7 +61,7 @@ func await[T any](t testing.TB, c <-chan T) (v T) {
 	t.Helper()
 	select {
 	case v = <-c:
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Fatal("nothing came")
 	}
 	return v
@@ -121,7 +121,7 @@ func testSizes(t *testing.T, n Net) {
 	}
 }
 
-func testRefusals(t *testing.T, n Net) {
+func testInvalidSends(t *testing.T, n Net) {
 	a := n.Start(1, make(inbox))
 	if a.Send(1, transport.ClassCalls, call(1, "")) {
 		t.Error("a node sent to itself")
