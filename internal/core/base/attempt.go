@@ -2,30 +2,32 @@ package base
 
 import "bytes"
 
-// Attempt names one try to commit a transaction over several ranges. A request may have several.
+// Attempt identifies one attempt to commit a transaction over several ranges by two-phase commit.
+// One client request may lead to several attempts.
 type Attempt struct {
-	Expires Timestamp // no range prepares it later
-	Random  uint64    // the last 16 bits name the node that coordinates it
+	Expires Timestamp // no range accepts a prewrite of the attempt after this timestamp
+	Random  uint64    // 48 random bits, followed by the low 16 bits of the coordinator's node ID
 }
 
-// NewAttempt returns the name of an attempt, made from 64 random bits.
+// NewAttempt returns a new attempt ID. The caller supplies the random bits.
 func NewAttempt(expires Timestamp, coordinator NodeID, random uint64) Attempt {
 	return Attempt{Expires: expires, Random: random<<16 | uint64(coordinator)&0xffff}
 }
 
-// Coordinator returns the node that probably coordinates the attempt. Beyond 65,535 nodes, it may
-// be another one.
+// Coordinator returns the node that coordinates the attempt. An Attempt stores only 16 bits of the
+// node ID, so the result may be wrong once node IDs exceed 65,535.
 func (a Attempt) Coordinator() NodeID { return NodeID(a.Random & 0xffff) }
 
-// Holder names the transaction that has locked a key.
+// Holder identifies the transaction that holds the lock on a key. A part is the subset of the
+// transaction's writes that one range prewrites.
 type Holder struct {
 	Attempt Attempt
-	Primary []byte    // the lowest key that it writes; the range of this key knows the outcome
-	Request RequestID // that the attempt is for
-	At      Timestamp // the stamp of the part that has the lock. The attempt commits at that or later
-	First   []byte    // the lowest key of that part, its anchor
-	Last    []byte    // the highest one
-	Key     []byte    // that is locked
+	Primary []byte    // the transaction's lowest written key; the range of this key records the outcome
+	Request RequestID // the client request that the attempt executes
+	At      Timestamp // prewrite timestamp of the part that holds the lock; the commit is not earlier
+	First   []byte    // the lowest key of that part, which is called its anchor
+	Last    []byte    // the highest key of that part
+	Key     []byte    // the locked key
 }
 
 // Clone returns a Holder that shares no memory with h.

@@ -1,4 +1,4 @@
-// Package base defines Almanac's basic words: identifiers, timestamps, positions, spans and
+// Package base defines Almanac's basic types: identifiers, timestamps, positions, spans and
 // descriptors. It imports only the standard library and does no I/O.
 package base
 
@@ -32,20 +32,21 @@ type GroupID uint64
 // Partition is the number of a partition in its topic, starting at 0.
 type Partition uint32
 
-// ClusterID identifies a cluster. A node accepts exactly one in its life (R7).
+// ClusterID identifies a cluster. A node keeps the first cluster ID that it accepts, and rejects
+// all others (R7).
 type ClusterID [16]byte
 
-// String returns the id in hexadecimal.
+// String returns the ID in hexadecimal.
 func (c ClusterID) String() string { return hex.EncodeToString(c[:]) }
 
-// IsZero says whether the node belongs to no cluster yet.
+// IsZero reports whether the ID is unset, as it is on a node that has not joined a cluster yet.
 func (c ClusterID) IsZero() bool { return c == ClusterID{} }
 
-// InstanceID identifies what a node remembers. It is random. A data directory gets one when it is
-// created, and another one if its stores are lost. 0 means unknown.
+// InstanceID is a random number that identifies the stored state of a node. A data directory gets
+// one when it is created, and a new one if its stores are lost. 0 means unknown.
 type InstanceID uint64
 
-// These identifiers are on disk and never change.
+// These identifiers are stored on disk and must never change.
 const (
 	SystemRange     RangeID    = 1
 	DefaultRange    RangeID    = 2
@@ -69,7 +70,7 @@ type Position struct {
 	Seq   uint64
 }
 
-// Compare orders positions as a partition does.
+// Compare returns -1, 0 or 1 if p is before, equal to or after q in a partition.
 func (p Position) Compare(q Position) int {
 	switch {
 	case p.DueMS != q.DueMS:
@@ -90,7 +91,8 @@ func (p Position) String() string {
 	return strconv.FormatInt(p.DueMS, 10) + "-" + strconv.FormatUint(p.Seq, 10)
 }
 
-// Span is a contiguous set of logical keys, [Start, End). An empty End means no end.
+// Span is a contiguous set of logical keys, [Start, End). An empty End means that the span has no
+// upper bound.
 type Span struct {
 	Start, End []byte
 }
@@ -102,18 +104,18 @@ func PointSpan(key []byte) Span {
 	return Span{Start: end[:len(key):len(key)], End: end}
 }
 
-// IsPoint says whether the span contains exactly one key.
+// IsPoint reports whether the span contains exactly one key.
 func (s Span) IsPoint() bool {
 	n := len(s.Start)
 	return len(s.End) == n+1 && s.End[n] == 0 && bytes.Equal(s.End[:n], s.Start)
 }
 
-// ContainsKey says whether key is in the span.
+// ContainsKey reports whether key is in the span.
 func (s Span) ContainsKey(key []byte) bool {
 	return bytes.Compare(key, s.Start) >= 0 && (len(s.End) == 0 || bytes.Compare(key, s.End) < 0)
 }
 
-// Contains says whether all of t is in s.
+// Contains reports whether all of t is in s.
 func (s Span) Contains(t Span) bool {
 	if bytes.Compare(t.Start, s.Start) < 0 {
 		return false
@@ -124,14 +126,14 @@ func (s Span) Contains(t Span) bool {
 	return len(t.End) != 0 && bytes.Compare(t.End, s.End) <= 0
 }
 
-// Overlaps says whether s and t share a key.
+// Overlaps reports whether s and t have a key in common.
 func (s Span) Overlaps(t Span) bool {
 	return (len(t.End) == 0 || bytes.Compare(s.Start, t.End) < 0) &&
 		(len(s.End) == 0 || bytes.Compare(t.Start, s.End) < 0)
 }
 
-// Union returns spans, in order, that together hold what the given ones hold. No two of them touch
-// each other.
+// Union returns a sorted list of spans that covers the same keys as the given spans. It merges
+// spans that overlap or are adjacent.
 func Union(spans []Span) []Span {
 	if len(spans) == 0 {
 		return nil

@@ -1,14 +1,15 @@
 package base
 
-// Protocol says how a group of replicas keeps its logs equal. The numbers are on disk and never
+// Protocol is the replication protocol of a range. The values are stored on disk and must never
 // change.
 type Protocol uint8
 
 const (
 	ProtocolRaft  Protocol = 1
 	ProtocolChain Protocol = 2
-	// NoProtocol follows when the log of a range ends for good, because its topic or keyspace is
-	// being deleted. It is the highest number, because records of states have one byte for it.
+	// NoProtocol is the successor protocol of a range whose log has ended permanently because its
+	// topic or keyspace is being deleted. It has the highest value that fits into the one byte that
+	// state records use for the protocol.
 	NoProtocol Protocol = 127
 )
 
@@ -23,8 +24,8 @@ func (p Protocol) String() string {
 	return "unknown"
 }
 
-// Has says whether replicas can have this role under the protocol. A protocol of a later version
-// may have any.
+// Has reports whether a replica can have role r under the protocol. It accepts any role for an
+// unknown protocol, which a later version of Almanac may have introduced.
 func (p Protocol) Has(r Role) bool {
 	switch p {
 	case ProtocolRaft:
@@ -35,25 +36,26 @@ func (p Protocol) Has(r Role) bool {
 	return true
 }
 
-// Role is the role of a replica in its group. The numbers are on disk and never change.
+// Role is the role of a replica in its Raft group or chain. The values are stored on disk and must
+// never change.
 type Role uint8
 
 const (
 	RoleVoter   Role = 1
-	RoleLearner Role = 2 // gets the log and does not vote
-	// While a group changes voters, its configuration is joint: a majority of the old voters and a
-	// majority of the new ones must agree. RoleVoter is in both.
-	RoleIncoming Role = 3 // votes among the new ones only
-	RoleOutgoing Role = 4 // votes among the old ones only; it leaves the group
-	RoleDemoting Role = 5 // votes among the old ones only; it becomes a learner
+	RoleLearner Role = 2 // receives the log but does not vote
+	// Raft changes voters by joint consensus: during the change, both a majority of the old voters
+	// and a majority of the new voters must agree. A replica with RoleVoter is in both sets.
+	RoleIncoming Role = 3 // votes only in the new set
+	RoleOutgoing Role = 4 // votes only in the old set, and then leaves the Raft group
+	RoleDemoting Role = 5 // votes only in the old set, and then becomes a learner
 
-	// The replicas of a chain stand in its order.
+	// These are the roles in a chain. The descriptor lists a chain's replicas in chain order.
 	RoleServing Role = 6 // in the write path, and holds every committed entry
 	RoleJoining Role = 7 // in the write path, but may lack committed entries
-	RoleSyncing Role = 8 // the tail feeds it, and it counts for nothing
-	RoleOut     Role = 9 // has old data and takes no part
-	// RoleOrphan is that of a replica whose data was given up. It keeps them and serves nothing,
-	// until a user wants them or not.
+	RoleSyncing Role = 8 // catches up from the tail, and is not in the write path yet
+	RoleOut     Role = 9 // has stale data and does not participate in the chain
+	// RoleOrphan marks a replica whose data the chain has abandoned on a user's command. The
+	// replica keeps the data but serves nothing, until a user decides whether to use or discard it.
 	RoleOrphan Role = 10
 )
 
@@ -68,30 +70,34 @@ func (r Role) String() string {
 	return names[r]
 }
 
-// Writes says whether a chain's writes pass through replicas with this role.
+// Writes reports whether a chain's writes pass through replicas with this role.
 func (r Role) Writes() bool { return r == RoleServing || r == RoleJoining }
 
-// Reads says whether replicas with this role serve reads.
+// Reads reports whether replicas with this role serve reads.
 func (r Role) Reads() bool { return r.Newest() || r.Stood() || r.Stays() }
 
-// Newest says whether replicas with this role serve reads of the newest versions without the
-// orderer.
+// Newest reports whether replicas with this role can serve reads of the newest versions without
+// contacting the leader.
 func (r Role) Newest() bool { return r == RoleServing }
 
-// Joint says whether replicas with this role exist in joint configurations only.
+// Joint reports whether the role exists only in a joint Raft configuration.
 func (r Role) Joint() bool { return r == RoleIncoming || r == RoleOutgoing || r == RoleDemoting }
 
-// Settled says whether a range is whole if all its replicas have such roles.
+// Settled reports whether the role is a steady state. A range is fully replicated and not being
+// reconfigured if all its replicas have such a role.
 func (r Role) Settled() bool { return r == RoleVoter || r == RoleServing }
 
-// Stood says whether the replica voted before the changes under way began.
+// Stood reports whether the replica is a voter in the old configuration, that is, before any
+// membership change in progress.
 func (r Role) Stood() bool { return r == RoleVoter || r == RoleOutgoing || r == RoleDemoting }
 
-// Stays says whether the replica votes once all changes under way are done.
+// Stays reports whether the replica is a voter in the new configuration, that is, after any
+// membership change in progress.
 func (r Role) Stays() bool { return r == RoleVoter || r == RoleIncoming }
 
-// ReplicaDescriptor says where a replica is. It lives and dies with its instance: if the node loses
-// its stores, it may get another replica of the range, but never this one again.
+// ReplicaDescriptor describes where a replica is located. A replica belongs to one instance of a
+// node. If the node loses its stores, it may get another replica of the range, but this replica
+// never returns.
 type ReplicaDescriptor struct {
 	Node     NodeID
 	Instance InstanceID
@@ -99,31 +105,31 @@ type ReplicaDescriptor struct {
 	Role     Role
 }
 
-// RangeDescriptor describes a range and its replicas. The first replica leads a new range
-// if it can.
+// RangeDescriptor describes a range and its replicas. In a new range, the first replica becomes the
+// leader if it can.
 type RangeDescriptor struct {
 	Range       RangeID
 	Span        Span
-	SpanEpoch   uint64 // rises when the span changes; fences keys
-	ConfigEpoch uint64 // rises when the members change; fences messages between replicas
+	SpanEpoch   uint64 // increases when the span changes; fences commands that were meant for the old span
+	ConfigEpoch uint64 // increases when the membership changes; fences messages between replicas
 	Protocol    Protocol
 	Keyspace    KeyspaceID // 0 if the range belongs to a topic
 	Topic       TopicID    // 0 if the range belongs to a keyspace
 	Replicas    []ReplicaDescriptor
-	NextReplica ReplicaID // the id for the next new replica; lower ones are used up
-	Term        uint64    // in which a chain's head orders; 0 under raft, which elects by terms of its own
-	Target      uint8     // how many replicas a user wants of this chain; 0: as many as the policy says
+	NextReplica ReplicaID // the ID of the next new replica; all lower IDs have been used
+	Term        uint64    // the term of a chain's head; 0 under Raft, which keeps its own terms
+	Target      uint8     // number of replicas that a user has set for this chain; 0 means the policy's number
 }
 
-// MaxChain is the greatest number of replicas of a chain.
+// MaxChain is the maximum number of replicas in a chain.
 const MaxChain = 9
 
-// FirstEpoch is the configuration epoch with which a chain begins, and the head's first term. It is
-// above the term with which all logs begin.
+// FirstEpoch is the first configuration epoch of a chain, and the first term of its head. It is
+// higher than the initial term of every log.
 const FirstEpoch = 6
 
-// Shares say through which nodes the writes of a chain came in the last whole minute: percent, by
-// the replicas in their order. They are zero if there were few.
+// Shares holds the percentage of a chain's writes that arrived through the node of each replica in
+// the last full minute, in chain order. All values are zero if there were too few writes.
 type Shares [MaxChain]uint8
 
 // ReplicaOn returns the replica on a node.
@@ -136,8 +142,8 @@ func (d *RangeDescriptor) ReplicaOn(n NodeID) (ReplicaDescriptor, bool) {
 	return ReplicaDescriptor{}, false
 }
 
-// Voters returns the number of replicas that vote, or that serve in a chain. While voters change,
-// the old ones and the new ones must agree, and the smaller number counts.
+// Voters returns the number of voting replicas, or of serving replicas in a chain. In a joint
+// configuration, it returns the size of the smaller of the old and the new set of voters.
 func (d *RangeDescriptor) Voters() int {
 	old, next := 0, 0
 	for i := range d.Replicas {
@@ -151,7 +157,7 @@ func (d *RangeDescriptor) Voters() int {
 	return min(old, next)
 }
 
-// Ends returns the nodes of a chain's head and tail; 0 under other protocols.
+// Ends returns the nodes of a chain's head and tail. Both are 0 if the range is not a chain.
 func (d *RangeDescriptor) Ends() (head, tail NodeID) {
 	for _, r := range d.Replicas {
 		if !r.Role.Writes() {
@@ -165,7 +171,7 @@ func (d *RangeDescriptor) Ends() (head, tail NodeID) {
 	return head, tail
 }
 
-// Orphaned says whether a node keeps data of the range that was given up.
+// Orphaned reports whether the range has a replica with RoleOrphan.
 func (d *RangeDescriptor) Orphaned() bool {
 	for i := range d.Replicas {
 		if d.Replicas[i].Role == RoleOrphan {
@@ -175,7 +181,7 @@ func (d *RangeDescriptor) Orphaned() bool {
 	return false
 }
 
-// NodeOf returns the node that has a replica, or 0.
+// NodeOf returns the node that hosts the given replica, or 0 if the range has no such replica.
 func (d *RangeDescriptor) NodeOf(id ReplicaID) NodeID {
 	for _, r := range d.Replicas {
 		if r.Replica == id {
@@ -191,7 +197,7 @@ type NodeDescriptor struct {
 	Address     string // for clients, as host:port
 	Peer        string // for other nodes, as host:port
 	HTTP        string // for HTTP, as host:port; empty if unknown
-	Version     string // of the binary
+	Version     string // version of the node's binary
 	Instance    InstanceID
 	Incarnation Incarnation // zero until the node has joined a cluster
 }
@@ -199,13 +205,13 @@ type NodeDescriptor struct {
 // Incarnation distinguishes the processes of a node, so that other nodes notice an old or
 // copied data directory.
 type Incarnation struct {
-	Directory uint64 // number of the node's instance, starting at 1
-	Starts    uint64 // how often a process has started as this instance
-	Process   uint64 // random number of the process
+	Directory uint64 // ordinal number of the node's instance, starting at 1
+	Starts    uint64 // number of times that a process has started as this instance
+	Process   uint64 // random number that identifies the process
 }
 
-// After says whether i certainly started after j: as a later instance, or at a later start of the
-// same one.
+// After reports whether i certainly started after j, either as a later instance or as a later start
+// of the same instance.
 func (i Incarnation) After(j Incarnation) bool {
 	if i.Directory != j.Directory {
 		return i.Directory > j.Directory
@@ -213,7 +219,8 @@ func (i Incarnation) After(j Incarnation) bool {
 	return i.Starts > j.Starts
 }
 
-// EntryType says what a log entry contains. The numbers are on disk and never change.
+// EntryType specifies what a log entry contains. The values are stored on disk and must never
+// change.
 type EntryType uint8
 
 const (
@@ -223,7 +230,7 @@ const (
 	EntryProtocolSwitch EntryType = 4
 )
 
-// Entry is an entry of a range's log. Its Data never changes.
+// Entry is an entry of a range's log. Its Data must not be modified.
 type Entry struct {
 	Index uint64
 	Term  uint64
@@ -234,7 +241,7 @@ type Entry struct {
 // Size returns the entry's approximate size in memory and on disk, in bytes.
 func (e *Entry) Size() int { return len(e.Data) + 24 }
 
-// LogMark is a place in a range's log.
+// LogMark identifies an entry of a range's log by its index and term.
 type LogMark struct {
 	Index uint64
 	Term  uint64

@@ -2,8 +2,8 @@ package base
 
 import "testing"
 
-// Two replicas that are about to be three again must both be there until the third one votes. So
-// the range has two voters.
+// While a range grows from two voters back to three, both existing voters are required until the
+// third one votes. So the range counts as having two voters.
 func TestVotersDuringJointConfiguration(t *testing.T) {
 	for _, test := range []struct {
 		roles []Role

@@ -2,8 +2,8 @@ package base
 
 import "strings"
 
-// Locality says where a node is, by labels such as region=eu,zone=a, the outermost first. Empty:
-// nobody has said.
+// Locality describes where a node is, as labels such as region=eu,zone=a, from the outermost to the
+// innermost. It is empty if no locality was configured.
 type Locality string
 
 // Labels returns the labels, the outermost first.
@@ -14,7 +14,7 @@ func (l Locality) Labels() []string {
 	return strings.Split(string(l), ",")
 }
 
-// In says whether a label is among those of the locality. Everything is in the empty label.
+// In reports whether the locality has the given label. The empty label matches every locality.
 func (l Locality) In(label string) bool {
 	if label == "" {
 		return true
@@ -27,8 +27,9 @@ func (l Locality) In(label string) bool {
 	return false
 }
 
-// Shared returns how many labels two localities have in common, from the outermost on. Same says
-// that they do not differ at all, as far as somebody has said: one without labels may be anywhere.
+// Shared compares two localities. If they conflict, it returns the number of leading labels that
+// they have in common. The result same is true if they do not conflict, that is, if one is a prefix
+// of the other: a node that lacks labels could be anywhere.
 func (l Locality) Shared(o Locality) (labels int, same bool) {
 	if len(l) > len(o) {
 		l, o = o, l
@@ -47,8 +48,8 @@ func (l Locality) Shared(o Locality) (labels int, same bool) {
 	return labels, false
 }
 
-// Around returns the places that the locality is in, the innermost first: itself, then with ever
-// fewer labels. The last one is empty and means anywhere.
+// Around returns the locality followed by the localities that enclose it, each with one label
+// fewer. The last one is empty and means anywhere.
 func (l Locality) Around() []Locality {
 	list := []Locality{l}
 	for l != "" {

@@ -1,18 +1,19 @@
 package base
 
-// RequestID names a write of a client, so that it takes effect once, however often it is tried
-// (K10). The zero RequestID is none.
+// RequestID identifies a client's write, so that retries can be deduplicated and the write takes
+// effect only once (K10). The zero value means that the write has no ID.
 type RequestID struct {
-	Client uint64 // who made the number; random
-	// Number begins with a time: a lower bound of the oracle's, in ms since 1970, when the request
-	// was first tried. The lower RequestBits are a counter.
+	Client uint64 // random ID of the client that generated Number
+	// Number holds a time in its upper bits: a lower bound of the oracle's time at the first
+	// attempt, in ms since 1970. The lower RequestBits bits are a counter.
 	Number uint64
 }
 
-// RequestAttempt is one try of a request. The zero Try is of a write that is never tried again.
+// RequestAttempt is one attempt to execute a request. The zero value is used for a write that is
+// never retried.
 type RequestAttempt struct {
 	Request RequestID
-	IsRetry bool // an earlier try may still be under way
+	IsRetry bool // set if an earlier attempt may still be in flight
 }
 
 // RequestBits is the number of bits of the counter in a request's number.
@@ -21,5 +22,5 @@ const RequestBits = 20
 // RequestNumberAt returns the first request number of a millisecond.
 func RequestNumberAt(ms int64) uint64 { return uint64(ms) << RequestBits }
 
-// Since returns a lower bound of the commit timestamps of all tries of a request.
+// Since returns a lower bound of the commit timestamp of any attempt of the request.
 func (r RequestID) Since() Timestamp { return TimestampAt(int64(r.Number >> RequestBits)) }

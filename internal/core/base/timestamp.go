@@ -2,9 +2,9 @@ package base
 
 import "fmt"
 
-// Timestamp is 64-bit hybrid time: milliseconds since 1970 in the upper bits, and a counter in
-// the lower LogicalBits. Timestamps are totally ordered, and only the oracle issues them. In
-// the etcd API they are revisions.
+// Timestamp is a 64-bit hybrid timestamp: milliseconds since 1970 in the upper bits, and a counter
+// in the lower LogicalBits bits. Timestamps are totally ordered, and only the timestamp oracle
+// issues them. The etcd API calls them revisions.
 type Timestamp uint64
 
 // LogicalBits is the number of bits of the counter.

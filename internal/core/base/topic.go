@@ -1,29 +1,29 @@
 package base
 
-// TopicPolicy is the part of a topic's policy that its ranges enforce. The zero value is the policy
-// of a topic for which nothing was asked.
+// TopicPolicy is the part of a topic's policy that its ranges enforce. The zero value is the
+// default policy.
 type TopicPolicy struct {
-	Version       uint64 // rises with each change
-	MaxEventBytes uint64 // of one event: payload, headers, id and key; 0: no limit
-	MaxHorizonMS  int64  // how far ahead an event may fall due; 0: no limit
-	// DedupWindowMS is how long a message id is taken after its publish, or until its event falls
-	// due, if that is later. 0 means DefaultDedupWindowMS, WhilePending that only the due time
-	// counts.
+	Version       uint64 // increases with each change
+	MaxEventBytes uint64 // maximum size of an event's payload, headers, ID and key; 0 means no limit
+	MaxHorizonMS  int64  // how far in the future an event may be due; 0 means no limit
+	// DedupWindowMS is how long a message ID stays reserved after its event was published. The ID
+	// always stays reserved until the event is due. 0 means DefaultDedupWindowMS, and WhilePending
+	// releases the ID as soon as the event is due.
 	DedupWindowMS int64
-	KeyIndex      bool // the events of each ordering key can be found; fixed at creation
+	KeyIndex      bool // events are indexed by ordering key; cannot be changed after creation
 
-	RetentionMS    int64  // how long events are kept after they fell due; 0: for ever
-	RetentionBytes uint64 // the oldest events go if the topic has more; 0: no limit
-	RetentionHard  bool   // they go also if a group has not settled them
-	QuotaBytes     uint64 // publishes are refused if the topic has more; 0: no limit
-	RateEvents     uint64 // published a second; 0: no limit
-	RateBytes      uint64 // published a second; 0: no limit
-	// Partitions is how many the topic has. Each has an equal share of the limits that are for the
-	// whole topic. Only ranges have this number.
+	RetentionMS    int64  // how long events are kept after their due time; 0 means forever
+	RetentionBytes uint64 // above this size, the topic's oldest events are deleted; 0 means no limit
+	RetentionHard  bool   // retention also deletes events that a consumer group has not settled
+	QuotaBytes     uint64 // above this size, the topic rejects publishes; 0 means no limit
+	RateEvents     uint64 // maximum number of events published per second; 0 means no limit
+	RateBytes      uint64 // maximum number of bytes published per second; 0 means no limit
+	// Partitions is the number of partitions of the topic. Each partition gets an equal share of
+	// the topic-wide limits. The field is set only in the copies of the policy that ranges hold.
 	Partitions uint32
 }
 
-// Share returns a partition's share of a limit; 0: there is none.
+// Share returns one partition's share of a topic-wide limit, or 0 if there is no limit.
 func (p *TopicPolicy) Share(limit uint64) uint64 {
 	if limit == 0 {
 		return 0
@@ -34,11 +34,12 @@ func (p *TopicPolicy) Share(limit uint64) uint64 {
 const (
 	// DefaultDedupWindowMS is 7 days.
 	DefaultDedupWindowMS = 7 * 24 * 3600 * 1000
-	// WhilePending as a TopicPolicy.DedupWindowMS frees an id when its event falls due.
+	// WhilePending is the value of TopicPolicy.DedupWindowMS that releases a message ID as soon as
+	// its event is due.
 	WhilePending = -1
 )
 
-// Window returns for how many milliseconds a message id is taken at least.
+// Window returns the minimum time for which a message ID stays reserved, in milliseconds.
 func (p *TopicPolicy) Window() int64 {
 	switch p.DedupWindowMS {
 	case 0:

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// Mono is monotonic time since an arbitrary start in this process. It never jumps, and it
-// continues while the machine sleeps. Leases and timers use it.
+// Mono is monotonic time since an arbitrary start in this process. It never jumps, and it keeps
+// advancing while the machine is suspended. Leases and timers use it.
 type Mono time.Duration
 
 // Add returns m + d.
@@ -17,23 +17,25 @@ func (m Mono) Add(d time.Duration) Mono { return m + Mono(d) }
 // Sub returns m − n.
 func (m Mono) Sub(n Mono) time.Duration { return time.Duration(m - n) }
 
-// Clock returns monotonic time and wall time. Only the oracle uses wall time, for its anchor.
+// Clock provides monotonic time and wall time. Only the timestamp oracle uses wall time, as the
+// starting point from which it extrapolates with monotonic time.
 type Clock interface {
 	Mono() Mono
-	// Coarse is cheaper than Mono and good enough for deadlines of requests. It may not include
-	// time for which the machine slept since the last call of Mono. Don't use it for leases.
+	// Coarse is cheaper than Mono and accurate enough for request deadlines. It may omit time that
+	// the machine has spent suspended since the last call of Mono. Do not use it for leases.
 	Coarse() Mono
 	WallMS() int64 // milliseconds since 1970; may jump in either direction
 }
 
-// System is Go's clock. On most systems it stops while the machine sleeps.
+// System is the Clock of the Go runtime. On most systems its monotonic time stops while the machine
+// is suspended.
 type System struct {
 	Leaps
 	start time.Time
 }
 
-// NewSystem returns Go's clock. Its monotonic time starts now. Mono never returns 0, so that 0
-// can mean "never".
+// NewSystem returns a System clock whose monotonic time starts at one second. Mono therefore never
+// returns 0, so callers can use 0 to mean "never".
 func NewSystem() *System { return &System{start: time.Now().Add(-time.Second)} }
 
 // Mono implements Clock.
@@ -59,7 +61,7 @@ func (c *System) Ahead() time.Duration {
 	_, ahead := c.Both()
 	if was := time.Duration(c.ahead.Load()); (ahead - was).Abs() > leapTolerance {
 		_, again := c.Both()
-		ahead = max(ahead, again) // the thread may have lost its processor between the two clocks
+		ahead = max(ahead, again) // the thread may have been descheduled between reading the two clocks
 	}
 	return ahead
 }

@@ -11,20 +11,21 @@ const (
 	wheelLevels = 11 // with 6 bits each, they cover every tick of a Mono
 )
 
-// Handle identifies an item in a Wheel until the item is due or cancelled. 0 identifies none.
+// Handle identifies an item in a Wheel until the item fires or is cancelled. 0 is not a valid
+// handle.
 type Handle uint64
 
-// Wheel is a hierarchical timing wheel: it keeps items until their deadlines. Add and Cancel
-// take constant time. An item moves at most once per level, which is ten times in the worst
-// case. The Wheel reuses its memory but never shrinks. It is not safe for concurrent use.
+// Wheel is a hierarchical timing wheel, which holds items until their deadlines. Add and Cancel
+// take constant time. An item moves at most once per level, which is ten times in the worst case.
+// The Wheel reuses its memory but never shrinks. It is not safe for concurrent use.
 //
-// Ticks are numbers with base 64, and each digit has a level. An item is at the level of the
-// highest digit in which its tick differs from the current tick, in the slot of that digit. So
-// all items of a lower level are due before those of a higher level, and within a level the
-// lowest slot is first.
+// A tick is treated as a base-64 number, with one level of the wheel for each digit. An item is
+// stored at the level of the highest digit in which its tick differs from the current tick, in the
+// slot given by that digit. So all items of a lower level are due before those of a higher level,
+// and within a level the lowest slot is due first.
 type Wheel[T any] struct {
 	tick   time.Duration
-	now    uint64 // current tick; there is no earlier item
+	now    uint64 // the current tick; no item is due earlier
 	firing bool
 	levels [wheelLevels]wheelLevel
 	nodes  []wheelNode[T] // index 0 is unused, so that it can mean none
@@ -33,7 +34,7 @@ type Wheel[T any] struct {
 }
 
 type wheelLevel struct {
-	used  uint64 // bit i says whether slot i has items
+	used  uint64 // bit i is set if slot i has items
 	slots [wheelSlots]wheelList
 }
 
@@ -113,9 +114,9 @@ func (w *Wheel[T]) Advance(now Mono, fire func(item T)) {
 	w.now = max(w.now, target)
 }
 
-// NextDeadline returns when to call Advance next. This is never after the earliest deadline,
-// rounded up to a tick. It may be earlier, because the wheel must first sort items with distant
-// deadlines. It returns false if there is no item.
+// NextDeadline returns when to call Advance next, or false if the wheel is empty. The result is
+// never after the earliest deadline, rounded up to a tick. It may be earlier, because items with
+// distant deadlines must first cascade to lower levels.
 func (w *Wheel[T]) NextDeadline() (Mono, bool) {
 	_, _, at, ok := w.next()
 	if !ok {
@@ -140,7 +141,7 @@ func (w *Wheel[T]) ticksUp(m Mono) uint64 {
 	return t
 }
 
-// next returns the first used slot and its first tick.
+// next returns the earliest non-empty slot and the tick at which it begins.
 func (w *Wheel[T]) next() (level, slot int, at uint64, ok bool) {
 	for level := range w.levels {
 		used := w.levels[level].used
@@ -155,7 +156,7 @@ func (w *Wheel[T]) next() (level, slot int, at uint64, ok bool) {
 	return 0, 0, 0, false
 }
 
-// cascade distributes a slot that begins now to the levels below.
+// cascade moves the items of a slot that begins at the current tick to lower levels.
 func (w *Wheel[T]) cascade(level, slot int) {
 	l := &w.levels[level]
 	i := l.slots[slot].first
@@ -168,8 +169,8 @@ func (w *Wheel[T]) cascade(level, slot int) {
 	}
 }
 
-// fire fires all items of a slot of the lowest level. They stay in the list until their turn,
-// so that fire may cancel a later one.
+// fire fires all items in a slot of the lowest level. Each item stays in the list until it fires,
+// so that the callback can still cancel a later one.
 func (w *Wheel[T]) fire(slot int, fire func(item T)) {
 	w.firing = true
 	defer func() { w.firing = false }()

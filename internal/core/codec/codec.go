@@ -1,10 +1,10 @@
-// Package codec reads and writes the bytes of records on disk and of messages between
-// nodes: numbers, byte strings, lists, and the types of packages base and fault. It refuses
-// to know the meaning of a record or a message, and it keeps no versions: each record begins
-// with its own.
+// Package codec encodes and decodes the building blocks of on-disk records and of messages between
+// nodes: numbers, byte strings, lists, and the types of packages base and fault. It does not
+// interpret records or messages, and it does not version them: each record begins with its own
+// format version.
 //
-// Every value has one encoding. A Reader takes no other: a number must be in its shortest
-// form, and nothing may be left over.
+// The encoding is canonical: every value has exactly one encoding, and a Reader rejects any other.
+// A number must be in its shortest form, and no bytes may be left over.
 package codec
 
 import (
@@ -14,12 +14,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// AppendBytes appends a byte string behind its length.
+// AppendBytes appends a length-prefixed byte string.
 func AppendBytes[S ~[]byte | ~string](b []byte, s S) []byte {
 	return append(binary.AppendUvarint(b, uint64(len(s))), s...)
 }
 
-// Flag returns the flag if it is set, else 0.
+// Flag returns flag if set is true, and 0 otherwise.
 func Flag(flag byte, set bool) byte {
 	if set {
 		return flag
@@ -27,12 +27,12 @@ func Flag(flag byte, set bool) byte {
 	return 0
 }
 
-// AppendBool appends a truth value.
+// AppendBool appends a boolean as one byte.
 func AppendBool(b []byte, v bool) []byte {
 	return append(b, Flag(1, v))
 }
 
-// AppendNumbers appends numbers.
+// AppendNumbers appends each number as an unsigned varint.
 func AppendNumbers(b []byte, numbers ...uint64) []byte {
 	for _, n := range numbers {
 		b = binary.AppendUvarint(b, n)
@@ -49,9 +49,9 @@ func AppendList[T any](b []byte, list []T, one func([]byte, *T) []byte) []byte {
 	return b
 }
 
-// Reader reads bytes from front to back. It remembers the first failure, after which every
-// method returns a zero value, so that callers check once, with End. Byte slices that it
-// returns alias its input.
+// Reader decodes a byte slice from front to back. Its error is sticky: after the first failure
+// every method returns a zero value, so callers need to check only once, by calling End. The byte
+// slices that it returns alias its input.
 type Reader struct {
 	b   []byte
 	err *fault.Error
@@ -60,7 +60,7 @@ type Reader struct {
 // NewReader returns a Reader of b.
 func NewReader(b []byte) Reader { return Reader{b: b} }
 
-// Fail records why the input does not parse, unless an earlier failure stands.
+// Fail records a decoding error, unless the Reader has already failed.
 func (r *Reader) Fail(format string, args ...any) {
 	if r.err == nil {
 		r.err = fault.New(fault.Corrupt, format, args...)
@@ -68,17 +68,18 @@ func (r *Reader) Fail(format string, args ...any) {
 	r.b = nil
 }
 
-// Failed says whether something did not parse.
+// Failed reports whether a decoding error has occurred.
 func (r *Reader) Failed() bool { return r.err != nil }
 
 // Len returns how many bytes are left.
 func (r *Reader) Len() int { return len(r.b) }
 
-// End returns nil if the whole input was read without a failure. Its error names the thing that
-// was read, for example "a command". Its kind is Corrupt, or Unimplemented if Format failed.
+// End returns nil if the whole input was decoded without a failure. Otherwise the error has the
+// kind Corrupt, or Unimplemented if Format failed. The argument describes the input in the error
+// message, for example "a command".
 func (r *Reader) End(what string) error {
 	if r.err == nil && len(r.b) != 0 {
-		r.Fail("%d bytes are left over", len(r.b))
+		r.Fail("%d unexpected trailing bytes", len(r.b))
 	}
 	if r.err == nil {
 		return nil
@@ -90,8 +91,8 @@ func (r *Reader) End(what string) error {
 	return &f
 }
 
-// Format reads the format version of a record, for example "a command", and fails unless
-// this binary knows it.
+// Format reads the format version of a record, and fails unless it equals known. The second
+// argument describes the record in the error message, for example "a command".
 func (r *Reader) Format(known byte, what string) {
 	if f := r.Byte(); r.err == nil && f != known {
 		r.b, r.err = nil, UnknownFormat(f, known, what)
@@ -100,14 +101,15 @@ func (r *Reader) Format(known byte, what string) {
 
 // UnknownFormat returns the error of a record whose format version this binary does not know.
 func UnknownFormat(format, known byte, what string) *fault.Error {
-	return fault.New(fault.Unimplemented, "%s has format %d, this binary reads %d", what, format, known).
-		WithRemedy("run a version of Almanac that knows this format")
+	return fault.New(fault.Unimplemented, "%s has format version %d, but this binary supports version %d",
+		what, format, known).
+		WithRemedy("run a version of Almanac that supports this format")
 }
 
 // Byte reads one byte.
 func (r *Reader) Byte() byte {
 	if len(r.b) == 0 {
-		r.Fail("it is cut short")
+		r.Fail("unexpected end of data")
 		return 0
 	}
 	c := r.b[0]
@@ -115,16 +117,16 @@ func (r *Reader) Byte() byte {
 	return c
 }
 
-// Bool reads a truth value.
+// Bool reads a boolean.
 func (r *Reader) Bool() bool {
 	c := r.Byte()
 	if c > 1 {
-		r.Fail("a truth value is %d", c)
+		r.Fail("a boolean must be 0 or 1, got %d", c)
 	}
 	return c == 1
 }
 
-// Uvarint reads a number.
+// Uvarint reads an unsigned varint.
 func (r *Reader) Uvarint() uint64 {
 	if len(r.b) > 0 && r.b[0] < 0x80 {
 		n := uint64(r.b[0])
@@ -137,24 +139,24 @@ func (r *Reader) Uvarint() uint64 {
 func (r *Reader) longUvarint() uint64 {
 	n, size := binary.Uvarint(r.b)
 	if size <= 0 || r.b[size-1] == 0 {
-		r.Fail("a number is cut short or too long")
+		r.Fail("a varint is truncated, overflows 64 bits or is not in its shortest form")
 		return 0
 	}
 	r.b = r.b[size:]
 	return n
 }
 
-// Varint reads a number that may be negative.
+// Varint reads a signed, zigzag-encoded varint.
 func (r *Reader) Varint() int64 {
 	n := r.Uvarint()
 	return int64(n>>1) ^ -int64(n&1)
 }
 
-// Uint32 reads a number that must fit 32 bits.
+// Uint32 reads an unsigned varint that must fit in 32 bits.
 func (r *Reader) Uint32() uint32 {
 	n := r.Uvarint()
 	if n > math.MaxUint32 {
-		r.Fail("%d does not fit 32 bits", n)
+		r.Fail("the number %d does not fit in 32 bits", n)
 		return 0
 	}
 	return uint32(n)
@@ -163,7 +165,7 @@ func (r *Reader) Uint32() uint32 {
 // Take reads n bytes.
 func (r *Reader) Take(n uint64) []byte {
 	if n > uint64(len(r.b)) {
-		r.Fail("a byte string is longer than what is left")
+		r.Fail("the length of a byte string exceeds the remaining data")
 		return nil
 	}
 	s := r.b[:n:n]
@@ -171,7 +173,7 @@ func (r *Reader) Take(n uint64) []byte {
 	return s
 }
 
-// Bytes reads a byte string behind its length; an empty one is nil.
+// Bytes reads a length-prefixed byte string. It returns nil for an empty one.
 func (r *Reader) Bytes() []byte {
 	n := r.Uvarint()
 	if n == 0 {
@@ -180,23 +182,23 @@ func (r *Reader) Bytes() []byte {
 	return r.Take(n)
 }
 
-// Text reads a string behind its length.
+// Text reads a length-prefixed string.
 func (r *Reader) Text() string { return string(r.Bytes()) }
 
-// Count reads the length of a list whose elements take at least size bytes each, so that a
-// damaged length allocates no more than the input justifies.
+// Count reads the length of a list whose elements take at least size bytes each. It fails if the
+// remaining input cannot hold that many, so a corrupt length cannot cause a huge allocation.
 func (r *Reader) Count(size int) int {
 	n := r.Uvarint()
 	if n > uint64(len(r.b)/size) {
-		r.Fail("a list is longer than what is left")
+		r.Fail("the length of a list exceeds the remaining data")
 		return 0
 	}
 	return int(n)
 }
 
-// Make reads the length of a list whose elements take at least size bytes each, and returns the
-// list for the caller to fill; an empty one is nil. It suits elements that are not much larger in
-// memory than in the input.
+// Make reads the length of a list whose elements take at least size bytes each, and returns a slice
+// of that length for the caller to fill, or nil if the list is empty. Use it only for elements that
+// are not much larger in memory than in the input.
 func Make[T any](r *Reader, size int) []T {
 	n := r.Count(size)
 	if n == 0 {
@@ -205,11 +207,12 @@ func Make[T any](r *Reader, size int) []T {
 	return make([]T, n)
 }
 
-// maxPreallocated is how many elements of a list get memory before they are read; a longer
-// list grows as it parses.
+// maxPreallocated is the number of list elements for which List allocates memory before it has
+// decoded them. A longer list grows during decoding.
 const maxPreallocated = 1024
 
-// List reads a list whose elements take at least size bytes each; an empty one is nil.
+// List reads a list whose elements take at least size bytes each, and calls one to decode each
+// element. It returns nil for an empty list.
 func List[T any](r *Reader, size int, one func(*Reader, *T)) []T {
 	n := r.Count(size)
 	if n == 0 {

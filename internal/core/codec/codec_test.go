@@ -105,7 +105,7 @@ var allGen = rapid.Custom(func(t *rapid.T) *all {
 	return x
 })
 
-// What is written is read back, and nothing shorter or longer is taken for it.
+// Every encoded value decodes to the original, and truncated or extended encodings are rejected.
 func TestRoundTrip(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		want := allGen.Draw(t, "all")
@@ -123,8 +123,8 @@ func TestRoundTrip(t *testing.T) {
 	})
 }
 
-// No bytes make a Reader panic or allocate for what is not there, and whatever it takes has
-// no other encoding.
+// No input makes a Reader panic or allocate memory for data that is not there, and every accepted
+// input is the only encoding of its value.
 func FuzzReader(f *testing.F) {
 	for i := range 20 {
 		f.Add(allGen.Example(i).append(nil))
@@ -169,8 +169,8 @@ func TestReaderRejectsInvalidEncodings(t *testing.T) {
 	}
 }
 
-// A count that its bytes could hold, but whose first element does not parse, must not
-// allocate for all of them.
+// If the input is large enough for a list's length but the first element is invalid, List must not
+// allocate memory for all elements.
 func TestListAllocatesAsItParses(t *testing.T) {
 	r := NewReader(append(binary.AppendUvarint(nil, 1<<20), bytes.Repeat([]byte{0xff}, 1<<20)...))
 	list := List(&r, 1, func(r *Reader, n *uint64) { *n = r.Uvarint() })

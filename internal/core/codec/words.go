@@ -12,14 +12,15 @@ func AppendSpans(b []byte, list []base.Span) []byte {
 	return AppendList(b, list, func(b []byte, s *base.Span) []byte { return AppendSpan(b, *s) })
 }
 
-// Spans reads a list of spans; an empty one is nil.
+// Spans reads a list of spans. It returns nil for an empty list.
 func (r *Reader) Spans() []base.Span {
 	return List(r, 2, func(r *Reader, s *base.Span) { *s = r.Span() })
 }
 
-// AppendSpan appends a span: twice the length of its start, plus one if the span is a
-// point, then the start. A point goes on with a zero byte, so that a Reader returns start
-// and end as one slice of its input; another span goes on with its end.
+// AppendSpan appends a span. The encoding begins with twice the length of the start key, plus one
+// if the span is a single key (a point), followed by the start key. For a point, a zero byte
+// follows, so that a Reader can return Start and End as slices of the same input bytes. For any
+// other span, the length-prefixed end key follows.
 func AppendSpan(b []byte, s base.Span) []byte {
 	n := uint64(len(s.Start)) << 1
 	if s.IsPoint() {
@@ -37,7 +38,7 @@ func (r *Reader) Span() base.Span {
 			s.Start = r.Take(n >> 1)
 		}
 		if s.End = r.Bytes(); s.IsPoint() {
-			r.Fail("a span is a point and does not say so")
+			r.Fail("a span contains a single key but is not encoded as a point")
 		}
 		return s
 	}
@@ -47,7 +48,7 @@ func (r *Reader) Span() base.Span {
 	}
 	l := len(end) - 1
 	if end[l] != 0 {
-		r.Fail("a span is no point and says that it is one")
+		r.Fail("a span that is encoded as a point must end with a zero byte")
 		return base.Span{}
 	}
 	if l == 0 {
@@ -64,13 +65,12 @@ func AppendPosition(b []byte, p base.Position) []byte {
 // Position reads a position.
 func (r *Reader) Position() base.Position { return base.Position{DueMS: r.Varint(), Seq: r.Uvarint()} }
 
-// AppendRequest appends the id of a request, in 16 bytes whose order is that of clients, then
-// numbers.
+// AppendRequest appends a request ID as 16 bytes that sort by client, then by request number.
 func AppendRequest(b []byte, id base.RequestID) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, id.Client), id.Number)
 }
 
-// Request reads the id of a request.
+// Request reads a request ID.
 func (r *Reader) Request() (id base.RequestID) {
 	if b := r.Take(16); b != nil {
 		id = base.RequestID{Client: binary.BigEndian.Uint64(b), Number: binary.BigEndian.Uint64(b[8:])}
@@ -86,7 +86,7 @@ func AppendMark(b []byte, m base.LogMark) []byte {
 // Mark reads a log mark.
 func (r *Reader) Mark() base.LogMark { return base.LogMark{Index: r.Uvarint(), Term: r.Uvarint()} }
 
-// AppendRange appends a range descriptor. Only that of a chain has a term and a target.
+// AppendRange appends a range descriptor. Term and Target are encoded only for chains.
 func AppendRange(b []byte, d *base.RangeDescriptor) []byte {
 	b = AppendSpan(binary.AppendUvarint(b, uint64(d.Range)), d.Span)
 	b = AppendNumbers(b, d.SpanEpoch, d.ConfigEpoch)
@@ -99,8 +99,8 @@ func AppendRange(b []byte, d *base.RangeDescriptor) []byte {
 	return b
 }
 
-// Range reads a range descriptor, which takes at least MinRange bytes. It refuses replicas with
-// roles of another protocol.
+// Range reads a range descriptor, which takes at least MinRange bytes. It fails if a replica has a
+// role that the range's protocol does not have.
 func (r *Reader) Range(d *base.RangeDescriptor) {
 	d.Range = base.RangeID(r.Uvarint())
 	d.Span = r.Span()
@@ -113,7 +113,7 @@ func (r *Reader) Range(d *base.RangeDescriptor) {
 	}
 	for _, m := range d.Replicas {
 		if !d.Protocol.Has(m.Role) {
-			r.Fail("replica %d has role %d, which %s does not know", m.Replica, m.Role, d.Protocol)
+			r.Fail("replica %d has role %d, which is not valid under protocol %s", m.Replica, m.Role, d.Protocol)
 		}
 	}
 }
@@ -130,14 +130,14 @@ func (r *Reader) Replica(d *base.ReplicaDescriptor) {
 	d.Replica, d.Role = base.ReplicaID(r.Uvarint()), base.Role(r.Byte())
 }
 
-// The fewest bytes that descriptors take, for List.
+// These are the minimum encoded sizes of descriptors in bytes, for use with List.
 const (
 	MinRange   = 10
 	MinReplica = 11
 	MinNode    = 16
 )
 
-// Instance reads the id of an instance, which takes 8 bytes.
+// Instance reads an instance ID, which takes 8 bytes.
 func (r *Reader) Instance() (id base.InstanceID) {
 	if b := r.Take(8); b != nil {
 		id = base.InstanceID(binary.BigEndian.Uint64(b))
@@ -163,7 +163,7 @@ func (r *Reader) Node(n *base.NodeDescriptor) {
 	n.Incarnation = base.Incarnation{Directory: r.Uvarint(), Starts: r.Uvarint(), Process: r.Uvarint()}
 }
 
-// AppendFault appends an error without its cause; nil is allowed.
+// AppendFault appends an error, omitting its Cause. f may be nil.
 func AppendFault(b []byte, f *fault.Error) []byte {
 	if f == nil {
 		return append(b, 0)
@@ -189,14 +189,14 @@ func AppendFault(b []byte, f *fault.Error) []byte {
 	return b
 }
 
-// Fault reads an error; nil if there is none.
+// Fault reads an error. It returns nil if nil was encoded.
 func (r *Reader) Fault() *fault.Error {
-	form := r.Byte() // 2: it has a holder, 3: an item
+	form := r.Byte() // 0: no error, 1: plain error, 2: with a Holder, 3: with an Item
 	switch {
 	case form == 0:
 		return nil
 	case form > 3:
-		r.Fail("an error has the form %d", form)
+		r.Fail("an encoded error has the unknown variant %d", form)
 		return nil
 	}
 	f := &fault.Error{
@@ -214,12 +214,12 @@ func (r *Reader) Fault() *fault.Error {
 	return f
 }
 
-// AppendAttempt appends the name of an attempt.
+// AppendAttempt appends the ID of a transaction attempt.
 func AppendAttempt(b []byte, a base.Attempt) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, uint64(a.Expires)), a.Random)
 }
 
-// Attempt reads the name of an attempt.
+// Attempt reads the ID of a transaction attempt.
 func (r *Reader) Attempt() (a base.Attempt) {
 	if b := r.Take(16); b != nil {
 		a = base.Attempt{Expires: base.Timestamp(binary.BigEndian.Uint64(b)), Random: binary.BigEndian.Uint64(b[8:])}
@@ -227,14 +227,14 @@ func (r *Reader) Attempt() (a base.Attempt) {
 	return a
 }
 
-// AppendHolder appends who has locked a key.
+// AppendHolder appends the holder of a lock.
 func AppendHolder(b []byte, h *base.Holder) []byte {
 	b = AppendRequest(AppendBytes(AppendAttempt(b, h.Attempt), h.Primary), h.Request)
 	b = AppendBytes(binary.AppendUvarint(b, uint64(h.At)), h.First)
 	return AppendBytes(AppendBytes(b, h.Last), h.Key)
 }
 
-// Holder reads who has locked a key.
+// Holder reads the holder of a lock.
 func (r *Reader) Holder(h *base.Holder) {
 	h.Attempt, h.Primary, h.Request = r.Attempt(), r.Bytes(), r.Request()
 	h.At, h.First, h.Last, h.Key = base.Timestamp(r.Uvarint()), r.Bytes(), r.Bytes(), r.Bytes()

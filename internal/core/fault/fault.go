@@ -1,6 +1,7 @@
-// Package fault defines each error of Almanac once. An error has a kind for programs, a
-// sentence that says what was wrong, a remedy that says what to do, and perhaps the node that
-// can help. The package does not know the error codes of any API: the gateways translate kinds.
+// Package fault defines the error type that all of Almanac uses. An error has a kind for programs
+// to inspect, a sentence that describes the failure, a remedy that suggests an action, and
+// optionally the node to which the caller should redirect. The package does not depend on the error
+// codes of any API: the gateways translate kinds into those.
 package fault
 
 import (
@@ -10,42 +11,43 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Kind classifies an error. Nodes send it to each other, so the numbers never change.
+// Kind classifies an error. Nodes send kinds to each other, so the values must never change.
 type Kind uint8
 
 const (
 	Internal       Kind = iota + 1 // a broken invariant or an unexpected failure
-	Invalid                        // the request can never succeed as it is
-	NotFound                       // the named thing does not exist
-	AlreadyExists                  // the named thing exists already
-	CompareFailed                  // a compare in the request did not hold
-	TooLarge                       // above a documented limit
-	NotLeader                      // this replica is not the range's orderer; see Leader
+	Invalid                        // the request is invalid and can never succeed
+	NotFound                       // the named object does not exist
+	AlreadyExists                  // the named object already exists
+	CompareFailed                  // a comparison in the request was false
+	TooLarge                       // the request exceeds a documented limit
+	NotLeader                      // this replica is not the range's leader; see Error.Leader
 	RangeNotFound                  // this node has no replica of the range
 	WrongRange                     // the range does not own the key, or its span epoch has changed
-	Restamp                        // apply refused a stamp that is not above the range's last one
+	Restamp                        // the command's timestamp is not above the range's last one, so it needs a new one
 	Locked                         // another transaction holds a lock
-	UnknownOutcome                 // the write may or may not have been done
-	Unavailable                    // there is no quorum, no oracle or no connection; try again later
-	Deadline                       // the caller's time ran out; the text says what the node waited for
-	Busy                           // a bounded queue is full; wait before trying again
-	Compacted                      // a read below the horizon of history
-	FutureRevision                 // a read above what the oracle has issued
+	UnknownOutcome                 // the write may or may not have taken effect
+	Unavailable                    // there is no quorum, no oracle or no connection; retry later
+	Deadline                       // the caller's deadline expired; the text states what the node was waiting for
+	Busy                           // a bounded queue is full; back off before retrying
+	Compacted                      // the read timestamp is below the GC threshold
+	FutureRevision                 // the read timestamp is above every timestamp that the oracle has issued
 	Corrupt                        // data has a wrong checksum or cannot be parsed
 	WrongCluster                   // the peer belongs to another cluster
 	Uninitialized                  // this node belongs to no cluster yet
-	Unimplemented                  // not built yet
+	Unimplemented                  // the feature or format is not supported by this version
 	Stopped                        // the node is shutting down
 	DiskFull                       // the disk has no space for writes
-	Cancelled                      // the caller gave up
-	// a transaction touches keys of several ranges, and not all nodes know how to do that
+	Cancelled                      // the caller cancelled the request
+	// CrossRange means that a transaction touches keys in several ranges, but some nodes do not
+	// support such transactions yet.
 	CrossRange
-	Conflict         // something changed since the caller last saw it
-	QuotaExceeded    // a topic has as many bytes as it may
-	RateLimited      // a topic gets more events than it may; see RetryAfterMS
-	Unauthenticated  // the caller does not prove who he is
-	PermissionDenied // the caller has no grant for it
-	ItemRefused      // a transaction's publish, cancel, move or ack cannot be done; see Item
+	Conflict         // the data has changed since the caller read it
+	QuotaExceeded    // a topic has reached its storage quota
+	RateLimited      // a topic's rate limit was exceeded; see Error.RetryAfterMS
+	Unauthenticated  // the caller's credentials are missing or invalid
+	PermissionDenied // the caller lacks a grant that the call requires
+	ItemRefused      // a publish, cancel, move or ack in a transaction was rejected; see Error.Item
 )
 
 var reasons = [...]string{
@@ -71,33 +73,36 @@ func (k Kind) String() string {
 	return fmt.Sprintf("kind_%d", uint8(k))
 }
 
-// Error is the type of all errors of Almanac.
+// Error is the type of all Almanac errors.
 type Error struct {
 	Kind   Kind
-	Text   string       // one sentence that says what was wrong, without a period at the end
-	Remedy string       // what to do about it; may be empty
-	Leader base.NodeID  // the node that orders the range, if known
+	Text   string       // one sentence that describes the failure, without a final period
+	Remedy string       // the suggested action; may be empty
+	Leader base.NodeID  // the node that leads the range, if known
 	Range  base.RangeID // the range that the error is about, if any
-	// Routes are ranges as the answering node knows them. An error that sends the caller elsewhere
-	// has them, so that the caller can correct its routes.
+	// Routes holds range descriptors as the responding node knows them. An error that redirects the
+	// caller includes them, so that the caller can correct its route cache.
 	Routes []base.RangeDescriptor
-	// RetryAfterMS is how long the caller should wait before it tries again, in milliseconds; 0 if
-	// that is unknown.
+	// RetryAfterMS is how long the caller should wait before it retries, in milliseconds; 0 if that
+	// is unknown.
 	RetryAfterMS int64
-	// of the lock that a Locked error is about, if it is one of a transaction over several ranges
+	// Holder is set in a Locked error if the lock belongs to a transaction over several ranges.
 	Holder *base.Holder
-	Item   *Item // which item an ItemRefused error is about
-	Cause  error // may be nil; other nodes don't get it
+	Item   *Item // the rejected item, in an ItemRefused error
+	Cause  error // may be nil; it is not sent to other nodes
 }
 
-// Item says which item of a transaction was refused, and what the plain call would have answered.
+// Item identifies the item of a transaction that was rejected, and holds the result that the same
+// operation would have returned outside a transaction.
 type Item struct {
-	Index uint32 // in the transaction's list
-	// timeline.PublishOutcome to a publish, timeline.Answer to a cancel or a move, timeline.Outcome
-	// to an ack
-	Result  uint8
-	Reason  Kind  // of a publish or a move that the topic does not take; else 0
-	LastSeq int64 // of the ordering key, if a publish expected another; -1 if it has no event
+	Index uint32 // index in the transaction's list of items
+	// Result is a timeline.PublishOutcome for a publish, a timeline.ChangeResult for a cancel or a
+	// move, and a timeline.Outcome for an ack.
+	Result uint8
+	Reason Kind // why the topic rejected a publish or a move; otherwise 0
+	// LastSeq is the last sequence number of the ordering key, if a publish expected a different
+	// one. It is -1 if the key has no event.
+	LastSeq int64
 }
 
 // Error implements error.
@@ -143,8 +148,8 @@ func (e *Error) OnRange(r base.RangeID) *Error {
 	return e
 }
 
-// NotLeaderOf returns the error of a replica that is not the orderer of its range. leader is
-// the orderer's node, or 0.
+// NotLeaderOf returns the error of a replica that is not the leader of its range. leader is the
+// leader's node, or 0 if it is unknown.
 func NotLeaderOf(r base.RangeID, leader base.NodeID) *Error {
 	e := New(NotLeader, "this node does not lead range %d", r)
 	e.Range, e.Leader = r, leader

@@ -2,6 +2,6 @@
 
 package invariant
 
-// Expensive says whether checks are on that cost more than a comparison. That needs the build
-// tag "invariants".
+// Expensive reports whether checks that cost more than a comparison are enabled. The build tag
+// "invariants" enables them.
 const Expensive = false

@@ -2,5 +2,5 @@
 
 package invariant
 
-// Expensive says whether checks are on that cost more than a comparison.
+// Expensive reports whether checks that cost more than a comparison are enabled.
 const Expensive = true

@@ -1,12 +1,12 @@
-// Package invariant checks conditions that must always hold. A failed check panics, because to
-// continue would spread the damage. Use it only for mistakes of the program itself, never for
-// conditions that input, other nodes or the disk can break.
+// Package invariant checks conditions that must always hold. A failed check panics, because
+// continuing could spread corruption. Use it only to catch programming errors, never for conditions
+// that input, other nodes or the disk can violate.
 package invariant
 
 import "fmt"
 
-// Check panics if cond is false; the message says which invariant is broken. Check is always
-// on, so its arguments must be cheap. Passing them may allocate, so on the hottest paths write
+// Check panics if cond is false. The message describes the violated invariant. Check is always
+// enabled, so its arguments must be cheap. Passing them may allocate, so on the hottest paths write
 // `if !cond { invariant.Violated(...) }`. Put expensive checks under `if invariant.Expensive`.
 func Check(cond bool, format string, args ...any) {
 	if !cond {
@@ -14,7 +14,7 @@ func Check(cond bool, format string, args ...any) {
 	}
 }
 
-// Violated panics; the message says which invariant is broken.
+// Violated panics with a message that describes the violated invariant.
 func Violated(format string, args ...any) {
 	panic("invariant violated: " + fmt.Sprintf(format, args...))
 }

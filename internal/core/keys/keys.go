@@ -1,7 +1,8 @@
-// Package keys encodes every key on disk. A logical key says what a record is about: a system
-// record, a user's key, or a partition of a topic. A physical key is (family, logical key,
-// suffix). Physical keys are ordered by their bytes, so a range owns the same logical span in
-// every family. The encoding is on disk and never changes.
+// Package keys encodes every key on disk. A logical key identifies an object: a system record, a
+// user's key, or a partition of a topic. A physical key is the tuple (family, logical key, suffix),
+// where the family is a one-byte prefix similar to a column family. Physical keys sort bytewise, so
+// a range owns the same logical span in every family. The encoding is stored on disk and must never
+// change.
 package keys
 
 import (
@@ -13,32 +14,35 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Family is the first byte of a physical key. It says what kind of record the key has.
+// Family is the first byte of a physical key. It specifies the kind of record that is stored under
+// the key.
 type Family byte
 
-// These are the families. The keys of FamilyRangeState contain a range id; those of all others
-// contain a logical key. † marks families that are reserved for
-// what docs/reference/roadmap.md lists.
+// These are the families. The keys of FamilyRangeState contain a range ID, and all others contain a
+// logical key. Families marked † are reserved for features in docs/reference/roadmap.md.
 const (
 	FamilyRangeState Family = 0x01 // state record of a range
 	FamilyVersion    Family = 0x10 // versions of keys; the suffix is the inverted timestamp
 	FamilyLock       Family = 0x11 // locks of transactions over several ranges
-	FamilyTxn        Family = 0x12 // what the range knows of them; the suffix is the attempt
-	FamilyPartition  Family = 0x20 // meta record of a partition
+	FamilyTxn        Family = 0x12 // records of those transactions; the suffix is the attempt ID
+	FamilyPartition  Family = 0x20 // metadata record of a partition
 	FamilyTimeline   Family = 0x21 // events; the suffix is the position
-	FamilyMessageID  Family = 0x22 // message ids that are taken; the suffix is level, bucket, id
-	FamilyMoved      Family = 0x23 // first sequence → position of an event that was moved
-	FamilyGroup      Family = 0x24 // consumer groups with their cursors; the suffix is the group id
-	FamilyAcked      Family = 0x25 // acked positions above a cursor; the suffix is group id and position
-	FamilyRetry      Family = 0x26 // events that a group gets again; the suffix is group id and position
-	FamilyDead       Family = 0x27 // dead letters; the suffix is group id and number
-	FamilyIntent     Family = 0x29 // what transactions will do to events, and marks of what they are about
+	FamilyMessageID  Family = 0x22 // reserved message IDs; the suffix is level, bucket and message ID
+	FamilyMoved      Family = 0x23 // maps the original sequence of a rescheduled event to its position
+	FamilyGroup      Family = 0x24 // consumer groups with their cursors; the suffix is the group ID
+	FamilyAcked      Family = 0x25 // acked positions above a cursor; the suffix is group ID and position
+	FamilyRetry      Family = 0x26 // retry lists of groups; the suffix is group ID and position
+	FamilyDead       Family = 0x27 // dead-letter queues; the suffix is group ID and entry number
+	FamilyIntent     Family = 0x29 // prewritten event operations of transactions, and their lock keys
 	FamilyTimer      Family = 0x2a // † timers
-	// requests that published; the suffix is minute, request, first event, number of events
-	FamilyRequest   Family = 0x2b
-	FamilyMilestone Family = 0x2c // number of the events up to a position below the clock; the suffix is the position
-	FamilyKeyIndex  Family = 0x2d // events by ordering key and sequence, in topics that ask for it
-	FamilyGuard     Family = 0x2e // events whose guard is not decided; the suffix is the position
+	// FamilyRequest records publish requests, to deduplicate their retries. The suffix is the
+	// minute, the request ID, the first event and the number of events.
+	FamilyRequest Family = 0x2b
+	// FamilyMilestone holds count checkpoints: the number of events up to a position below the
+	// range clock. The suffix is that position.
+	FamilyMilestone Family = 0x2c
+	FamilyKeyIndex  Family = 0x2d // index of events by ordering key and sequence, if the topic enables it
+	FamilyGuard     Family = 0x2e // events whose guard is not evaluated yet; the suffix is the position
 )
 
 // SpanFamilies are the families that belong to the logical span of a range, in the order of
@@ -49,8 +53,8 @@ var SpanFamilies = []Family{
 	FamilyIntent, FamilyTimer, FamilyRequest, FamilyMilestone, FamilyKeyIndex, FamilyGuard,
 }
 
-// LastingFamilies are the SpanFamilies without those that only say which transactions are under
-// way.
+// LastingFamilies are the SpanFamilies except those that hold only the state of transactions in
+// progress.
 var LastingFamilies = slices.DeleteFunc(slices.Clone(SpanFamilies), func(f Family) bool {
 	return f == FamilyLock || f == FamilyTxn || f == FamilyIntent
 })
@@ -61,8 +65,8 @@ const (
 	tagTopic    = 0x03
 )
 
-// AppendOrdered appends n as its length in one byte and then the shortest big-endian bytes. The
-// order of these encodings is the order of the numbers.
+// AppendOrdered appends an order-preserving encoding of n: one length byte, followed by the
+// shortest big-endian representation. The encodings sort in the same order as the numbers.
 func AppendOrdered(b []byte, n uint64) []byte {
 	var buf [8]byte
 	binary.BigEndian.PutUint64(buf[:], n)
@@ -77,11 +81,11 @@ func AppendOrdered(b []byte, n uint64) []byte {
 // DecodeOrdered decodes a number from AppendOrdered and returns the rest of b.
 func DecodeOrdered(b []byte) (n uint64, rest []byte, err error) {
 	if len(b) == 0 || b[0] > 8 || len(b) < 1+int(b[0]) {
-		return 0, nil, fmt.Errorf("ordered number is cut short: %x", b)
+		return 0, nil, fmt.Errorf("order-preserving number %x is truncated or has an invalid length byte", b)
 	}
 	l := int(b[0])
 	if l > 0 && b[1] == 0 {
-		return 0, nil, fmt.Errorf("ordered number is not minimal: %x", b)
+		return 0, nil, fmt.Errorf("order-preserving number %x must not have leading zero bytes", b)
 	}
 	for _, c := range b[1 : 1+l] {
 		n = n<<8 | uint64(c)
@@ -96,7 +100,8 @@ func User(ks base.KeyspaceID, key []byte) []byte {
 	return append(b, key...)
 }
 
-// DecodeUser splits a logical key from User. key is a part of logical.
+// DecodeUser splits a logical key that User returned into its keyspace and the user's key. key
+// aliases logical.
 func DecodeUser(logical []byte) (ks base.KeyspaceID, key []byte, err error) {
 	if len(logical) == 0 || logical[0] != tagKeyspace {
 		return 0, nil, fmt.Errorf("logical key %x is not in a keyspace", logical)
@@ -105,8 +110,8 @@ func DecodeUser(logical []byte) (ks base.KeyspaceID, key []byte, err error) {
 	return base.KeyspaceID(n), rest, err
 }
 
-// UserKey returns the user's key in a logical key from User, as a part of it. Of other keys it
-// returns less.
+// UserKey returns the user's key within a logical key that User returned. The result aliases
+// logical. UserKey does not validate its input: for any other key it returns some suffix of it.
 func UserKey(logical []byte) []byte {
 	if len(logical) < 2 {
 		return nil
@@ -167,8 +172,9 @@ func PartitionSpan(t base.TopicID, from, to base.Partition) base.Span {
 	}
 }
 
-// In a physical key, a byte 0x00 of the logical key becomes 0x00 0xff, and 0x00 0x01 ends the
-// logical key. So the order stays the same, and no logical key is a prefix of another.
+// In a physical key, each 0x00 byte of the logical key is escaped as 0x00 0xff, and 0x00 0x01
+// terminates the logical key. This preserves the sort order, and ensures that no encoded logical
+// key is a prefix of another.
 
 func appendEscaped(b, s []byte) []byte {
 	for {
@@ -182,18 +188,19 @@ func appendEscaped(b, s []byte) []byte {
 	}
 }
 
-// spareCapacity is the room that a new key gets for escaped bytes and a suffix.
+// spareCapacity is the number of extra bytes that are allocated for the escapes and the suffix of a
+// new key.
 const spareCapacity = 20
 
 // AppendPrefix appends the part of a physical key before its suffix: family, logical key and
 // terminator.
 func AppendPrefix(b []byte, f Family, logical []byte) []byte {
-	b = slices.Grow(b, 1+len(logical)+2+spareCapacity) // in one piece, as a rule
+	b = slices.Grow(b, 1+len(logical)+2+spareCapacity) // usually avoids any further allocation
 	b = appendEscaped(append(b, byte(f)), logical)
 	return append(b, 0, 1)
 }
 
-// prefixLen returns the length of that part, or -1 if k has no terminator.
+// prefixLen returns the length of a physical key without its suffix, or -1 if k has no terminator.
 func prefixLen(k []byte) int {
 	for i := 1; i < len(k); {
 		j := bytes.IndexByte(k[i:], 0)
@@ -209,8 +216,8 @@ func prefixLen(k []byte) int {
 	return -1
 }
 
-// Split returns the length of the part of a physical key that the engine's bloom filters use.
-// For versions this is everything before the suffix, otherwise the whole key.
+// Split returns the length of the key prefix that the storage engine's Bloom filters use. For a
+// version, this is the physical key without its suffix. For other records, it is the whole key.
 func Split(k []byte) int {
 	if len(k) > 0 && Family(k[0]) == FamilyVersion {
 		if n := prefixLen(k); n >= 0 {
@@ -220,7 +227,7 @@ func Split(k []byte) int {
 	return len(k)
 }
 
-// OfOneKey says that all physical keys in [lower, upper) are versions of one key.
+// OfOneKey reports whether all physical keys in [lower, upper) are versions of one logical key.
 func OfOneKey(lower, upper []byte) bool {
 	if len(lower) == 0 || Family(lower[0]) != FamilyVersion {
 		return false
@@ -229,9 +236,9 @@ func OfOneKey(lower, upper []byte) bool {
 	return n > 0 && len(upper) == n && bytes.Equal(lower[:n-1], upper[:n-1]) && upper[n-1] == lower[n-1]+1
 }
 
-// Sequence returns the length of the prefix that a physical key shares with its sequence. A
-// sequence is a group of keys that are mostly written in their order: the events of a
-// partition. It returns 0 if the key belongs to none.
+// Sequence returns the length of the prefix that a physical key shares with the other keys of its
+// sequence, or 0 if it belongs to none. A sequence is a group of keys that are mostly written in
+// ascending order. The events of a partition form one.
 func Sequence(k []byte) int {
 	if len(k) == 0 || Family(k[0]) != FamilyTimeline {
 		return 0
@@ -239,8 +246,8 @@ func Sequence(k []byte) int {
 	return max(prefixLen(k), 0)
 }
 
-// Decode splits a physical key of a family in SpanFamilies. suffix is a part of k. logical is a
-// part of k too, unless it contains escaped bytes.
+// Decode splits a physical key of a family in SpanFamilies. suffix aliases k. logical aliases k
+// too, unless it contains escaped bytes.
 func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
 	n := prefixLen(k)
 	if n < 0 {
@@ -255,7 +262,7 @@ func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
 		logical = append(logical, esc[i])
 		if esc[i] == 0 {
 			if i+1 >= len(esc) || esc[i+1] != 0xff {
-				return 0, nil, nil, fmt.Errorf("physical key %x is badly escaped", k)
+				return 0, nil, nil, fmt.Errorf("physical key %x contains an invalid escape sequence", k)
 			}
 			i++
 		}
@@ -289,7 +296,7 @@ func AppendVersionSuffix(b []byte, ts base.Timestamp) []byte {
 // VersionTimestamp decodes the timestamp in the suffix of a version.
 func VersionTimestamp(suffix []byte) (base.Timestamp, error) {
 	if len(suffix) != 8 {
-		return 0, fmt.Errorf("version suffix %x is not 8 bytes", suffix)
+		return 0, fmt.Errorf("version suffix %x must be 8 bytes long", suffix)
 	}
 	return base.Timestamp(^binary.BigEndian.Uint64(suffix)), nil
 }
@@ -303,7 +310,7 @@ func AppendPosition(b []byte, p base.Position) []byte {
 // DecodePosition decodes a position from AppendPosition and returns the rest of b.
 func DecodePosition(b []byte) (base.Position, []byte, error) {
 	if len(b) < 16 {
-		return base.Position{}, nil, fmt.Errorf("position suffix %x is cut short", b)
+		return base.Position{}, nil, fmt.Errorf("position suffix %x must be at least 16 bytes long", b)
 	}
 	return base.Position{
 		DueMS: int64(binary.BigEndian.Uint64(b)),
@@ -311,7 +318,7 @@ func DecodePosition(b []byte) (base.Position, []byte, error) {
 	}, b[16:], nil
 }
 
-// AppendRangeLocal appends a key that contains a range id instead of a logical key.
+// AppendRangeLocal appends a physical key that contains a range ID instead of a logical key.
 func AppendRangeLocal(b []byte, f Family, r base.RangeID) []byte {
 	return binary.BigEndian.AppendUint64(append(b, byte(f)), uint64(r))
 }
@@ -319,7 +326,7 @@ func AppendRangeLocal(b []byte, f Family, r base.RangeID) []byte {
 // RangeState returns the key of a range's state record.
 func RangeState(r base.RangeID) []byte { return AppendRangeLocal(nil, FamilyRangeState, r) }
 
-// DecodeRangeState decodes the range id in the key of a state record.
+// DecodeRangeState decodes the range ID in the key of a state record.
 func DecodeRangeState(k []byte) (base.RangeID, error) {
 	if len(k) != 9 || Family(k[0]) != FamilyRangeState {
 		return 0, fmt.Errorf("physical key %x is not a range's state record", k)

@@ -1,6 +1,6 @@
-// Package observe defines the events that can happen in a node, and tells them to everybody who
-// wants to know: the log, the metrics, and tests. Nothing in a node may depend on a listener.
-// If one part must react to another, that one calls it directly.
+// Package observe defines the notable events in a node and reports them to listeners: the log, the
+// metrics, and tests. The behaviour of a node must not depend on a listener. If one component must
+// react to another, the other calls it directly.
 package observe
 
 import (
@@ -9,181 +9,183 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Listener has a function for each kind of event in a node. Workers call its functions in the
-// middle of a turn, several at a time, so a function must neither block nor take long. A listener
-// sets the functions that it needs; Join makes the Listener that a node's parts call.
+// Listener has a callback for each kind of event in a node. Workers invoke the callbacks
+// concurrently, in the middle of an iteration, so a callback must neither block nor take long. A
+// listener sets only the callbacks that it needs. Join builds the Listener that the node's
+// components call.
 type Listener struct {
-	LeadershipWon  func(Leadership) // a replica here orders its range
-	LeadershipLost func(Leadership) // it no longer does
+	LeadershipWon  func(Leadership) // a local replica became the leader of its range
+	LeadershipLost func(Leadership) // a local replica is no longer the leader
 
 	ReplicaCreated    func(Replica)
 	ReplicaRemoved    func(Replica)
-	SnapshotSent      func(Snapshot) // or not, see its Err
+	SnapshotSent      func(Snapshot) // sending a snapshot succeeded or failed; see Snapshot.Err
 	SnapshotInstalled func(Snapshot)
 	Repaired          func(Repair)
 
-	ChainChanged      func(Cause) // placement wrote the next record of a chain
-	ChainsUnavailable func(int)   // so many chains wait for a node that surely has all data
+	ChainChanged      func(Cause) // placement wrote a new configuration record for a chain
+	ChainsUnavailable func(int)   // number of chains that wait for a node that is known to have all data
 
-	DiskScarce  func(Space)         // the node takes no new data, or does again
-	DiskFull    func(store string)  // an operation found no space
-	DiskSlow    func(SlowOperation) // one operation took too long
-	WriteStall  func(Stall)         // writes to a store wait for flushes, or go on
+	DiskScarce  func(Space)         // the node stopped or resumed accepting data because of disk space
+	DiskFull    func(store string)  // a disk operation failed for lack of space
+	DiskSlow    func(SlowOperation) // a disk operation took too long
+	WriteStall  func(Stall)         // writes to a store stalled behind flushes, or resumed
 	Flushed     func(store string)  // a store wrote a memtable to disk
-	FlushFailed func(StoreError)    // a flush or a compaction, which the store tries again
-	Corrupted   func(StoreError)    // a store's file does not have the bytes that were written
+	FlushFailed func(StoreError)    // a flush or compaction failed, and the store will retry it
+	Corrupted   func(StoreError)    // a store found a corrupt file
 
-	Busy               func(Share)       // a request was refused because a share is used up
-	ConnectionRejected func(Connections) // a port has too many, or one sent nothing
-	ConnectionCut      func(Cut)         // a client did not do its part
+	Busy               func(Share)       // a request was rejected because a resource is exhausted
+	ConnectionRejected func(Connections) // a port was at its connection limit, or a connection sent nothing
+	ConnectionCut      func(Cut)         // the node closed the connection of a stalled or misbehaving client
 	PeerRejected       func(PeerConnection)
-	PeerBroken         func(PeerConnection) // it sent something that does not parse
+	PeerBroken         func(PeerConnection) // a peer sent data that cannot be decoded
 
 	Oracle func(OracleEvent)
 
-	Swept          func(Swept)    // an orderer here swept a partition
-	EventsRejected func(Rejected) // a topic's limits did not allow them
-	Settled        func(Settled)  // an orderer here applied acks and failures
-	Collected      func(int64)    // a replica here deleted so many bytes of old versions of keys
+	Swept          func(Swept)    // a local leader ran a retention pass on a partition
+	EventsRejected func(Rejected) // events were rejected by a topic's quota or rate limit
+	Settled        func(Settled)  // a local leader applied acks and delivery failures
+	Collected      func(int64)    // bytes of old versions that MVCC GC deleted from a local replica
 
-	Transacted func(Transaction)   // a client of this node has the answer to a transaction that rests on earlier reads
-	Recovered  func(Recovery)      // this node ended a transaction whose coordinator was silent, or tried to
-	Unlocked   func(time.Duration) // a request of this node waited so long for locks of transactions
+	Transacted func(Transaction)   // a transaction with a read set finished for a client of this node
+	Recovered  func(Recovery)      // this node tried to resolve a transaction of an unresponsive coordinator
+	Unlocked   func(time.Duration) // how long a request on this node waited for transaction locks
 }
 
-// Transaction is a transaction that is over.
+// Transaction describes a finished transaction.
 type Transaction struct {
-	Several  bool // ranges took part
+	Several  bool // the transaction involved more than one range
 	End      End
-	Attempts int // more than one if others were in its way
+	Attempts int // more than one if it conflicted with other transactions
 	Took     time.Duration
 }
 
-// End is how a transaction ended.
+// End is the outcome of a transaction.
 type End uint8
 
-// The ends.
+// These are the outcomes of transactions.
 const (
 	Committed End = iota
-	Conflict      // somebody wrote what it had read
-	Unknown       // its time was over
-	Failed        // for another reason
-	Ends          // how many there are
+	Conflict      // another transaction wrote a key in its read set
+	Unknown       // its deadline expired before the outcome was known
+	Failed        // it failed for any other reason
+	Ends          // number of values
 )
 
-// String returns the end's name in metrics.
+// String returns the outcome's label value in metrics.
 func (e End) String() string { return [Ends]string{"committed", "conflict", "unknown", "refused"}[e] }
 
-// Recovery is what became of a transaction that had locks for long.
+// Recovery is the outcome of an attempt to resolve a transaction that has held its locks for a long
+// time.
 type Recovery uint8
 
-// The outcomes of recoveries.
+// These are the outcomes of recoveries.
 const (
 	RecoveredCommitted Recovery = iota
 	RecoveredAborted
-	Unanswered // a range did not answer, so a node tries again
-	Alive      // the coordinator still works on it, so it was left alone
-	Recoveries // how many there are
+	Unanswered // a range did not respond, so the recovery will be retried
+	Alive      // the coordinator is still working on the transaction, so it was left alone
+	Recoveries // number of values
 )
 
-// String returns the outcome's name in metrics.
+// String returns the outcome's label value in metrics.
 func (r Recovery) String() string {
 	return [Recoveries]string{"committed", "aborted", "unanswered", "alive"}[r]
 }
 
-// Swept is what went when a partition was swept.
+// Swept describes what one retention pass deleted from a partition.
 type Swept struct {
-	Bytes   uint64 // of events that retention deleted
-	Dropped uint64 // events that a group had not settled, counted for each group
+	Bytes   uint64 // total size of the deleted events
+	Dropped uint64 // events deleted before a consumer group had settled them, counted once per group
 }
 
-// Settled is what became of events in their groups.
+// Settled counts events by their outcome in consumer groups.
 type Settled struct {
 	Acked  int
-	Failed int // the group tries them again
-	Dead   int // the group gave them up
+	Failed int // events that failed and will be redelivered
+	Dead   int // events that moved to the dead-letter queue
 }
 
-// Rejected are events that an orderer here refused.
+// Rejected counts the events that a local leader rejected because of a topic's limit.
 type Rejected struct {
 	By     Limit
 	Events int
 }
 
-// Limit is a limit of a topic.
+// Limit is a kind of limit on a topic.
 type Limit uint8
 
-// The limits.
+// These are the kinds of limits.
 const (
-	Quota  Limit = iota // of bytes that it holds
-	Rate                // of events or bytes in a second
-	Limits              // how many there are
+	Quota  Limit = iota // the storage quota, in bytes
+	Rate                // the publish rate, in events or bytes per second
+	Limits              // number of values
 )
 
-// String returns the limit's name in metrics.
+// String returns the limit's label value in metrics.
 func (l Limit) String() string { return [Limits]string{"quota", "rate"}[l] }
 
-// Leadership is a replica's role in a term of its range.
+// Leadership describes a change of leadership of a range.
 type Leadership struct {
 	Range  base.RangeID
 	Term   uint64
-	Leader base.NodeID // the range's leader now; 0 if nobody here knows one
+	Leader base.NodeID // the range's current leader; 0 if this node knows of none
 }
 
 // Replica is a replica on this node.
 type Replica struct {
 	Range   base.RangeID
 	Replica base.ReplicaID
-	Index   uint64 // of the last entry that it has applied
+	Index   uint64 // index of the last applied entry
 	Term    uint64
 }
 
-// Snapshot is a range's state as of an index of its log, on its way between nodes.
+// Snapshot describes a transfer of a range's state, as of a log index, from one node to another.
 type Snapshot struct {
 	Range base.RangeID
 	Index uint64
 	To    base.ReplicaID
-	Err   error // why it was not sent
+	Err   error // the reason why sending failed; nil on success
 }
 
-// Repair is data that a replica here got because it lacked it.
+// Repair describes missing data that a local replica received in order to catch up.
 type Repair struct {
 	By    Means
 	Bytes int
 }
 
-// Means is a way to get data that a replica lacks.
+// Means is the mechanism by which a replica catches up.
 type Means uint8
 
-// The means.
+// These are the catch-up mechanisms.
 const (
 	BySnapshot Means = iota
-	ByLog            // of a chain's replica that its writes do not pass through yet
-	AllMeans         // how many there are
+	ByLog            // log entries sent to a chain replica that is not in the write path yet
+	AllMeans         // number of values
 )
 
-// String returns the name of the means in metrics.
+// String returns the mechanism's label value in metrics.
 func (m Means) String() string { return [AllMeans]string{"snapshot", "log"}[m] }
 
-// Cause is why a chain gets another record.
+// Cause is the reason why placement reconfigures a chain.
 type Cause uint8
 
-// The causes.
+// These are the reasons for reconfiguring a chain.
 const (
-	Command      Cause = iota // somebody wants it
-	Unresponsive              // a node does not answer, or has lost its data
-	Leaving                   // the head is about to leave
-	Failing                   // a replica holds up the others, or its node stops
-	Restarted                 // a replica has started
-	Repaired                  // a replica is back, or has the data that it lacked
-	Replaced                  // a replica is missing, or has a successor
-	Unfed                     // the tail does not reach a replica that lacks data
-	Balance                   // another node should be the head
-	Protocol                  // the range becomes a chain, or ceases to be one
-	Causes                    // how many there are
+	Command      Cause = iota // a user requested the change
+	Unresponsive              // a node is unresponsive or has lost its data
+	Leaving                   // the head is about to leave the chain
+	Failing                   // a replica is delaying the others, or its node is shutting down
+	Restarted                 // a replica has restarted
+	Repaired                  // a replica has returned or has caught up
+	Replaced                  // a missing replica is added, or one that has a replacement is removed
+	Unfed                     // the tail cannot reach a replica that needs to catch up
+	Balance                   // the head moves to a better-suited node
+	Protocol                  // the range switches to or from chain replication
+	Causes                    // number of values
 )
 
-// String returns the name of the cause in metrics.
+// String returns the cause's label value in metrics.
 func (c Cause) String() string {
 	return [Causes]string{
 		"command", "silent", "leaving", "failing", "restarted", "repaired", "replaced", "unfed", "balance", "protocol",
@@ -202,49 +204,50 @@ type SlowOperation struct {
 	Took                   time.Duration
 }
 
-// Stall says whether writes to a store wait.
+// Stall reports that writes to a store have stalled or resumed.
 type Stall struct {
 	Store   string
 	Stalled bool
 	Reason  string
 }
 
-// StoreError is an error that a store met. Store is "log" or "state".
+// StoreError is an error in one of the node's stores. Store is "log" or "state".
 type StoreError struct {
 	Store string
 	Err   error
 }
 
-// Share is a resource that may have no room for a request.
+// Share is a limited resource whose exhaustion makes the node reject requests as busy.
 type Share uint8
 
-// The shares.
+// These are the limited resources.
 const (
-	Memory Share = iota // the share of the memory budget for requests
-	Range               // more requests for one range than it can answer
-	Shares              // how many there are
+	Memory Share = iota // the part of the memory budget that is reserved for requests
+	Range               // the capacity of one range for concurrent requests
+	Shares              // number of values
 )
 
-// String returns the share's name in metrics.
+// String returns the resource's label value in metrics.
 func (s Share) String() string { return [Shares]string{"memory", "range"}[s] }
 
-// Connections are a port's connections: those closed since the node began because they sent
-// nothing or found no room, and those open.
+// Connections holds the connection counters of a port. Idle and Rejected count the connections that
+// were closed since the node started, because they sent nothing or because the port was at its
+// limit. Open is the current number of connections.
 type Connections struct {
 	Port           string
 	Idle, Rejected int64
 	Open, Limit    int
 }
 
-// Cut is a client's connection that the node closed.
+// Cut describes a client connection that the node closed.
 type Cut struct {
 	Port, Address string
 	Reason        string
-	Closed        int64 // how many were, since the node began
+	Closed        int64 // number of connections that the port has closed this way since the node started
 }
 
-// PeerConnection is a connection of another node that this one closed. Node is 0 if the
-// handshake did not say it.
+// PeerConnection describes a connection from another node that this node closed. Node is 0 if the
+// handshake did not identify the peer.
 type PeerConnection struct {
 	Address string
 	Node    base.NodeID
@@ -260,8 +263,8 @@ type OracleEvent struct {
 	By     time.Duration
 }
 
-// Join returns a Listener that passes everything on to all of the given ones, in order.
-// Each of its functions is set, also if nobody listens.
+// Join returns a Listener that forwards every event to all given listeners, in order. Each of its
+// callbacks is non-nil, even if no listener handles that event.
 func Join(all ...Listener) *Listener {
 	return &Listener{
 		LeadershipWon:      join(all, func(l *Listener) func(Leadership) { return l.LeadershipWon }),
@@ -296,7 +299,8 @@ func Join(all ...Listener) *Listener {
 	}
 }
 
-// join returns a function that calls one function of each Listener, where it is set.
+// join returns a function that invokes the callback selected by of on every Listener that has set
+// it.
 func join[E any](all []Listener, of func(*Listener) func(E)) func(E) {
 	var callbacks []func(E)
 	for i := range all {

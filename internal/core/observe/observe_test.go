@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Join sets every function, also one that was added since, and each tells all listeners.
+// Join sets every callback, including any that is added to Listener later, and each callback
+// notifies all listeners.
 func TestJoinNotifiesAllListeners(t *testing.T) {
 	l := reflect.ValueOf(Listener{}).Type()
 	for i := range l.NumField() {

@@ -20,8 +20,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Invariant 10: a share is never exceeded, except by a single request that needs more than three
-// quarters of it.
+// Invariant 10: a pool's limit is never exceeded, except by a single request that needs more than
+// three quarters of it.
 func TestPoolEnforcesLimit(t *testing.T) {
 	p := NewPool(100)
 	if !p.Take(60) || p.Take(50) || !p.Take(40) || p.Take(1) {
@@ -66,8 +66,7 @@ func TestPoolEnforcesLimitUnderContention(t *testing.T) {
 	}
 }
 
-// However many requests come, none is let in after waiting longer than the patience, and the
-// others are refused by then.
+// However many requests arrive, each is either admitted or rejected within MaxWait.
 func TestRangeLimiterBoundsWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := 0
@@ -119,8 +118,8 @@ func TestRangeLimiterBoundsWait(t *testing.T) {
 	})
 }
 
-// A range whose orderer changes answers nobody for a moment. The gates must wait for that,
-// unless it lasts.
+// A range serves no requests for a short time while its leader changes. The limiter must tolerate
+// such a stall, unless it lasts too long.
 func TestRangeLimiterWaitsForStalledRange(t *testing.T) {
 	for _, tc := range []struct {
 		name    string
@@ -213,8 +212,8 @@ func serve(
 	return almanacv1.NewKVClient(c), s
 }
 
-// For clients, a unary method behind a Registrar works as usual. Its calls take memory from the
-// share and return it.
+// For clients, a unary method behind a Registrar works as usual. Its calls reserve memory from the
+// pool and release it.
 func TestUnaryCallsReserveAndReleaseMemory(t *testing.T) {
 	in := &MemoryLimiter{Bytes: NewPool(1 << 20), Streams: NewPool(1 << 20)}
 	around := make(chan string, 1000)
@@ -265,8 +264,8 @@ func TestUnaryCallsReserveAndReleaseMemory(t *testing.T) {
 	}
 }
 
-// The calls of one stream use at most three quarters of the share together and leave the rest
-// to others.
+// Together, the calls of one stream use at most three quarters of the pool, and leave the rest to
+// other calls.
 func TestMemoryLimiterCapsCallsOfOneStream(t *testing.T) {
 	in := &MemoryLimiter{Bytes: NewPool(1000)}
 	stream := in.Part()

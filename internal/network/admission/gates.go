@@ -10,35 +10,35 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// RangeLimiter limit how many requests of this node are in each range at the same time. The others
-// wait, first come, first served. Gates refuse a request that would have to wait too long. So
-// requests are answered in bounded time even under overload, and a range that does not answer
-// delays only its own requests. They are safe for concurrent use.
+// RangeLimiter limits the number of this node's requests that are in flight to each range. Further
+// requests wait in a FIFO queue, and are rejected if they would wait too long. This bounds latency
+// even under overload, and an unresponsive range delays only its own requests. A RangeLimiter is
+// safe for concurrent use.
 type RangeLimiter struct {
-	// MaxInFlight is the largest number of requests in a range. 0 means no limit.
+	// MaxInFlight is the maximum number of requests in flight to one range. 0 means no limit.
 	MaxInFlight int
-	// MaxWaiting is the largest number of requests that wait for a range.
+	// MaxWaiting is the maximum number of requests that wait for one range.
 	MaxWaiting int
-	// MaxWait is how long a request may wait. If no request leaves the range, the range is not
-	// overloaded: probably its orderer is changing. Such time counts against Patience only
-	// after it has lasted for Standstill.
+	// MaxWait is how long a request may wait. If no request to the range completes at all, the
+	// range is stalled rather than overloaded, probably because its leader is changing. Stalled
+	// time counts against MaxWait only after it has lasted for StallGrace.
 	MaxWait, StallGrace time.Duration
-	// Refused, if set, is called for each refused request.
+	// OnReject, if set, is called for each rejected request.
 	OnReject func()
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]*rangeQueue
 }
 
-// rangeQueue is the gate of one range. It exists while requests are inside.
+// rangeQueue is the state of one range. It exists only while requests to the range are in flight.
 type rangeQueue struct {
 	inFlight  int
-	completed uint64    // number of requests that have left
-	queue     list.List // of chan struct{}; closing one lets its request in
+	completed uint64    // number of completed requests; waiters use it to detect progress
+	queue     list.List // waiting requests, each a chan struct{} that is closed to admit it
 }
 
-// Enter waits until a request may go to a range. If it returns nil, the caller must call Leave.
-// Otherwise the error is Busy or Cancelled.
+// Enter waits until a request to the range is admitted. If it returns nil, the caller must call
+// Leave. Otherwise the error has the kind Busy or Cancelled.
 func (g *RangeLimiter) Enter(ctx context.Context, r base.RangeID) error {
 	if g.MaxInFlight == 0 {
 		return nil
@@ -76,7 +76,8 @@ func (g *RangeLimiter) TryEnter(r base.RangeID) bool {
 	return true
 }
 
-// queueOf returns the gate of a range. mu is held, and the caller must then enter or wait.
+// queueOf returns the state of a range, and creates it if necessary. The caller must hold mu, and
+// must then either admit or enqueue its request.
 func (g *RangeLimiter) queueOf(r base.RangeID) *rangeQueue {
 	q := g.ranges[r]
 	if q == nil {
@@ -92,7 +93,7 @@ func (g *RangeLimiter) queueOf(r base.RangeID) *rangeQueue {
 func (g *RangeLimiter) wait(
 	ctx context.Context, r base.RangeID, q *rangeQueue, place *list.Element, admitted chan struct{},
 ) error {
-	const checks = 4 // how often it checks for progress within Patience
+	const checks = 4 // number of progress checks within MaxWait
 	ticker := time.NewTicker(max(1, g.MaxWait/checks))
 	defer ticker.Stop()
 	completed, stalled := g.completedCount(q), time.Duration(0)
@@ -113,18 +114,18 @@ func (g *RangeLimiter) wait(
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	select {
-	case <-admitted: // let in meanwhile
+	case <-admitted: // the request was admitted in the meantime
 		return nil
 	default:
 	}
 	q.queue.Remove(place)
 	if ctx.Err() == context.Canceled {
-		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
+		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller cancelled the request")
 	}
 	return g.reject(r)
 }
 
-// completedCount returns the number of requests that have left a range.
+// completedCount returns the number of requests to a range that have completed.
 func (g *RangeLimiter) completedCount(q *rangeQueue) uint64 {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -135,11 +136,12 @@ func (g *RangeLimiter) reject(r base.RangeID) error {
 	if g.OnReject != nil {
 		g.OnReject()
 	}
-	return fault.New(fault.Busy, "range %d gets more requests than it can answer", r).OnRange(r).
-		WithRemedy("back off and try again")
+	return fault.New(fault.Busy, "range %d is overloaded: it receives more requests than it can serve", r).OnRange(r).
+		WithRemedy("back off and retry")
 }
 
-// Leave lets the next request in. Call it once for each Enter that returned nil.
+// Leave completes a request and admits the next waiting one. Call it once for each successful Enter
+// or TryEnter.
 func (g *RangeLimiter) Leave(r base.RangeID) {
 	if g.MaxInFlight == 0 {
 		return

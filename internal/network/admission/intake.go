@@ -8,43 +8,47 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// callBytes is about how much memory a call needs besides its message: for a goroutine, its
+// callBytes is the approximate memory that a call needs besides its message: a goroutine, its
 // stack, and the buffers of its stream.
 const callBytes = 8 << 10
 
-// MemoryLimiter limits how much memory the calls of clients use: for their messages, and for their
-// answers until they are sent. It is safe for concurrent use.
+// MemoryLimiter limits the memory that client calls use for their requests, and for their responses
+// until those are sent. It is safe for concurrent use.
 type MemoryLimiter struct {
-	// Bytes is the share of memory for calls. nil means no limit.
+	// Bytes is the memory budget for calls. nil means no limit.
 	Bytes *Pool
-	// Streams is the share of memory for open streams. nil means no limit.
+	// Streams is the memory budget for open streams. nil means no limit.
 	Streams *Pool
-	// Refused, if set, is called for each refused call.
+	// OnReject, if set, is called for each call that is rejected because Bytes is exhausted.
 	OnReject func()
 
-	part *Pool // part of Bytes that these calls may use together; nil means all of it
+	part *Pool // caps how much of Bytes this limiter's calls may use together; nil means all of it
 }
 
-// Part returns an intake for the calls of one stream. Together they may use as much as a single
-// call. So a client that does not read its answers cannot use up all memory.
+// Part returns a MemoryLimiter for the calls of one stream. Together they may use only as much
+// memory as a single call may, so a client that does not read its responses cannot exhaust the
+// budget.
 func (in *MemoryLimiter) Part() *MemoryLimiter {
 	if in.Bytes == nil {
 		return in
 	}
-	return &MemoryLimiter{Bytes: in.Bytes, Streams: in.Streams, OnReject: in.OnReject, part: NewPool(maxCallBytes(in.Bytes))}
+	return &MemoryLimiter{
+		Bytes: in.Bytes, Streams: in.Streams, OnReject: in.OnReject, part: NewPool(maxCallBytes(in.Bytes)),
+	}
 }
 
-// maxCallBytes returns how much of a share one call, or all calls of a stream, may use. Large answers
-// still fit, and other calls still have room.
+// maxCallBytes returns how much of a pool one call, or all calls of one stream, may use. Three
+// quarters allows large responses and still leaves memory for other calls.
 func maxCallBytes(p *Pool) int64 { return p.Limit() / 4 * 3 }
 
-// Call is the memory that one call uses. It is safe for concurrent use until Leave.
+// Call tracks the memory that one call has reserved. It is safe for concurrent use until Leave.
 type Call struct {
 	in   *MemoryLimiter
 	held atomic.Int64
 }
 
-// Enter starts a call before its message is received. The error is Busy.
+// Enter admits a call before its request is received. It returns a Busy error if there is not
+// enough memory.
 func (in *MemoryLimiter) Enter() (*Call, error) {
 	c := &Call{in: in}
 	if err := c.Hold(callBytes); err != nil {
@@ -53,8 +57,8 @@ func (in *MemoryLimiter) Enter() (*Call, error) {
 	return c, nil
 }
 
-// maxWaitingCalls returns how many calls of a connection may be waiting for their message. Together they
-// use at most a quarter of the share.
+// maxWaitingCalls returns how many calls of one connection may be waiting for their request
+// message. Together they use at most a quarter of the budget.
 func (in *MemoryLimiter) maxWaitingCalls() int {
 	if in.Bytes == nil {
 		return math.MaxInt
@@ -65,8 +69,8 @@ func (in *MemoryLimiter) maxWaitingCalls() int {
 // Begin starts a call that was admitted elsewhere.
 func (in *MemoryLimiter) Begin() *Call { return &Call{in: in} }
 
-// Hold takes n more bytes for the call. The error is Busy, or TooLarge if one call may not use
-// that much.
+// Hold reserves n more bytes for the call. It returns a Busy error if the memory is not available,
+// or TooLarge if the call would exceed the limit for a single call.
 func (c *Call) Hold(n int) error {
 	if c.in == nil || c.in.Bytes == nil {
 		return nil
@@ -75,14 +79,15 @@ func (c *Call) Hold(n int) error {
 	if c.held.Add(int64(n)) > maxCallBytes(p) {
 		c.held.Add(-int64(n))
 		return fault.New(fault.TooLarge,
-			"the request and its answer take more than the %d MiB that this node's --memory allows one", maxCallBytes(p)>>20).
-			WithRemedy("read with a limit, page by page, write in smaller batches, or give the node more memory")
+			"the request and its response need more than %d MiB, the limit per request under this node's --memory",
+			maxCallBytes(p)>>20).
+			WithRemedy("read in pages by setting a limit, write in smaller batches, or give the node more memory")
 	}
 	if !c.in.part.Take(n) {
 		c.held.Add(-int64(n))
 		return fault.New(fault.Busy,
-			"the calls and unread answers of this stream hold all of this node's memory that one stream may").
-			WithRemedy("read the answers, and have fewer calls under way")
+			"the calls and unread responses of this stream have reached the node's memory limit per stream").
+			WithRemedy("read the pending responses, and keep fewer calls in flight")
 	}
 	if !p.Take(n) {
 		c.held.Add(-int64(n))
@@ -90,16 +95,16 @@ func (c *Call) Hold(n int) error {
 		if c.in.OnReject != nil {
 			c.in.OnReject()
 		}
-		return fault.New(fault.Busy, "the memory of this node that is for requests is used up").
-			WithRemedy("back off and try again, or give the node more memory with --memory")
+		return fault.New(fault.Busy, "this node's memory budget for requests is exhausted").
+			WithRemedy("back off and retry, or give the node more memory with --memory")
 	}
 	return nil
 }
 
-// Received takes the memory that a received message needs. Errors are as for Hold.
+// Received reserves the memory that a received message needs. It returns the same errors as Hold.
 func (c *Call) Received(m any) error { return c.Hold(messageBytes(m)) }
 
-// Leave ends the call and returns its memory.
+// Leave ends the call and releases its memory.
 func (c *Call) Leave() {
 	if held := int(c.held.Swap(0)); held > 0 {
 		c.in.Bytes.Put(held)
@@ -112,8 +117,8 @@ type callKey struct{}
 // With returns a context that contains the call.
 func With(ctx context.Context, c *Call) context.Context { return context.WithValue(ctx, callKey{}, c) }
 
-// Hold takes n more bytes for the call in ctx, and n bytes for sending them to the client. It
-// does nothing if there is no call.
+// Hold reserves memory for n bytes of response data for the call in ctx: n bytes for the data, and
+// another n for sending it to the client. It does nothing if ctx has no call.
 func Hold(ctx context.Context, n int) error {
 	if hold := Room(ctx); hold != nil {
 		return hold(n)
@@ -121,8 +126,8 @@ func Hold(ctx context.Context, n int) error {
 	return nil
 }
 
-// Room returns a function that calls Hold, for data that is read in pieces. It returns nil if
-// there is no call in ctx.
+// Room returns a function that reserves memory as Hold does, for data that is read in pieces. It
+// returns nil if ctx has no call.
 func Room(ctx context.Context) func(n int) error {
 	c, ok := ctx.Value(callKey{}).(*Call)
 	if !ok {

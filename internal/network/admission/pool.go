@@ -1,24 +1,25 @@
-// Package admission decides how much work a node accepts. It limits the memory that requests of
-// clients use, the number of requests that run at the same time, and how long a request may
-// wait. It refuses requests without room as busy at once, so that an overloaded node continues
-// to do as much as it can. It does not know what a request does.
+// Package admission implements admission control. It limits the memory that client requests use,
+// the number of concurrent requests, and how long a request may wait. A request for which there is
+// no capacity is rejected immediately as busy, so that an overloaded node keeps its throughput. The
+// package does not interpret requests.
 package admission
 
 import "sync/atomic"
 
-// Pool is a share of the memory budget, in bytes. A nil Pool has no limit. It is safe for
-// concurrent use.
+// Pool accounts for one part of the node's memory budget, in bytes. A nil Pool has no limit. It is
+// safe for concurrent use.
 type Pool struct {
 	limit int64
 	used  atomic.Int64
 }
 
-// NewPool returns a share of limit bytes.
+// NewPool returns a Pool of limit bytes.
 func NewPool(limit int64) *Pool { return &Pool{limit: limit} }
 
-// Take takes n bytes and returns false if there are not enough. While at most a quarter is used it
-// takes any number: a request that is larger than the share needs no moment without any other,
-// because a node always has some small work of its own.
+// Take reserves n bytes, and returns false if they are not available. While at most a quarter of
+// the pool is in use, Take accepts any n, so that a request that is larger than the pool can still
+// run. Requiring an empty pool would starve such a request, because a node always has some small
+// work of its own in progress.
 func (p *Pool) Take(n int) bool {
 	if p == nil {
 		return true
@@ -30,21 +31,21 @@ func (p *Pool) Take(n int) bool {
 	return true
 }
 
-// Put returns n bytes.
+// Put releases n bytes.
 func (p *Pool) Put(n int) {
 	if p != nil {
 		p.used.Add(int64(-n))
 	}
 }
 
-// Hold takes n bytes even if there are not enough: they are in use already.
+// Hold reserves n bytes even if that exceeds the limit. Use it for memory that is already in use.
 func (p *Pool) Hold(n int) { p.Put(-n) }
 
-// Full says that all bytes are taken.
+// Full reports whether all bytes are reserved.
 func (p *Pool) Full() bool { return p != nil && p.used.Load() >= p.limit }
 
-// Limit returns the size of the share.
+// Limit returns the size of the pool in bytes.
 func (p *Pool) Limit() int64 { return p.limit }
 
-// Used returns how many bytes are taken.
+// Used returns the number of reserved bytes.
 func (p *Pool) Used() int64 { return p.used.Load() }

@@ -11,16 +11,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// streamBytes is about how much memory an idle stream of a client needs: for its goroutines,
-// and for the data that the client may send unasked.
+// streamBytes is the approximate memory that an idle client stream needs: its goroutines, and the
+// data that flow control lets the client send before the server reads it.
 const streamBytes = 32 << 10
 
-// Registrar registers services whose calls take their memory from an Intake. A call takes it
-// before its message is received and returns it when its answer is sent.
+// Registrar registers gRPC services so that their calls reserve memory from a MemoryLimiter. A call
+// reserves memory before its request is received, and releases it when its response has been sent.
 type Registrar struct {
 	Server        grpc.ServiceRegistrar
 	MemoryLimiter *MemoryLimiter
-	// Status converts a fault into the status of a call.
+	// Status converts an error into a gRPC status error.
 	Status func(context.Context, error) error
 	// Unary, if set, is called around the handlers of unary methods.
 	Unary grpc.UnaryServerInterceptor
@@ -32,10 +32,10 @@ type Registrar struct {
 	streams map[any]int // number of open streams by connection; the key is the connection's address value
 }
 
-// RegisterService implements grpc.ServiceRegistrar. It registers unary methods as streams with
-// one message in each direction; clients see no difference. For ordinary unary methods, gRPC
-// would receive the message before any code here runs, and send the answer after the handler
-// has returned.
+// RegisterService implements grpc.ServiceRegistrar. It registers unary methods as streams with one
+// message in each direction, which makes no difference to clients. For an ordinary unary method,
+// gRPC would receive the request before any code here runs, and send the response after the handler
+// has returned, so neither could be accounted for.
 func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 	wrapped := *d
 	wrapped.Methods = nil
@@ -95,7 +95,7 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 		defer leave()
 		if !r.MemoryLimiter.Streams.Take(streamBytes) {
 			return r.Status(s.Context(), fault.New(fault.Busy,
-				"the memory of this node that is for streams is used up").
+				"this node's memory budget for streams is exhausted").
 				WithRemedy("use fewer streams, or give the node more memory with --memory"))
 		}
 		defer r.MemoryLimiter.Streams.Put(streamBytes)
@@ -106,8 +106,9 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	}
 }
 
-// countStream counts a stream of a connection. One connection may use at most a quarter of the memory
-// for streams. The error is Busy. Otherwise the caller must call leave.
+// countStream counts a new stream against its connection, which may use at most a quarter of the
+// memory for streams. It returns a Busy error above that limit. Otherwise the caller must call
+// leave when the stream ends.
 func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || r.MemoryLimiter.Streams == nil {
@@ -118,7 +119,7 @@ func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	defer r.mu.Unlock()
 	if r.streams[p.Addr] >= maxStreams {
 		return nil, fault.New(fault.Busy,
-			"the connection has %d streams, which is all that this node's --memory allows one", maxStreams).
+			"the connection has %d open streams, the limit per connection under this node's --memory", maxStreams).
 			WithRemedy("close streams, use more connections, or give the node more memory")
 	}
 	if r.streams == nil {
@@ -134,8 +135,8 @@ func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	}, nil
 }
 
-// messageBytes is about how much memory a received message needs, with the command that is made
-// from it.
+// messageBytes estimates the memory for a received message and for the command that is built from
+// it.
 func messageBytes(m any) int {
 	if p, ok := m.(proto.Message); ok {
 		return 2 * proto.Size(p)

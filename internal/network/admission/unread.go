@@ -15,41 +15,42 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Waits notices when this node waits too long for a client: for the message of a call that the
-// client has begun, or for the client to read what it was sent. It then closes the client's
-// connection, because gRPC has no other way to release queued messages. It is safe for
-// concurrent use.
+// Waits protects the node from stalled clients. It tracks how long the node has been waiting for a
+// client to send the request of a call that it has started, or to read a response. If that takes
+// too long, Waits closes the client's connection, because gRPC offers no other way to release
+// queued messages. It is safe for concurrent use.
 type Waits struct {
-	// MaxWait is how long a client may do nothing. Pressed applies instead while other
-	// requests are refused because memory is short.
+	// MaxWait is how long a client may make no progress. Pressed replaces it under memory pressure,
+	// that is, while other requests are being rejected for lack of memory.
 	MaxWait, Pressed time.Duration
 	// Now returns the time. It is required.
 	Now func() time.Time
 
 	mu      sync.Mutex
-	ring    wait // head of a ring
+	ring    wait // sentinel of the circular list of active waits
 	pressed atomic.Bool
 }
 
-// Cutter is the address of a client's connection. It can close the connection and give a
-// reason.
+// Cutter is implemented by the remote address of a client's connection. Cut closes the connection
+// and reports the reason.
 type Cutter interface {
 	Cut(reason string)
-	// Begun returns the number of the connection's calls that wait for their message.
+	// Begun returns the counter of the connection's calls that are waiting for their request
+	// message.
 	Begun() *atomic.Int64
 }
 
-// wait is something for which this node waits.
+// wait is one pending receive from a client, or send to a client.
 type wait struct {
 	next, prev *wait
 	client     Cutter
 	reason     string
-	lowMemory  bool         // it uses little memory, so Pressed does not apply
-	since      atomic.Int64 // last progress, in ns since 1970
+	lowMemory  bool         // the wait holds little memory, so Waits.Pressed does not apply
+	since      atomic.Int64 // time of the last progress, in ns since 1970
 }
 
-// begin starts a wait for a client. reason says what the client failed to do, in case it takes
-// too long.
+// begin starts to track a wait for a client. reason describes what the client failed to do, and is
+// reported if the wait takes too long.
 func (w *Waits) begin(ctx context.Context, x *wait, reason string) {
 	if w == nil {
 		return
@@ -73,7 +74,7 @@ func (w *Waits) begin(ctx context.Context, x *wait, reason string) {
 	x.prev.next, x.next.prev = x, x
 }
 
-// end ends a wait. It does nothing if the wait has ended.
+// end stops tracking a wait. It does nothing if the wait is not being tracked.
 func (w *Waits) end(x *wait) {
 	if w == nil {
 		return
@@ -86,7 +87,8 @@ func (w *Waits) end(x *wait) {
 	}
 }
 
-// Press says that a request was refused because memory is short.
+// Press records that a request was rejected for lack of memory, so that the next Sweep uses the
+// shorter timeout Pressed.
 func (w *Waits) Press() {
 	if !w.pressed.Load() { // avoids most writes to the shared variable
 		w.pressed.Store(true)
@@ -121,21 +123,23 @@ func (w *Waits) overdue(cutoff, maxWaitCutoff int64) map[Cutter]string {
 	return found
 }
 
-// receive waits for the message of a unary call. At most `most` calls of a connection may wait
-// at the same time. The error is Busy, or the reason why no message came.
+// receive waits for the request message of a unary call. At most maxWaiting calls of a connection
+// may wait at the same time; above that, it returns a Busy error. Other errors come from the
+// stream.
 func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
 	if w == nil {
 		return s.RecvMsg(m)
 	}
 	x := wait{lowMemory: true}
-	w.begin(s.Context(), &x, "it sent no message for a call that it began")
+	w.begin(s.Context(), &x, "the client started a call but did not send its request in time")
 	if x.client != nil {
 		begun := x.client.Begun()
 		defer begun.Add(-1)
 		if begun.Add(1) > int64(maxWaiting) {
 			w.end(&x)
-			return fault.New(fault.Busy, "the connection has begun %d calls and not sent their messages", maxWaiting).
-				WithRemedy("send a call's message with it")
+			return fault.New(fault.Busy,
+				"the connection already has %d calls whose request messages have not been sent", maxWaiting).
+				WithRemedy("send each request message as soon as its call starts")
 		}
 	}
 	defer w.end(&x)
@@ -143,21 +147,23 @@ func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
 }
 
 const (
-	largeReply = 32 << 10  // gRPC queues replies of any size as a whole, so the node waits until larger ones are sent
-	replyPiece = 256 << 10 // the client must read this much to make progress
+	// largeReply is the size in bytes from which the node waits until a reply has been sent, and
+	// keeps its memory reserved. gRPC queues a whole reply regardless of its size.
+	largeReply = 32 << 10
+	replyPiece = 256 << 10 // the client must read this many bytes for that to count as progress
 )
 
-// outgoing is a reply whose sending this node watches. gRPC returns the pieces of the encoded
-// reply to this pool when it has sent them.
+// outgoing is a reply whose transmission this node tracks. It acts as the buffer pool for the
+// pieces of the encoded reply, so gRPC calls its Put method for each piece that it has sent.
 type outgoing struct {
 	message any
 	now     func() time.Time
 	wait    wait
-	pieces  atomic.Int64 // number of pieces that are not sent, plus 1 while more may follow
+	pieces  atomic.Int64 // number of unsent pieces, plus 1 while Marshal may add more
 	written chan struct{}
 }
 
-// Get implements mem.BufferPool. Nobody calls it.
+// Get implements mem.BufferPool. It is never called.
 func (o *outgoing) Get(length int) *[]byte { b := make([]byte, length); return &b }
 
 // Put implements mem.BufferPool.
@@ -192,7 +198,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	o.pieces.Store(1)
 	for len(rest) > 0 {
 		n := len(rest)
-		if n > 2*replyPiece { // so that no piece is too small for gRPC to return it
+		if n > 2*replyPiece { // avoids a last piece that is too small for gRPC to return it to the pool
 			n = replyPiece
 		}
 		piece := rest[:n:n]
@@ -210,7 +216,7 @@ func (w *Waits) sendReply(s grpc.ServerStream, reply any) error {
 		return s.SendMsg(reply)
 	}
 	o := &outgoing{message: reply, now: w.Now, written: make(chan struct{})}
-	w.begin(s.Context(), &o.wait, "it took nothing of an answer")
+	w.begin(s.Context(), &o.wait, "the client stopped reading a response")
 	defer w.end(&o.wait)
 	if err := s.SendMsg(o); err != nil {
 		return err
@@ -223,16 +229,16 @@ func (w *Waits) sendReply(s grpc.ServerStream, reply any) error {
 	}
 }
 
-// watchedStream is a stream that waits for the client to read each message.
+// watchedStream is a stream whose sends are tracked by Waits, in case the client stops reading.
 type watchedStream struct {
 	grpc.ServerStream
 	waits *Waits
-	sends wait // there is at most one at a time
+	sends wait // a stream has at most one send in progress
 }
 
 // SendMsg implements grpc.ServerStream. It blocks until the client reads.
 func (s *watchedStream) SendMsg(m any) error {
-	s.waits.begin(s.Context(), &s.sends, "it took nothing of a stream")
+	s.waits.begin(s.Context(), &s.sends, "the client stopped reading a stream")
 	defer s.waits.end(&s.sends)
 	return s.ServerStream.SendMsg(m)
 }

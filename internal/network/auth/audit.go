@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// auditDenial tells the audit that a call was refused, if err says that its caller may not make it.
+// auditDenial records a denied call in the audit log. It does nothing unless err is an
+// authentication or authorization failure.
 func (g *Authorizer) auditDenial(ctx context.Context, method string, needs []rbac.Grant, err error) {
 	if g.opts.Audit == nil || !isDenial(err) {
 		return
@@ -64,8 +65,8 @@ func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
 	c.log.Add(c.entry)
 }
 
-// LoggedIn tells the audit that somebody has shown a password. err says why it does not prove the
-// user; nil if it does.
+// LoggedIn records a password login attempt in the audit log. err is the reason why it failed, or
+// nil if it succeeded.
 func (g *Authorizer) LoggedIn(ctx context.Context, method, user string, err error) {
 	if g.opts.Audit == nil {
 		return
@@ -80,13 +81,15 @@ func (g *Authorizer) LoggedIn(ctx context.Context, method, user string, err erro
 	g.opts.Audit.Add(e)
 }
 
-// isDenial says whether an error is about who the caller is.
+// isDenial reports whether err denies the caller access, as opposed to reporting a problem with the
+// request.
 func isDenial(err error) bool {
 	kind := fault.KindOf(err)
 	return kind == fault.PermissionDenied || kind == fault.Unauthenticated || kind == fault.RateLimited
 }
 
-// newAuditEntry says who makes a call, and what became of it.
+// newAuditEntry returns an audit entry with the caller's identity and address, the method and the
+// outcome.
 func (g *Authorizer) newAuditEntry(ctx context.Context, method, outcome string) audit.Entry {
 	e := audit.Entry{Method: method, Outcome: outcome}
 	if c, err := g.Authenticate(ctx); err == nil {

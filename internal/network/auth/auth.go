@@ -1,6 +1,7 @@
-// Package auth finds out who makes a call, and refuses what he may not do. Each method of an API
-// has a rule that says what it needs. The package does not know the methods, nor where the rights
-// of users come from.
+// Package auth is the authentication and authorization middleware of the gateways. Each API method
+// has a Rule that returns the grants that a request needs, and an Authorizer checks them against
+// the caller's permissions. The gateways supply the rules, and the node supplies the access control
+// records.
 package auth
 
 import (
@@ -18,47 +19,48 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Options configure a Guard.
+// Options configures an Authorizer.
 type Options struct {
 	// Mono returns the monotonic time.
 	Mono func() clock.Mono
-	// OracleMS returns a time that the oracle has reached, in ms since 1970. The ends of proofs are
-	// compared with it.
+	// OracleMS returns a time that the timestamp oracle has reached, in ms since 1970. The expiry
+	// times of credentials are compared with it.
 	OracleMS func() int64
-	// Validity is how long rights count from the question on whose answer says that they are the
-	// latest ones.
+	// Validity is how long cached permissions remain valid. It is counted from the time at which
+	// the node sent the request whose response confirmed that they are the latest.
 	Validity time.Duration
-	// Closed says that access was on when this node last heard of it. Calls wait until the node
-	// hears of it again.
+	// Closed is set if access control was enabled according to the node's last information before
+	// it started. Calls then wait until the node has received the current permissions.
 	Closed bool
 	// Encrypted is set if the node accepts TLS connections. While access control is disabled, such
 	// a connection must have a client certificate.
 	Encrypted bool
-	// Audit hears of refusals, logins and changes. Nil: there is none.
+	// Audit records denied calls, logins and administrative changes. It is nil if there is no audit
+	// log.
 	Audit *audit.Log
 }
 
-// Authorizer judges calls. It is safe for concurrent use.
+// Authorizer authenticates and authorizes calls. It is safe for concurrent use.
 type Authorizer struct {
 	opts    Options
-	open    atomic.Bool   // everybody may do everything
-	known   chan struct{} // closed once rights has records, complete or root's only
+	open    atomic.Bool   // set while access control is disabled
+	known   chan struct{} // closed once state has records, either all of them or only root's
 	state   atomic.Pointer[accessState]
 	watches watchSet
 }
 
-// accessState are what this node knows about who may do what.
+// accessState is this node's cached copy of the access control records.
 type accessState struct {
 	records *rbac.Snapshot
-	until   atomic.Int64 // a clock.Mono: from then on only root's rights count
-	callers sync.Map     // *rbac.Caller, by what proves him
-	// rootOnly is set if book holds only root's records, which were saved before the node
+	until   atomic.Int64 // the clock.Mono at which the copy becomes stale; after that only root is served
+	callers sync.Map     // cache of *rbac.Caller by callerKey
+	// rootOnly is set if records holds only root's records, which were saved before the node
 	// restarted.
 	rootOnly bool
 }
 
-// New returns a guard that lets everybody do everything until Install, unless o says that it is
-// closed.
+// New returns an Authorizer that allows every call until Install is called. If o.Closed is set,
+// calls wait for the records instead.
 func New(o Options) *Authorizer {
 	g := &Authorizer{opts: o, known: make(chan struct{})}
 	g.state.Store(&accessState{records: rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)})
@@ -69,7 +71,8 @@ func New(o Options) *Authorizer {
 	return g
 }
 
-// Known says whether this node has heard of the rights, and which change of them it goes by.
+// Known reports whether this node has received the complete access control records, and returns
+// their version (rbac.Rules.Changes).
 func (g *Authorizer) Known() (change uint64, known bool) {
 	if !g.hasRecords() {
 		return 0, false
@@ -88,9 +91,9 @@ func (g *Authorizer) hasRecords() bool {
 	}
 }
 
-// InstallRoot lets root in, by the result of rbac.Book.RootOnly, on a restarted node that cannot
-// reach a quorum. It does nothing if the guard already has records. It must not run concurrently
-// with Install.
+// InstallRoot lets root authenticate on a restarted node that cannot reach a quorum. b is a result
+// of rbac.Snapshot.RootOnly. InstallRoot does nothing if the Authorizer already has records. It
+// must not run concurrently with Install.
 func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	if !g.hasRecords() {
 		g.state.Store(&accessState{records: b, rootOnly: true})
@@ -98,7 +101,8 @@ func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	}
 }
 
-// Install goes by other rights from now on. They were the latest ones after the time asked.
+// Install replaces the access control records, and rechecks open streams against them. The records
+// must have been the latest at some time after requestedAt.
 func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	r := &accessState{records: b}
 	r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
@@ -110,26 +114,27 @@ func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	g.AuthorizeStreams()
 }
 
-// Confirm says that the rights of a change were the latest ones after the time asked.
+// Confirm extends the validity of the installed records, if they have the given version. That
+// version must have been the latest at some time after requestedAt.
 func (g *Authorizer) Confirm(change uint64, requestedAt clock.Mono) {
 	if r := g.state.Load(); r.records.Rules.Changes == change && !r.rootOnly {
 		r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
 	}
 }
 
-// Open says whether everybody may do everything: access is off.
+// Open reports whether access control is disabled, so that every call is allowed.
 func (g *Authorizer) Open() bool { return g.open.Load() }
 
-// Authenticate returns who makes a call, whether access is on or not.
+// Authenticate returns the caller of a call, even if access control is disabled.
 func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
 	return g.authenticate(g.state.Load(), credentialsOf(ctx))
 }
 
-// Keeps says whether the caller could still administer the cluster, for as long as he likes, if
-// these were the records.
+// Keeps reports whether the caller could still administer the cluster indefinitely if b were
+// installed. It protects administrators from locking themselves out.
 func (g *Authorizer) Keeps(ctx context.Context, b *rbac.Snapshot) bool {
 	v := credentialsOf(ctx)
-	if isLogin(v.token) { // it ends, but he can log in again
+	if isLogin(v.token) { // a login token expires, but a user with a password can log in again
 		c, err := g.verifyLogin(g.state.Load().records, v.token)
 		return err == nil && b.Users[c.User] != nil && len(b.Users[c.User].Password) > 0 &&
 			b.Permissions(c.User).Allow(rbac.OnCluster(rbac.Admin))
@@ -138,7 +143,7 @@ func (g *Authorizer) Keeps(ctx context.Context, b *rbac.Snapshot) bool {
 	return err == nil && c.EndMS == 0 && c.May(rbac.OnCluster(rbac.Admin)) == nil
 }
 
-// authResult is what the guard has found out about who makes some calls.
+// authResult is the result of authentication, shared by calls that arrived together.
 type authResult struct {
 	caller *rbac.Caller
 	err    error
@@ -146,8 +151,8 @@ type authResult struct {
 
 type authResultKey struct{}
 
-// Found returns a context for calls that have arrived together, so that the guard finds out only
-// once who makes them.
+// Found authenticates the caller and returns a context that caches the result. Use it for calls
+// that arrived together, so that they are authenticated only once.
 func (g *Authorizer) Found(ctx context.Context) context.Context {
 	c, err := g.Caller(ctx)
 	if c == nil && err == nil && !g.opts.Encrypted {
@@ -156,8 +161,8 @@ func (g *Authorizer) Found(ctx context.Context) context.Context {
 	return context.WithValue(ctx, authResultKey{}, &authResult{c, err})
 }
 
-// Caller returns who makes a call; nil while access is off, because then everybody may do
-// everything.
+// Caller authenticates a call and returns its caller. It returns a nil caller while access control
+// is disabled, because every call is then allowed.
 func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	if f, ok := ctx.Value(authResultKey{}).(*authResult); ok {
 		return f.caller, f.err
@@ -178,7 +183,7 @@ func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	}
 	c, err := g.authenticate(r, v)
 	if err != nil {
-		return nil, cmp.Or(g.checkStale(r), err) // newer records may know the credentials
+		return nil, cmp.Or(g.checkStale(r), err) // if the records are stale, newer ones may contain the credentials
 	}
 	v.cached.Store(&cachedAuth{r, c})
 	return c, g.checkCaller(r, c)
@@ -190,8 +195,9 @@ func (g *Authorizer) await(ctx context.Context) (*accessState, error) {
 		select {
 		case <-g.known:
 		case <-ctx.Done():
-			return nil, fault.New(fault.Unavailable, "this node has started and not heard yet who may do what").
-				WithRemedy("try again in a moment; if it stays so, see that a majority of the nodes runs")
+			return nil, fault.New(fault.Unavailable,
+				"this node has just started and has not received the access control records yet").
+				WithRemedy("retry shortly; if the error persists, check that a majority of the nodes is running")
 		}
 	}
 	return g.state.Load(), nil
@@ -220,11 +226,12 @@ func (g *Authorizer) requireCertificate(ctx context.Context) error {
 		WithRemedy("connect with a user's certificate: --certs DIR")
 }
 
-// checkCaller refuses callers whose proof has ended, and all but root if this node has not heard of the
-// rights for too long.
+// checkCaller rejects a caller whose credentials have expired. If the node's records are stale, it
+// also rejects every caller except root.
 func (g *Authorizer) checkCaller(r *accessState, c *rbac.Caller) error {
 	if c.EndMS != 0 && g.opts.OracleMS() >= c.EndMS {
-		return fault.New(fault.Unauthenticated, "the proof of user %s has ended", c.User).WithRemedy("use a new token")
+		return fault.New(fault.Unauthenticated, "the credentials of user %s have expired",
+			c.User).WithRemedy("use a new token")
 	}
 	if c.User == rbac.Root {
 		return nil
@@ -235,13 +242,15 @@ func (g *Authorizer) checkCaller(r *accessState, c *rbac.Caller) error {
 // checkStale returns an error if the records may have changed without this node's knowledge.
 func (g *Authorizer) checkStale(r *accessState) error {
 	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !plant.On(plant.RightsStale) {
-		return fault.New(fault.Unavailable, "this node has not heard for too long who may do what").
-			WithRemedy("see that a majority of the nodes runs: almanac cluster status; until then only root can use it")
+		return fault.New(fault.Unavailable,
+			"this node cannot confirm that its cached permissions are current, so it serves only root").
+			WithRemedy("check that a majority of the nodes is running: almanac cluster status")
 	}
 	return nil
 }
 
-// Authorize returns why a call may not be made; nil if it may. method is for the audit.
+// Authorize returns nil if the caller may make the request, and otherwise the reason for the
+// denial. method is used only in the audit log.
 func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, request any) error {
 	if g.open.Load() && g.requireCertificate(ctx) == nil {
 		return nil
@@ -250,8 +259,11 @@ func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, re
 	return err
 }
 
-// authorize is Judge. It also returns what the call needs, unless nobody wants to know that.
-func (g *Authorizer) authorize(ctx context.Context, method string, rule Rule, request any) (needs []rbac.Grant, err error) {
+// authorize implements Authorize. It also returns the grants that the call needs, unless both
+// access control and the audit log are disabled.
+func (g *Authorizer) authorize(
+	ctx context.Context, method string, rule Rule, request any,
+) (needs []rbac.Grant, err error) {
 	c, rejected := g.Caller(ctx)
 	if c == nil && rejected == nil && g.opts.Audit == nil {
 		return nil, nil
@@ -264,7 +276,7 @@ func (g *Authorizer) authorize(ctx context.Context, method string, rule Rule, re
 		g.auditDenial(ctx, method, nil, rejected)
 		return nil, rejected
 	case c == nil:
-		return needs, nil // the call itself will say what is wrong with the request
+		return needs, nil // access control is disabled; the handler reports any error in the request
 	case errors.Is(err, errAuthenticated):
 		err = c.Admitted()
 	case err == nil:
@@ -274,7 +286,7 @@ func (g *Authorizer) authorize(ctx context.Context, method string, rule Rule, re
 	return needs, err
 }
 
-// checkGrants says why the caller lacks one of some grants; nil if he has them all.
+// checkGrants returns an error unless the caller has all needed grants.
 func (g *Authorizer) checkGrants(ctx context.Context, needs []rbac.Grant) error {
 	c, err := g.Caller(ctx)
 	if err != nil || c == nil {
@@ -283,7 +295,8 @@ func (g *Authorizer) checkGrants(ctx context.Context, needs []rbac.Grant) error 
 	return c.May(needs...)
 }
 
-// May says whether the caller has a grant, for answers that show only what he may see.
+// May reports whether the caller has a grant. Handlers use it to filter a response down to the
+// items that the caller is permitted to see.
 func (g *Authorizer) May(ctx context.Context, need rbac.Grant) bool {
 	return g.checkGrants(ctx, []rbac.Grant{need}) == nil
 }

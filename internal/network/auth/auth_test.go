@@ -91,7 +91,7 @@ func TestExpiredCredentialsAreRejected(t *testing.T) {
 	w.wants(t, "root", 0)
 }
 
-// A node that hears nothing may go by rights that were taken away.
+// A node that gets no confirmation from placement may have cached permissions that were revoked.
 func TestStalePermissionsAdmitOnlyRoot(t *testing.T) {
 	w := newWorld(false)
 	w.Install(records(t, 1, true), w.mono)
@@ -105,7 +105,8 @@ func TestStalePermissionsAdmitOnlyRoot(t *testing.T) {
 	w.wants(t, "ann", 0)
 }
 
-// A node whose cluster was closed answers nobody before it has heard of the rights again.
+// If access control was enabled before a restart, the node serves no caller until it has received
+// the permissions again.
 func TestRestartedNodeWaitsForPermissions(t *testing.T) {
 	w := newWorld(true)
 	ctx, cancel := context.WithCancel(showing("root"))
@@ -121,7 +122,7 @@ func TestRestartedNodeWaitsForPermissions(t *testing.T) {
 	}
 }
 
-// While access is off, the guard costs next to nothing.
+// While access control is disabled, authorization costs almost nothing.
 func BenchmarkOpen(b *testing.B) {
 	g, ctx := New(Options{}), context.Background()
 	r := &Registrar{Authorizer: g, Rules: map[string]Rule{"call": Always()}}
@@ -137,7 +138,8 @@ func BenchmarkOpen(b *testing.B) {
 	}
 }
 
-// BenchmarkAuthorize judges calls of a user with 200 grants, each of which finds out anew who makes it.
+// BenchmarkAuthorize authorizes calls of a user with 200 grants. Each call is authenticated
+// separately.
 func BenchmarkAuthorize(b *testing.B) {
 	var grants []rbac.Grant
 	for i := range 200 {

@@ -14,18 +14,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// loginClaims is what the proof of a login says, besides the user and its end.
+// loginClaims is the payload of a login token, which is a JWT. The registered claims hold the user
+// and the expiry time.
 type loginClaims struct {
 	jwt.RegisteredClaims
-	Made     uint64 `json:"made"`     // the last change of rights when it was made
-	Password string `json:"password"` // see mark
+	Made     uint64 `json:"made"`     // the value of rbac.Rules.Changes when the token was issued
+	Password string `json:"password"` // see passwordFingerprint
 }
 
-// isLogin says whether a token is the proof of a login: no other token has a dot.
+// isLogin reports whether a token is a login token. Only those contain a dot, because they are
+// JWTs.
 func isLogin(token string) bool { return strings.Contains(token, ".") }
 
-// passwordFingerprint tells passwords of a user apart, so that a new one ends the logins with the old one. It says
-// nothing about them.
+// passwordFingerprint returns a short digest of a password hash, so that changing the password
+// invalidates the logins that used the old one. The digest reveals nothing about the password.
 func passwordFingerprint(hash []byte) string {
 	sum := sha256.Sum256(hash)
 	return hex.EncodeToString(sum[:8])
@@ -35,8 +37,8 @@ func passwordFingerprint(hash []byte) string {
 // node either knows the new one or has stopped serving users.
 const secretDelay = 5 * time.Minute
 
-// Sign returns a proof that a user has logged in with the present password. It counts for some
-// time.
+// Sign returns a login token for a user who has presented the correct password. The token expires
+// after validity, or earlier if the password changes.
 func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
 	t := jwt.NewWithClaims(jwt.SigningMethodHS256, &loginClaims{
@@ -53,7 +55,7 @@ func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (s
 	return t.SignedString(secret.Key[:])
 }
 
-// verifyLogin returns who has logged in, by the proof that he got then.
+// verifyLogin verifies a login token and returns its caller.
 func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, error) {
 	claims := &loginClaims{}
 	_, err := jwt.ParseWithClaims(token, claims, func(t *jwt.Token) (any, error) {
@@ -72,7 +74,8 @@ func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, 
 		}
 	}
 	if err != nil {
-		return nil, fault.New(fault.Unauthenticated, "the login does not count any more").WithRemedy("log in again")
+		return nil, fault.New(fault.Unauthenticated, "the login token has expired, was revoked or is invalid").
+			WithRemedy("log in again")
 	}
 	return &rbac.Caller{
 		User:        claims.Subject,

@@ -10,21 +10,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Rule returns what a call needs. Its errors are about the request.
+// Rule returns the grants that a request needs. An error means that the request itself is at fault,
+// not the caller's permissions.
 type Rule func(ctx context.Context, request any) ([]rbac.Grant, error)
 
-// Needs makes a rule of a function that returns what a request of one type needs.
+// Needs adapts a function for one request type to a Rule.
 func Needs[R any](f func(R) ([]rbac.Grant, error)) Rule {
 	return func(_ context.Context, request any) ([]rbac.Grant, error) { return f(request.(R)) }
 }
 
-// Always is the rule of calls that need the same grants, whatever they ask for.
+// Always returns a Rule that requires the same grants for every request.
 func Always(grants ...rbac.Grant) Rule {
 	return func(context.Context, any) ([]rbac.Grant, error) { return grants, nil }
 }
 
-// Public and Authenticated state their requirements with these values, because no grant expresses
-// them. The guard never returns them to a caller.
+// Public and Authenticated state their requirements with these sentinel errors, because no grant
+// expresses them. The Authorizer never returns them to a caller.
 var (
 	errPublic        = errors.New("the call needs no credentials")
 	errAuthenticated = errors.New("the call needs valid credentials")
@@ -34,11 +35,11 @@ var (
 // logs in again may still send its expired token.
 func Public(context.Context, any) ([]rbac.Grant, error) { return nil, errPublic }
 
-// Authenticated is the rule of calls that need no particular grant, but are closed to strangers.
-// See rbac.Caller.Admitted.
+// Authenticated is the rule of calls that need no particular grant, but require an authenticated
+// caller, unless the user anonymous has grants. See rbac.Caller.Admitted.
 func Authenticated(context.Context, any) ([]rbac.Grant, error) { return nil, errAuthenticated }
 
-// Registrar registers services whose calls a guard judges.
+// Registrar registers gRPC services so that an Authorizer checks each of their calls.
 type Registrar struct {
 	grpc.ServiceRegistrar
 	Authorizer *Authorizer
@@ -47,11 +48,12 @@ type Registrar struct {
 	// AuditFields has the request fields that the audit log may record, by the full name of the
 	// method.
 	AuditFields map[string]AuditFields
-	// Status converts a fault into the status of a call.
+	// Status converts an error into a gRPC status error.
 	Status func(context.Context, error) error
 }
 
-// RegisterService implements grpc.ServiceRegistrar. No node starts with a method that has no rule.
+// RegisterService implements grpc.ServiceRegistrar. It panics if a method has no rule, so that a
+// node cannot start with an unprotected method.
 func (r *Registrar) RegisterService(d *grpc.ServiceDesc, service any) {
 	guarded := *d
 	guarded.Methods, guarded.Streams = make([]grpc.MethodDesc, len(d.Methods)), make([]grpc.StreamDesc, len(d.Streams))
@@ -70,7 +72,7 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, service any) {
 func (r *Registrar) rule(method string) Rule {
 	rule := r.Rules[method]
 	if rule == nil {
-		invariant.Violated("method %s has no rule that says who may call it", method)
+		invariant.Violated("method %s has no authorization rule", method)
 	}
 	return rule
 }
@@ -113,14 +115,14 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 	}
 }
 
-// stream is a stream of a client. What its first message needs is looked at again whenever rights
-// change.
+// stream wraps a client's stream. Its first message determines the grants that it needs, and they
+// are checked again whenever permissions change.
 type stream struct {
 	grpc.ServerStream
 	registrar *Registrar
 	rule      Rule
 	watch     *watch
-	opened    bool // the first message has come. Only RecvMsg uses it
+	opened    bool // the first message has arrived; accessed only by RecvMsg
 }
 
 // Context implements grpc.ServerStream.

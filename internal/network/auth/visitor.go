@@ -14,15 +14,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// credentials is what a call or stream shows about who makes it.
+// credentials holds the token and the client certificate that a call or stream presents.
 type credentials struct {
-	token      string // empty: none
-	commonName string // the common name of the connection's certificate; empty: there is none
-	issuedMS   int64  // when that was made, in ms since 1970
+	token      string // empty if there is no token
+	commonName string // the common name in the connection's certificate; empty if there is no certificate
+	issuedMS   int64  // when the certificate was issued, in ms since 1970
 	cached     atomic.Pointer[cachedAuth]
 }
 
-// cachedAuth is what the guard found out about a visitor.
+// cachedAuth is the result of authenticating credentials. It is valid as long as state is the
+// Authorizer's current state.
 type cachedAuth struct {
 	state  *accessState
 	caller *rbac.Caller
@@ -30,7 +31,8 @@ type cachedAuth struct {
 
 type credentialsKey struct{}
 
-// certificateHolder is the address of a connection whose client has proved a name by a certificate.
+// certificateHolder is implemented by the remote address of a connection whose client may have
+// authenticated with a certificate.
 type certificateHolder interface {
 	CommonName() string
 	CertificateMade() time.Time
@@ -49,7 +51,8 @@ func lacksCertificate(ctx context.Context) bool {
 	return ok && c.Encrypted() && c.CertificateMade().IsZero()
 }
 
-// credentialsOf returns the visitor who makes a call. A stream remembers him for the calls in it.
+// credentialsOf returns the credentials of a call. A stream caches them in its context for the
+// calls that it carries.
 func credentialsOf(ctx context.Context) *credentials {
 	if v, ok := ctx.Value(credentialsKey{}).(*credentials); ok {
 		return v
@@ -63,8 +66,8 @@ func credentialsOf(ctx context.Context) *credentials {
 	return v
 }
 
-// Token returns the token that a call shows, as our own clients or as etcd's clients send it; empty
-// if there is none.
+// Token returns the token in a call's metadata, or "" if there is none. It accepts both the header
+// of Almanac's clients and that of etcd's clients.
 func Token(ctx context.Context) string {
 	for _, header := range [...]string{"authorization", "token"} {
 		if values := metadata.ValueFromIncomingContext(ctx, header); len(values) > 0 {
@@ -89,7 +92,8 @@ func bearer(value string) string {
 	return ""
 }
 
-// WithHeader returns a context with the proof that a request over HTTP shows.
+// WithHeader returns a context that carries the token of an HTTP request as gRPC metadata. The
+// token comes from the Authorization header or else from the session cookie.
 func WithHeader(ctx context.Context, h http.Header) context.Context {
 	header := h.Get("Authorization")
 	if c, err := (&http.Request{Header: h}).Cookie(SessionCookie); bearer(header) == "" && err == nil {
@@ -101,13 +105,14 @@ func WithHeader(ctx context.Context, h http.Header) context.Context {
 	return metadata.NewIncomingContext(ctx, metadata.Pairs("authorization", header))
 }
 
-// SessionCookie is the name of the cookie in which a browser has the proof of a login.
+// SessionCookie is the name of the cookie in which a browser stores its login token.
 const SessionCookie = "almanac-session"
 
 // callerKey is the key of a cached caller. At most one field is set.
 type callerKey struct{ token, name string }
 
-// authenticate returns who a visitor is: a token counts first, then a certificate.
+// authenticate returns the caller that the credentials identify. A token takes precedence over a
+// certificate.
 func (g *Authorizer) authenticate(r *accessState, v *credentials) (*rbac.Caller, error) {
 	key := callerKey{name: v.commonName}
 	if v.token != "" {
@@ -140,7 +145,7 @@ func (g *Authorizer) authenticate(r *accessState, v *credentials) (*rbac.Caller,
 	}
 	c.Permissions = r.records.Permissions(c.User)
 	if v.token != "" || r.records.Users[c.User] != nil || c.User == rbac.Root || c.User == rbac.Anonymous {
-		r.callers.Store(key, c) // there are no more of these than records
+		r.callers.Store(key, c) // the condition bounds the cache by the number of records
 	}
 	return c, nil
 }

@@ -1,6 +1,6 @@
-// Package coalesce lets requests share messages: while one message is under way, the
-// requests that arrive wait, and the next message serves all of them. It owns the queues
-// and chooses the senders; it knows neither the messages nor the goroutines that send them.
+// Package coalesce batches concurrent requests: while one message is in flight, new requests queue
+// up, and the next message carries all of them. The package owns the queues and chooses which
+// callers act as senders. The callers build and send the messages.
 package coalesce
 
 import (
@@ -8,27 +8,27 @@ import (
 	"sync"
 )
 
-// Queue keeps items by key until a sender takes them. Set the exported fields before use.
-// Safe for concurrent use.
+// Queue holds items in one FIFO queue per key until a sender takes them. Set the exported fields
+// before use. It is safe for concurrent use.
 //
 //	if q.Add(key, item) {
 //		for batch := q.Take(key); batch != nil; batch = q.Take(key) {
-//			send(batch) // and wait for the answer
+//			send(batch) // and wait for the response
 //		}
 //	}
 //
-// A sender may hand its role to another goroutine, or to the function that gets the answer;
-// from then on that one calls Take. So a slow message does not hold up the others.
+// A sender may pass its role to another goroutine, or to the callback that receives the response,
+// which then continues to call Take. That way a slow message does not delay the others.
 type Queue[K comparable, T any] struct {
-	// Senders is how many senders a key has at most; 0: one.
+	// Senders is the maximum number of concurrent senders per key. 0 means one.
 	Senders int
-	// Weigh returns the weight of an item, and a batch weighs at most Limit unless it is one
-	// item alone; nil: a batch is all that waits.
+	// Weigh returns the weight of an item. The total weight of a batch is at most Limit, unless the
+	// batch is a single item. If Weigh is nil, a batch contains all waiting items.
 	Weigh func(T) int
 	Limit int
 
 	mu   sync.Mutex
-	keys map[K]keyQueue[T] // those with a sender
+	keys map[K]keyQueue[T] // only keys that currently have a sender
 }
 
 type keyQueue[T any] struct {
@@ -36,8 +36,8 @@ type keyQueue[T any] struct {
 	waiting []T
 }
 
-// Add puts an item behind those that wait. True makes the caller a sender: it must call Take
-// until that returns nil.
+// Add appends an item to the queue of a key. If it returns true, the caller has become a sender and
+// must call Take until that returns nil.
 func (q *Queue[K, T]) Add(key K, item T) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -54,8 +54,8 @@ func (q *Queue[K, T]) Add(key K, item T) bool {
 	return send
 }
 
-// Take returns the items of a sender's next message, in the order in which they came. They
-// belong to the caller. Nil means that none wait, and that the caller is no sender any more.
+// Take returns the items for a sender's next message, in arrival order. The caller owns the slice.
+// A nil result means that no items are waiting, and that the caller is no longer a sender.
 func (q *Queue[K, T]) Take(key K) []T {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -84,7 +84,7 @@ func (q *Queue[K, T]) Waiting(key K) []T {
 	return slices.Clone(q.keys[key].waiting)
 }
 
-// next returns how many of the items that wait make up the next batch.
+// next returns the number of waiting items that form the next batch.
 func (q *Queue[K, T]) next(waiting []T) int {
 	if q.Weigh == nil || len(waiting) == 0 {
 		return len(waiting)

@@ -14,7 +14,7 @@ func take[K comparable, T comparable](t *testing.T, q *Queue[K, T], key K, want 
 	}
 }
 
-// Items that arrive while a message is under way share the next one; other keys do not wait.
+// Items that arrive while a message is in flight share the next one. Other keys do not wait.
 func TestItemsShareTheNextMessage(t *testing.T) {
 	var q Queue[string, int]
 	if !q.Add("a", 1) {
@@ -41,7 +41,7 @@ func TestItemsShareTheNextMessage(t *testing.T) {
 	}
 }
 
-// A key may have several senders; each takes what waits then.
+// A key may have several senders, each of which takes the items that are waiting at that time.
 func TestSeveralSenders(t *testing.T) {
 	q := Queue[int, int]{Senders: 2}
 	for i, want := range []bool{true, true, false, false} {
@@ -57,7 +57,7 @@ func TestSeveralSenders(t *testing.T) {
 	take(t, &q, 0, 4, 5)
 }
 
-// A batch keeps to the limit, but an item above it goes alone.
+// A batch stays within the limit, but a single item above the limit is sent alone.
 func TestBatchesAreLimited(t *testing.T) {
 	q := Queue[int, int]{Weigh: func(n int) int { return n }, Limit: 10}
 	for _, n := range []int{4, 6, 1, 50, 3, 3, 3, 3} {
@@ -71,7 +71,7 @@ func TestBatchesAreLimited(t *testing.T) {
 	take[int, int](t, &q, 0)
 }
 
-// A batch belongs to its sender: what is added later does not write into it.
+// A batch belongs to its sender: items that are added later do not overwrite it.
 func TestBatchIsNotSharedWithTheQueue(t *testing.T) {
 	q := Queue[int, int]{Weigh: func(int) int { return 1 }, Limit: 2}
 	for i := range 5 {

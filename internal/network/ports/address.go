@@ -11,29 +11,30 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// CheckAddress checks that the address that a flag gives has the form HOST:PORT. An
-// address that other nodes are told must name both.
+// CheckAddress checks that the address in a flag has the form HOST:PORT. An address that is
+// advertised to other nodes must have both a host and a non-zero port.
 func CheckAddress(flag, addr string, advertised bool) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
-		return fault.Wrap(fault.Invalid, err, "--%s %q", flag, addr).WithRemedy("write it as HOST:PORT")
+		return fault.Wrap(fault.Invalid, err, "invalid address in --%s %q",
+			flag, addr).WithRemedy("write it as HOST:PORT")
 	}
 	n, err := strconv.ParseUint(port, 10, 16)
 	switch {
 	case err != nil:
-		return fault.New(fault.Invalid, "--%s %q: %q is not a port",
+		return fault.New(fault.Invalid, "--%s %q: %q is not a valid port number",
 			flag, addr, port).WithRemedy("use a number up to 65535")
 	case advertised && (host == "" || n == 0):
-		return fault.New(fault.Invalid, "--%s %q names no host or no port", flag, addr).
-			WithRemedy("write HOST:PORT as the other nodes reach it")
+		return fault.New(fault.Invalid, "--%s %q must have a host and a non-zero port", flag, addr).
+			WithRemedy("use the HOST:PORT at which the other nodes can reach this node")
 	case strings.ContainsAny(host, " /\t\n"):
-		return fault.New(fault.Invalid, "--%s %q: %q is not a host",
+		return fault.New(fault.Invalid, "--%s %q: %q is not a valid host name",
 			flag, addr, host).WithRemedy("write it as HOST:PORT")
 	}
 	return nil
 }
 
-// Local says whether only this machine reaches an address.
+// Local reports whether addr is a loopback address, which only this machine can reach.
 func Local(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	return host == "localhost" || net.ParseIP(host).IsLoopback()
@@ -56,23 +57,25 @@ func listen(flag, addr string) (*net.TCPListener, error) {
 		WithRemedy("use an address of this machine, and a port that this user may open")
 }
 
-// advertisedAddress returns the address that others are told: the one that the operator asked for,
-// else the host of the listening flag, as it was written, and the port that was bound. A
-// node that listens on all of its addresses does not know which of them others use. If it
-// joins other nodes, the operator must say; a lone node gives its machine's name.
+// advertisedAddress returns the address that the node advertises to others. That is the configured
+// address if there is one. Otherwise it is the host in the listen flag, as it was written, with the
+// port that was bound. A node that listens on all interfaces cannot know which of its addresses
+// others use. In that case a node that joins other nodes requires a configured address, and a
+// single node advertises its host name.
 func advertisedAddress(flag, configured, listening string, bound net.Addr, joins bool) (string, error) {
 	if configured != "" {
 		return configured, nil
 	}
 	host, _, err := net.SplitHostPort(listening)
 	if err != nil {
-		return "", err // listen has refused it
+		return "", err // listen has already rejected such an address
 	}
 	_, port, _ := net.SplitHostPort(bound.String())
 	if host == "" || net.ParseIP(host).IsUnspecified() {
 		if joins {
-			return "", fault.New(fault.Invalid, "other nodes cannot reach this one at %s", listening).
-				WithRemedy("say with --%s HOST:PORT how they do", flag)
+			return "", fault.New(fault.Invalid, "other nodes cannot reach this node at the wildcard address %s",
+				listening).
+				WithRemedy("set --%s HOST:PORT to an address that they can reach", flag)
 		}
 		if host, err = os.Hostname(); err != nil {
 			host = "localhost"

@@ -11,12 +11,12 @@ import (
 
 // conn is one accepted connection.
 type conn struct {
-	net.Conn                // with TLS once that has begun
-	tcp        *net.TCPConn // below it
+	net.Conn                // the TLS connection after the handshake; otherwise the same as tcp
+	tcp        *net.TCPConn // the underlying socket
 	port       *Port
 	remote     *remote
-	prefetched []byte        // speaks has read them, and the server has not
-	idleEntry  *list.Element // in port.silent; nil once it has spoken or was closed
+	prefetched []byte        // bytes that awaitFirstBytes has read, and that Read must still return
+	idleEntry  *list.Element // the element in port.idle; nil once the client has sent data or was closed
 	closed     bool
 }
 
@@ -42,14 +42,14 @@ func (c *conn) Close() error {
 	return c.Conn.Close()
 }
 
-// NetConn returns the socket, as that of a tls.Conn does.
+// NetConn returns the underlying socket, like tls.Conn.NetConn.
 func (c *conn) NetConn() net.Conn { return c.tcp }
 
-// interruptRead ends the wait for a connection's first bytes.
+// interruptRead ends the wait for a connection's first bytes by setting a deadline in the past.
 func (c *conn) interruptRead() { _ = c.tcp.SetReadDeadline(time.Unix(1, 0)) }
 
-// peekFirstByte waits until there is something to read, returns the first byte, and leaves it there; false
-// if the connection ends before, or its time is over.
+// peekFirstByte waits until data is available, and returns the first byte without consuming it. ok
+// is false if the connection is closed or its deadline expires first.
 func (c *conn) peekFirstByte() (first byte, ok bool) {
 	raw, err := c.tcp.SyscallConn()
 	if err != nil {
@@ -62,33 +62,35 @@ func (c *conn) peekFirstByte() (first byte, ok bool) {
 	return first, err == nil && ok
 }
 
-// RemoteAddr implements net.Conn. Through the address, admission closes the connection.
+// RemoteAddr implements net.Conn. The address implements admission.Cutter, through which package
+// admission can close the connection.
 func (c *conn) RemoteAddr() net.Addr { return c.remote }
 
-// remote is a connection's address.
+// remote is the remote address of a connection. gRPC passes it to handlers, so it also carries the
+// per-connection state that they need.
 type remote struct {
 	net.Addr
 	conn    *conn
-	name    string    // in the client's certificate
-	issued  time.Time // when that was made
+	name    string    // the common name in the client's certificate
+	issued  time.Time // when that certificate was issued
 	begun   atomic.Int64
 	limited atomic.Bool
 }
 
-// CommonName returns the name in the certificate of the other end; empty if it has shown none.
+// CommonName returns the common name in the other end's certificate, or "" if it presented none.
 func (r *remote) CommonName() string { return r.name }
 
-// CertificateMade returns when the certificate of the other end was made.
+// CertificateMade returns the time at which the other end's certificate was issued.
 func (r *remote) CertificateMade() time.Time { return r.issued }
 
-// Encrypted says whether the connection has TLS.
+// Encrypted reports whether the connection uses TLS.
 func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
 
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
 
-// Limited remembers for the gateway that the client ended a stream at a message that was too large
-// for it.
+// Limited returns a flag in which the gateway records that the client has ended a stream because a
+// message exceeded the client's size limit.
 func (r *remote) Limited() *atomic.Bool { return &r.limited }
 
 // Cut implements admission.Cutter.

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/tlsconn"
 )
 
-// encrypt begins TLS on a connection, if the port has it. It returns why the connection must be
-// closed.
+// encrypt performs the TLS handshake on a connection, if TLS is enabled on the port. If it returns
+// an error, the caller must close the connection.
 func (p *Port) encrypt(c *conn) error {
 	if p.tls == nil {
 		return nil
@@ -20,7 +20,7 @@ func (p *Port) encrypt(c *conn) error {
 	}
 	if first != tlsconn.Record {
 		c.rejectPlaintext()
-		return errors.New("it is not encrypted, as this node demands")
+		return errors.New("the connection is not encrypted, but this node requires TLS")
 	}
 	encrypted, err := p.tls.Accept(c.tcp, p.clientAuth, p.protocol)
 	if err != nil {
@@ -32,21 +32,22 @@ func (p *Port) encrypt(c *conn) error {
 	return nil
 }
 
-// useTLS is for clients that do not encrypt.
-const useTLS = "this node takes only encrypted connections: use TLS, and --certs with almanac"
+// useTLS is the message for clients that connect without TLS.
+const useTLS = "this node accepts only encrypted connections: use TLS (with the almanac command, pass --certs)"
 
-// rejectPlaintext tells a client that does not encrypt what to do. Clients of gRPC cannot read it, and
-// ours asks again over HTTP/1.
+// rejectPlaintext sends an HTTP/1.1 response that asks the client to use TLS. gRPC clients cannot
+// parse it, so Almanac's client reconnects over HTTP/1 to find out why it was rejected.
 func (c *conn) rejectPlaintext() {
 	_, _ = fmt.Fprintf(c.tcp, "HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n"+
 		"Content-Length: %d\r\n\r\n%s\n",
-		len(useTLS)+1, useTLS) // fits into what the system buffers
+		len(useTLS)+1, useTLS) // fits into the socket buffer, so it does not block
 	c.linger()
 }
 
-// linger lets the client read why its connection ends: a reset, for data that nobody has read,
-// could overtake that.
+// linger drains the connection before it is closed, so that the client can read why it was
+// rejected. Closing a socket with unread data sends a TCP reset, which could make the client lose
+// the response.
 func (c *conn) linger() {
 	_ = c.tcp.CloseWrite()
-	_, _ = io.CopyN(io.Discard, c.tcp, 64<<10) // until the client closes, or its time to speak is over
+	_, _ = io.CopyN(io.Discard, c.tcp, 64<<10) // until the client closes the connection or firstBytesTimeout expires
 }

@@ -130,7 +130,7 @@ func TestPortsAcceptOnlyMatchingCertificates(t *testing.T) {
 	}
 }
 
-// A client that does not encrypt hears what to do. A node that takes both kinds serves it.
+// A client without TLS receives an explanation. A node in mixed mode serves it instead.
 func TestEncryptedPortHandlesPlaintextClients(t *testing.T) {
 	node := authority(t)
 	p := sealed(t, node, false)

@@ -2,5 +2,6 @@
 
 package ports
 
-// peek says that every connection has spoken: nodes do not run here, see package datadir.
+// peek reports that every connection has data. Nodes do not run on these platforms; see package
+// datadir.
 func peek(uintptr) (first byte, hasData, done bool) { return 0, true, true }

@@ -4,8 +4,8 @@ package ports
 
 import "golang.org/x/sys/unix"
 
-// peek looks whether a socket has something to read, and leaves it there; not done means
-// that it has neither that nor an end yet.
+// peek returns the first available byte of a socket without consuming it or blocking. done is false
+// if the socket has no data yet and is still open.
 func peek(fd uintptr) (first byte, hasData, done bool) {
 	var one [1]byte
 	n, _, errno := unix.Recvfrom(int(fd), one[:], unix.MSG_PEEK|unix.MSG_DONTWAIT)

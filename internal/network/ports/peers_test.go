@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// What begins as a peer's connection goes to the transport, anything else to gRPC, whole;
-// a silent connection keeps nobody waiting and is closed with the listener.
+// A connection that begins with the transport's preface goes to the transport, and any other goes
+// to gRPC, with no bytes lost. An idle connection blocks no other, and is closed with the listener.
 func TestPeerPortSeparatesTransportFromGRPC(t *testing.T) {
 	port, _ := bind(t, 10)
 	toTransport := make(chan string, 1)

@@ -16,35 +16,36 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// firstBytesTimeout is how long a connection may take to send its first bytes. Before that, the node
-// spends no server's memory on it, such as 64 KiB of buffers.
+// firstBytesTimeout is how long a new connection may take to send its first bytes. Until then it is
+// not passed to a server, which would allocate memory for it, such as 64 KiB of buffers.
 const firstBytesTimeout = 5 * time.Second
 
-// Port is an address that a node holds from its start to its end; several servers use it,
-// one after another. It bounds how many connections are open, and how long one may be
-// silent. At the bound, the connection that has been silent for longest makes room for a
-// new one; if all have spoken, the port refuses the new one. Safe for concurrent use.
+// Port is a listening socket that a node keeps open for its whole lifetime, while several servers
+// use it one after another. It limits the number of open connections, and how long a new connection
+// may stay idle before it sends its first bytes. At the limit, the port evicts the connection that
+// has been idle for longest to admit a new one. If all connections have sent data, it rejects the
+// new one. A Port is safe for concurrent use.
 type Port struct {
-	Address string // as clients and other nodes know it
+	Address string // the address that is advertised to clients and other nodes
 
 	name       string // for the log
 	limit      int
-	rejection  []byte // the port sends it on a connection that it refuses
+	rejection  []byte // the bytes that the port sends on a connection that it rejects
 	listener   *observe.Listener
 	tcp        *net.TCPListener
-	tls        *tlsconn.Layer // nil: connections are not encrypted
+	tls        *tlsconn.Layer // nil if connections are not encrypted
 	clientAuth tlsconn.ClientAuth
-	protocol   string // as TLS calls what the port speaks
+	protocol   string // the ALPN name of the protocol that the port serves
 
 	mu   sync.Mutex
 	open int
-	idle list.List // of *conn, the longest silent first
+	idle list.List // the *conn values that have sent nothing yet, the oldest first
 
-	rejections, idleClosures, cuts atomic.Int64 // since the node began
+	rejections, idleClosures, cuts atomic.Int64 // totals since the node started
 }
 
-// Close gives the port up: the machine refuses connections from now on, and a server that
-// accepts ends. It may be called again.
+// Close closes the listening socket. The operating system then rejects new connections, and a
+// server's Accept fails. Close is idempotent.
 func (p *Port) Close() error {
 	if p.tcp == nil {
 		return nil
@@ -55,27 +56,31 @@ func (p *Port) Close() error {
 	return nil
 }
 
-// Local says that only this machine reaches the port.
+// Local reports whether the port is bound to a loopback address.
 func (p *Port) Local() bool { return p.tcp.Addr().(*net.TCPAddr).IP.IsLoopback() }
 
-// Limit returns how many connections the port takes.
+// Limit returns the maximum number of open connections.
 func (p *Port) Limit() int { return p.limit }
 
-// Listener returns the listener for the next server. The server before must have closed its own.
+// Listener returns a listener for the next server. The previous server must have closed its
+// listener.
 func (p *Port) Listener() net.Listener { return p.newListener(nil) }
 
-// PeerListener is a Listener for gRPC on the peer port. Connections that begin as those of
-// another node's transport go to peers instead, on a goroutine of their own.
+// PeerListener is like Listener, for the gRPC server on the peer port. Connections that begin with
+// the preface of the node-to-node transport are passed to peers instead, each on its own goroutine.
 func (p *Port) PeerListener(peers func(net.Conn)) net.Listener { return p.newListener(peers) }
 
 func (p *Port) newListener(peers func(net.Conn)) *portListener {
-	_ = p.tcp.SetDeadline(time.Time{}) // a closed port shows when the server accepts
-	u := &portListener{port: p, peers: peers, ready: make(chan net.Conn), failed: make(chan error, 1), done: make(chan struct{})}
+	_ = p.tcp.SetDeadline(time.Time{}) // if the port is closed, the server's Accept reports that
+	u := &portListener{
+		port: p, peers: peers, ready: make(chan net.Conn), failed: make(chan error, 1), done: make(chan struct{}),
+	}
 	u.work.Go(u.accept)
 	return u
 }
 
-// admit counts a connection in; nil if it was refused.
+// admit registers a new connection, and evicts an idle one if the port is at its limit. It returns
+// nil if the new connection must be rejected.
 func (p *Port) admit(tcp *net.TCPConn) *conn {
 	c := &conn{Conn: tcp, tcp: tcp, port: p}
 	c.remote = &remote{Addr: tcp.RemoteAddr(), conn: c}
@@ -88,7 +93,7 @@ func (p *Port) admit(tcp *net.TCPConn) *conn {
 		}
 		c := longest.Value.(*conn)
 		p.removeIdle(c)
-		c.interruptRead() // its goroutine closes it
+		c.interruptRead() // the evicted connection's goroutine then closes it
 	}
 	p.open++
 	c.idleEntry = p.idle.PushBack(c)
@@ -96,7 +101,7 @@ func (p *Port) admit(tcp *net.TCPConn) *conn {
 	return c
 }
 
-// removeIdle takes a connection from the silent ones. mu is held.
+// removeIdle removes a connection from the idle list. The caller must hold mu.
 func (p *Port) removeIdle(c *conn) {
 	if c.idleEntry != nil {
 		p.idle.Remove(c.idleEntry)
@@ -106,7 +111,7 @@ func (p *Port) removeIdle(c *conn) {
 
 func (p *Port) reject(tcp *net.TCPConn) {
 	_ = tcp.SetWriteDeadline(time.Now().Add(time.Second))
-	_, _ = tcp.Write(p.rejection) // fits into what the system buffers
+	_, _ = tcp.Write(p.rejection) // fits into the socket buffer
 	_ = tcp.Close()
 	p.rejections.Add(1)
 	p.report()
@@ -125,21 +130,22 @@ func (p *Port) count() int {
 	return p.open
 }
 
-// portListener is one server's use of a port. Closing it ends the accepting, not the port.
+// portListener is the net.Listener through which one server uses a port. Closing it stops accepting
+// connections, but leaves the port open.
 type portListener struct {
 	port    *Port
-	peers   func(net.Conn) // nil: no other node's transport connects here
+	peers   func(net.Conn) // handles node-to-node transport connections; nil on other ports
 	ready   chan net.Conn
-	failed  chan error // why accepting ended
+	failed  chan error // holds the error that ended the accept loop
 	closing sync.Once
 	done    chan struct{}
-	work    sync.WaitGroup // accepting, each silent connection, each one that peers has
+	work    sync.WaitGroup // counts the accept loop, idle connections, and connections passed to peers
 }
 
 // Addr implements net.Listener.
 func (u *portListener) Addr() net.Addr { return u.port.tcp.Addr() }
 
-// Accept implements net.Listener: it returns connections that have spoken.
+// Accept implements net.Listener. It returns only connections that have sent data.
 func (u *portListener) Accept() (net.Conn, error) {
 	select {
 	case c := <-u.ready:
@@ -150,8 +156,8 @@ func (u *portListener) Accept() (net.Conn, error) {
 	}
 }
 
-// Close implements net.Listener. It closes the silent connections, and waits until peers
-// has returned from those that it was given.
+// Close implements net.Listener. It closes the idle connections, and waits until all calls of peers
+// have returned.
 func (u *portListener) Close() error {
 	var err error
 	u.closing.Do(func() {
@@ -167,7 +173,7 @@ func (u *portListener) Close() error {
 	return err
 }
 
-// accept takes connections until the listener closes or breaks for good.
+// accept accepts connections until the listener is closed or fails permanently.
 func (u *portListener) accept() {
 	for wait := time.Duration(0); ; {
 		tcp, err := u.port.tcp.AcceptTCP()
@@ -187,8 +193,8 @@ func (u *portListener) accept() {
 	}
 }
 
-// temporary says whether accepting may work again soon: the process has no file
-// descriptors left, or the connection was gone before it was accepted.
+// temporary reports whether an accept error is likely to pass: the process is out of file
+// descriptors or memory, or the connection was aborted before it was accepted.
 func temporary(err error) bool {
 	return slices.ContainsFunc([]error{
 		syscall.EMFILE, syscall.ENFILE, syscall.ECONNABORTED, syscall.ENOBUFS, syscall.ENOMEM,
@@ -196,7 +202,7 @@ func temporary(err error) bool {
 		func(e error) bool { return errors.Is(err, e) })
 }
 
-// backOff waits a little longer each time; false once the listener is closed.
+// backOff sleeps with exponential backoff. It returns false if the listener was closed.
 func (u *portListener) backOff(wait *time.Duration) bool {
 	*wait = min(max(2*(*wait), 5*time.Millisecond), time.Second)
 	select {
@@ -207,7 +213,8 @@ func (u *portListener) backOff(wait *time.Duration) bool {
 	}
 }
 
-// dispatch hands a connection on once it has spoken, and closes it if it does not.
+// dispatch passes a connection to the server, or to peers, once it has sent data. It closes a
+// connection that sends nothing in time.
 func (u *portListener) dispatch(c *conn) {
 	if err := u.port.encrypt(c); err != nil {
 		c.remote.Cut(err.Error())
@@ -239,8 +246,8 @@ func (u *portListener) dispatch(c *conn) {
 	}
 }
 
-// awaitFirstBytes waits for the first bytes of a connection, which its server reads again. peer says that
-// they are those of another node's transport.
+// awaitFirstBytes waits for the first bytes of a connection, which remain available for the server
+// to read. peer reports whether they are the preface of the node-to-node transport.
 func (u *portListener) awaitFirstBytes(c *conn) (peer, ok bool) {
 	switch {
 	case u.peers != nil:

@@ -1,6 +1,7 @@
-// Package ports manages the addresses on which a node listens. It limits how many connections each
-// accepts and how long one may be silent. TLS ends here. On the peer port the package separates the
-// connections of other nodes from those of gRPC. It does not know what is served on a port.
+// Package ports manages the sockets on which a node listens. It limits the number of connections on
+// each port, closes new connections that stay idle, and terminates TLS. On the peer port, it
+// separates connections of the node-to-node transport from gRPC connections. It is independent of
+// the services that run on a port.
 package ports
 
 import (
@@ -14,25 +15,27 @@ import (
 	"github.com/almanacdb/almanac/internal/network/tlsconn"
 )
 
-// Options say where a node listens and which addresses it tells others.
+// Options specifies where a node listens and which addresses it advertises.
 type Options struct {
 	Listen, Peer, HTTP string // HOST:PORT to bind, for clients, other nodes, and health checks
 
-	// Advertise and AdvertisePeer are the addresses that clients and other nodes are told;
-	// empty: the bound ones.
+	// Advertise and AdvertisePeer are the addresses that are advertised to clients and to other
+	// nodes. If empty, the bound addresses are used.
 	Advertise, AdvertisePeer string
 
-	Joins       bool              // the node forms a cluster with others, which must be able to reach it
-	Connections int               // clients' connections at most, if the process may open so many files; 0: 10,000
-	Observe     *observe.Listener // from observe.Join
+	Joins bool // the node forms a cluster with others, which must be able to reach it
+	// Connections is the maximum number of client connections; 0 means 10,000. Open lowers it if
+	// the process's limit of open files requires that.
+	Connections int
+	Observe     *observe.Listener // must be a result of observe.Join
 }
 
-// Ports are a node's three.
+// Ports holds the three ports of a node.
 type Ports struct{ Client, Peer, HTTP *Port }
 
-// How many connections a port takes. Each node has three streams to each other one.
+// These are the connection limits of the ports. Each node has three streams to each other node.
 const (
-	defaultConnections = 10_000 // of clients
+	defaultConnections = 10_000 // the default for the client port
 	peerConnections    = 1_000
 	httpConnections    = 1_000
 )
@@ -48,19 +51,21 @@ func Open(o Options) (*Ports, error) {
 	p := &Ports{
 		Client: &Port{
 			name: "client", limit: clients, clientAuth: tlsconn.Users, protocol: "h2",
-			rejection: goAway(fmt.Sprintf("the node has its %d client connections; close some, or %s", clients, remedy)),
+			rejection: goAway(fmt.Sprintf("the node has reached its limit of %d client connections; close some, or %s",
+				clients, remedy)),
 		},
 		Peer: &Port{
 			name:       "peer",
 			limit:      peers,
 			clientAuth: tlsconn.Nodes,
 			protocol:   "h2",
-			rejection:  goAway(fmt.Sprintf("the node has its %d peer connections", peers)),
+			rejection:  goAway(fmt.Sprintf("the node has reached its limit of %d peer connections", peers)),
 		},
 		HTTP: &Port{
 			name: "http", limit: web, clientAuth: tlsconn.AnyClient, protocol: "http/1.1",
-			rejection: []byte("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo " +
-				"many connections now"),
+			rejection: []byte(
+				"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo " +
+					"many connections now"),
 		},
 	}
 	for _, b := range [...]struct {
@@ -79,34 +84,33 @@ func Open(o Options) (*Ports, error) {
 			b.port.Address, err = advertisedAddress(b.advertise, b.others, b.addr, b.port.tcp.Addr(), b.joins)
 		}
 		if err != nil {
-			_ = p.Close() // err says more
+			_ = p.Close() // err is the more useful error
 			return nil, err
 		}
 	}
 	return p, nil
 }
 
-// EnableTLS has all ports encrypt their connections from now on. Call it before they have
-// listeners.
+// EnableTLS makes all ports encrypt new connections. Call it before creating their listeners.
 func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.tls = s, s, s }
 
-// divideFiles divides the files that the stores leave among the connections of the three ports. A tenth
-// is for connections to other nodes.
+// divideFiles divides the file descriptors that the stores do not need among the connection limits
+// of the three ports. It reserves a tenth for outgoing connections to other nodes.
 func divideFiles(spare, requested int) (clients, peers, web int) {
 	peers, web = min(peerConnections, spare/10), min(httpConnections, spare/10)
 	return min(requested, spare-spare/10-peers-web), peers, web
 }
 
-// Close gives the ports up.
+// Close closes all three ports.
 func (p *Ports) Close() error { return errors.Join(p.HTTP.Close(), p.Peer.Close(), p.Client.Close()) }
 
-// goAway returns the refusal of a gRPC client: an HTTP/2 server's preface, and a GOAWAY that
-// carries text.
+// goAway returns the bytes that reject a gRPC client: an HTTP/2 server preface, followed by a
+// GOAWAY frame with text as its debug data.
 func goAway(text string) []byte {
 	const settings, goaway, enhanceYourCalm = 4, 7, 11
 	b := []byte{0, 0, 0, settings, 0, 0, 0, 0, 0}
 	b = append(b, 0, 0, byte(8+len(text)), goaway, 0, 0, 0, 0, 0)
-	b = binary.BigEndian.AppendUint32(b, 0) // no stream was looked at
+	b = binary.BigEndian.AppendUint32(b, 0) // last stream ID: no stream was processed
 	b = binary.BigEndian.AppendUint32(b, enhanceYourCalm)
 	return append(b, text...)
 }

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// expiry returns when the last of some verified chains becomes invalid; zero if there is none.
+// expiry returns the time at which the last of the verified certificate chains expires, or the zero
+// time if there is no chain.
 func expiry(chains [][]*x509.Certificate) (last time.Time) {
 	for _, chain := range chains {
 		first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })

@@ -1,5 +1,6 @@
-// Package tlsconn encrypts the connections of a node with TLS, in both directions, and learns who
-// is at their other end. It does not know what goes over them.
+// Package tlsconn provides TLS for a node's incoming and outgoing connections, and authenticates
+// the other end by its certificate (mutual TLS). It is independent of the protocols that the
+// connections carry.
 package tlsconn
 
 import (
@@ -18,26 +19,27 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// ClientAuth says whose certificates a port wants.
+// ClientAuth specifies which client certificates a port accepts.
 type ClientAuth uint8
 
-// A node's certificate opens no port for users, and a user's none for nodes.
+// A port for users rejects node certificates, and a port for nodes rejects user certificates.
 const (
-	AnyClient ClientAuth = iota // also those without a certificate
+	AnyClient ClientAuth = iota // also accepts clients without a certificate
 	Users
 	Nodes
 )
 
-// Record is the first byte of a connection with TLS.
+// Record is the first byte of a TLS connection: the content type of a handshake record.
 const Record = 0x16
 
-// Layer has the certificates of a node. Safe for concurrent use.
+// Layer holds a node's certificates and tracks its open TLS connections. It is safe for concurrent
+// use.
 type Layer struct {
-	// Both says that the node also takes connections without TLS, and dials so if a peer does not
-	// speak it.
+	// Both enables mixed mode: the node also accepts plaintext connections, and falls back to
+	// plaintext when it dials a peer that does not use TLS.
 	Both bool
-	// ChecksUsers says whether what clients do is judged by other proofs too. Then users need no
-	// certificate. Nil: it is not.
+	// ChecksUsers reports whether the node also authenticates clients by other credentials, such as
+	// tokens. Users then need no client certificate. A nil function counts as false.
 	ChecksUsers func() bool
 
 	dir certs.Dir
@@ -47,7 +49,7 @@ type Layer struct {
 	open map[*Conn]struct{}
 }
 
-// New returns the seal of a node whose certificates are in dir.
+// New returns the TLS layer of a node whose certificates are in dir.
 func New(dir certs.Dir, both bool) (*Layer, error) {
 	set, err := dir.Load()
 	if err != nil {
@@ -56,19 +58,19 @@ func New(dir certs.Dir, both bool) (*Layer, error) {
 	if name := set.Pair.Leaf.Subject.CommonName; name != certs.Node {
 		return nil, fault.New(fault.Invalid, "the certificate in %s has the common name %q; a node's must be %q",
 			dir.Path, name, certs.Node).
-			WithRemedy("make one with `almanac cert node`")
+			WithRemedy("issue a node certificate with `almanac cert node`")
 	}
 	s := &Layer{Both: both, dir: dir, open: make(map[*Conn]struct{})}
 	s.set.Store(set)
 	return s, nil
 }
 
-// Conn is a connection with TLS whose other end has proved who it is.
+// Conn is a TLS connection that has completed its handshake.
 type Conn struct {
 	*tls.Conn
 	layer        *Layer
-	verifiedWith *certs.Set // what the proof was checked with. mu of seal guards it
-	// expires is when the other end's certificate chain expires; zero if it has shown none.
+	verifiedWith *certs.Set // the CAs against which the other end was last verified; guarded by layer.mu
+	// expires is when the other end's certificate chain expires; zero if it presented none.
 	expires time.Time
 }
 
@@ -80,8 +82,8 @@ func (c *Conn) Close() error {
 	return c.Conn.Close()
 }
 
-// Credential returns the common name that the other end has proved, and when its certificate was
-// made; nothing if it has none.
+// Credential returns the common name in the other end's verified certificate, and the time at which
+// the certificate was issued. It returns zero values if there is no certificate.
 func (c *Conn) Credential() (name string, made time.Time) {
 	if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 {
 		return chain[0].Subject.CommonName, certs.Made(chain[0])
@@ -89,9 +91,9 @@ func (c *Conn) Credential() (name string, made time.Time) {
 	return "", time.Time{}
 }
 
-// Accept encrypts a connection that somebody has opened to this node. protocol is the one that the
-// port speaks, by its name in TLS. The deadline of conn bounds the handshake. If that fails, the
-// caller closes conn.
+// Accept performs the server side of the TLS handshake on an incoming connection. protocol is the
+// ALPN name of the protocol that the port serves. The deadline of conn bounds the handshake. If
+// Accept fails, the caller must close conn.
 func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*Conn, error) {
 	set := s.set.Load()
 	c := s.config(set, protocol)
@@ -103,17 +105,18 @@ func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*
 	return s.handshake(context.Background(), set, tls.Server(conn, c))
 }
 
-// check refuses users where nodes belong, and the reverse.
+// check rejects a user certificate where a node certificate is required, and vice versa.
 func (a ClientAuth) check(chain []*x509.Certificate) error {
-	if plant.On(plant.HandshakeBelieved) || a == AnyClient || len(chain) == 0 { // who must have a certificate has one
+	// crypto/tls has already rejected a missing certificate if one is required
+	if plant.On(plant.HandshakeBelieved) || a == AnyClient || len(chain) == 0 {
 		return nil
 	}
 	name := chain[0].Subject.CommonName
 	if a == Nodes && name != certs.Node {
-		return fault.New(fault.Invalid, "the certificate of user %s is not one of a node", name)
+		return fault.New(fault.Invalid, "a node certificate is required, but the certificate belongs to user %s", name)
 	}
 	if a == Users && name == certs.Node {
-		return fault.New(fault.Invalid, "the certificate of a node is not one of a user")
+		return fault.New(fault.Invalid, "a user certificate is required, but the certificate belongs to a node")
 	}
 	return nil
 }
@@ -125,7 +128,7 @@ func (s *Layer) Dial(ctx context.Context, addr string) (net.Conn, error) {
 		return transport.Dial(ctx, addr)
 	}
 	if err != nil {
-		return nil, err // not a nil *Conn
+		return nil, err // do not return a nil *Conn as a non-nil net.Conn
 	}
 	return conn, nil
 }
@@ -148,42 +151,45 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 		_ = conn.Close()
 	}
 	if isPlaintextPeer(err) {
-		return nil, fault.Wrap(fault.Unavailable, err, "the node at %s does not encrypt", addr).
-			WithRemedy("start it with --certs; until all nodes have that, also with --insecure")
+		return nil, fault.Wrap(fault.Unavailable, err, "the node at %s does not use TLS", addr).
+			WithRemedy("start that node with --certs, and add --insecure until all nodes use TLS")
 	}
 	if errors.As(err, new(x509.UnknownAuthorityError)) {
-		return nil, fault.Wrap(fault.Unavailable, err, "the node at %s has a certificate of another CA", addr).
+		return nil, fault.Wrap(fault.Unavailable, err,
+			"the node at %s has a certificate that was signed by an unknown CA", addr).
 			WithRemedy("give both nodes the same ca.crt")
 	}
 	var invalid x509.CertificateInvalidError
 	if errors.As(err, &invalid) && invalid.Reason == x509.Expired {
 		return nil, fault.Wrap(fault.Unavailable, err,
-			"the certificate of the node at %s has ended or not begun, unless the clock of this machine is wrong",
+			"the certificate of the node at %s has expired or is not valid yet, unless the clock of this machine "+
+				"is wrong",
 			addr).
-			WithRemedy("set the clock; if it is right, give that node a new certificate")
+			WithRemedy("check this machine's clock; if it is correct, give that node a new certificate")
 	}
 	return encrypted, err
 }
 
-// alertExpired is what the other end says if this node's certificate has ended or not begun by its time:
-// certificate_expired in RFC 8446.
+// alertExpired is the TLS alert certificate_expired (RFC 8446). The other end sends it if this
+// node's certificate has expired, or is not valid yet, according to the other end's clock.
 const alertExpired tls.AlertError = 45
 
-// Read implements net.Conn. With TLS 1.3, the other end refuses a certificate only after the
-// handshake.
+// Read implements net.Conn. With TLS 1.3, a client learns only after the handshake that the server
+// has rejected its certificate, so Read is where that error is explained.
 func (c *Conn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	var opErr *net.OpError
-	// crypto/tls does not export its type
+	// Compare the text, because crypto/tls does not export the type of received alerts.
 	if errors.As(err, &opErr) && opErr.Op == "remote error" && opErr.Err.Error() == alertExpired.Error() {
-		err = fault.Wrap(fault.Unavailable, err, "for the node at %s, this node's certificate has ended or not "+
-			"begun: the clock of this machine was wrong when it made the certificate, or is now",
-			c.RemoteAddr()).WithRemedy("set the clock, and start the node again")
+		err = fault.Wrap(fault.Unavailable, err,
+			"the node at %s rejected this node's certificate as expired or not yet "+
+				"valid: the clock of this machine is wrong, or was wrong when it issued the certificate",
+			c.RemoteAddr()).WithRemedy("correct the clock, and restart the node")
 	}
 	return n, err
 }
 
-// isPlaintextPeer says that a handshake failed because the other end speaks no TLS.
+// isPlaintextPeer reports whether a handshake failed because the other end does not use TLS.
 func isPlaintextPeer(err error) bool {
 	var record tls.RecordHeaderError
 	return errors.As(err, &record)
@@ -192,7 +198,7 @@ func isPlaintextPeer(err error) bool {
 func (s *Layer) config(set *certs.Set, protocol string) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: s.dir.Now, Certificates: []tls.Certificate{set.Pair},
-		NextProtos: []string{protocol}, SessionTicketsDisabled: true, // a ticket would outlive its certificate
+		NextProtos: []string{protocol}, SessionTicketsDisabled: true, // a session ticket could outlive the certificate
 	}
 }
 

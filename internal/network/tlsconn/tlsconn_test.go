@@ -110,8 +110,8 @@ func TestDialVerifiesHostOfPeer(t *testing.T) {
 	}
 }
 
-// If nodes refuse each other because a clock is wrong, the error says so at the node with that
-// clock.
+// If nodes reject each other's certificates because a clock is wrong, the error on the node with
+// that clock mentions the clock.
 func TestErrorsNameAWrongClock(t *testing.T) {
 	ours := authority(t, "127.0.0.1")
 	addr := serve(t, open(t, ours, false))
@@ -131,7 +131,7 @@ func TestErrorsNameAWrongClock(t *testing.T) {
 	}
 }
 
-// While a cluster begins to encrypt, its nodes also talk to those that don't yet.
+// While TLS is being enabled in a cluster, its nodes also connect to those that do not use it yet.
 func TestDialFallsBackToPlaintextInMixedMode(t *testing.T) {
 	c, err := open(t, authority(t, "127.0.0.1"), true).Dial(t.Context(), serve(t, nil))
 	if err != nil {
@@ -143,8 +143,8 @@ func TestDialFallsBackToPlaintextInMixedMode(t *testing.T) {
 	}
 }
 
-// A cluster changes its CA without a stop: connections end only once the CA that they rely on is
-// taken out. Files that are wrong change nothing.
+// A cluster can rotate its CA without downtime: a connection is closed only when the CA that it
+// relies on is removed. Invalid files change nothing.
 func TestReloadRotatesCAsWithoutDowntime(t *testing.T) {
 	before, after := authority(t, "127.0.0.1"), authority(t, "127.0.0.1")
 	s := open(t, before, false)

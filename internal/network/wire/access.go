@@ -13,21 +13,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// PermissionsValidity is how long a node goes by the rights that it knows, from a report on whose
-// answer says that they are the latest ones. Placement counts it in full, and the node a tenth
-// less, because their clocks may differ.
+// PermissionsValidity is how long a node may use its cached permissions. The period starts with a
+// heartbeat whose response confirms that they are the latest. Placement waits for the full period,
+// while the node uses a tenth less, because their clocks may run at different rates.
 var PermissionsValidity, _ = time.ParseDuration(permissionsValidity)
 
-// permissionsValidity can be set by the linker, so that tests with real processes need not wait for a
-// minute.
+// permissionsValidity can be overridden by the linker, so that tests with real processes need not
+// wait for a minute.
 var permissionsValidity = "1m"
 
-// ChangeAccess changes records that say who may do what, unless others have changed since the
-// caller read them.
+// ChangeAccess is an optimistic update of the access control records. It fails if any of them has
+// changed since the caller read them.
 type ChangeAccess struct {
-	Rules  rbac.Rules // as they will be. Changes is one more than what the caller read
+	Rules  rbac.Rules // the new rules; Changes must be one more than the value that the caller read
 	Put    []catalogue.Record
-	Delete [][]byte // keys of records
+	Delete [][]byte // keys of the records to delete
 }
 
 // AddUser creates a user. Credentials that were issued to an earlier user of that name stay
@@ -47,37 +47,38 @@ func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 	return checkCanAdd(b.Users, "user", u.Name)
 }
 
-// AddRole makes a role.
+// AddRole creates a role.
 func (x *ChangeAccess) AddRole(b *rbac.Snapshot, r *rbac.Role) error {
 	x.PutRole(r)
 	return checkCanAdd(b.Roles, "role", r.Name)
 }
 
-// AddToken makes a token.
+// AddToken creates a token.
 func (x *ChangeAccess) AddToken(b *rbac.Snapshot, t *rbac.Token) error {
 	t.Made = x.Rules.Changes
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.TokenKey(t.Name), Value: catalogue.TokenTable.Encode(t)})
 	return checkCanAdd(b.Tokens, "token", t.Name)
 }
 
-// checkCanAdd refuses something new if there is one with that name, or too many.
+// checkCanAdd returns an error if a record with that name already exists, or if the table is full.
 func checkCanAdd[T any](all map[string]*T, what, name string) error {
 	if all[name] != nil {
-		return fault.New(fault.AlreadyExists, "%s %q exists already",
-			what, name).WithRemedy("use another name, or alter or delete that one")
+		return fault.New(fault.AlreadyExists, "%s %q already exists",
+			what, name).WithRemedy("use another name, or alter or delete the existing one")
 	}
 	if len(all) >= rbac.MaxUsers {
-		return fault.New(fault.TooLarge, "there are %d %ss already", len(all), what).WithRemedy("delete some")
+		return fault.New(fault.TooLarge, "the cluster already has the maximum of %d %ss",
+			len(all), what).WithRemedy("delete unused ones first")
 	}
 	return nil
 }
 
-// PutUser makes or changes a user.
+// PutUser creates or replaces a user.
 func (x *ChangeAccess) PutUser(u *rbac.User) {
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)})
 }
 
-// PutRole makes or changes a role.
+// PutRole creates or replaces a role.
 func (x *ChangeAccess) PutRole(r *rbac.Role) {
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.RoleKey(r.Name), Value: catalogue.RoleTable.Encode(r)})
 }
@@ -125,7 +126,7 @@ func (x *ChangeAccess) PutDeleted(b *rbac.Snapshot, users ...*rbac.User) {
 	}
 }
 
-// DeleteRole deletes a role, and takes it from all users.
+// DeleteRole deletes a role and removes it from all users.
 func (x *ChangeAccess) DeleteRole(b *rbac.Snapshot, name string) {
 	x.Delete = append(x.Delete, catalogue.RoleKey(name))
 	for _, u := range b.Users {
@@ -137,7 +138,7 @@ func (x *ChangeAccess) DeleteRole(b *rbac.Snapshot, name string) {
 	}
 }
 
-// Of returns what the change makes of the records.
+// Of returns the snapshot that results from applying the change to b.
 func (x *ChangeAccess) Of(b *rbac.Snapshot) (*rbac.Snapshot, error) {
 	m := catalogue.NewMemory()
 	all := []catalogue.Record{{Key: catalogue.RulesKey(), Value: catalogue.RulesTable.Encode(&x.Rules)}}

@@ -7,10 +7,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// SnapshotRequest asks a replica of a range to send a snapshot to another one, which has no state
-// and no log.
+// SnapshotRequest asks a replica to send a snapshot of its range to the requesting replica, which
+// has neither state nor a log.
 type SnapshotRequest struct {
-	Replica  base.ReplicaID // that asks
+	Replica  base.ReplicaID // the requesting replica
 	Instance base.InstanceID
 }
 
@@ -23,5 +23,5 @@ func (x *SnapshotRequest) Append(b []byte) []byte {
 func (x *SnapshotRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Replica, x.Instance = base.ReplicaID(d.Uvarint()), d.Instance()
-	return d.End("SnapshotAsk")
+	return d.End("SnapshotRequest")
 }

@@ -11,11 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// BackupHold has a node hold all ranges that it orders (S7). Each try of a backup has a number of
-// its own.
+// BackupHold asks a node to pause writes to all ranges that it leads, so that a backup can take a
+// consistent snapshot (S7). Backup is a number that identifies one attempt of a backup.
 type BackupHold struct {
 	Backup uint64
-	LastMS uint32 // the holds end by themselves after this time; 0: the node only says what it orders
+	LastMS uint32 // the pause expires after this many ms; with 0, the node only lists the ranges that it leads
 	// Exclude lists spans whose ranges the backup leaves out.
 	Exclude []base.Span
 }
@@ -33,20 +33,21 @@ func (x *BackupHold) Decode(b []byte) error {
 	return d.End("BackupHold")
 }
 
-// Within says whether a range begins in one of some spans.
+// Within reports whether the start key of a range is in one of the spans.
 func Within(spans []base.Span, d *base.RangeDescriptor) bool {
 	return slices.ContainsFunc(spans, func(s base.Span) bool { return s.ContainsKey(d.Span.Start) })
 }
 
-// BackupHeld has the ranges that a node orders.
+// BackupHeld is the response to BackupHold. It lists the ranges that the node leads.
 type BackupHeld struct{ Ranges []HeldRange }
 
-// HeldRange is a range that is still, or was not in time. If nothing was to be held, it is any
-// range.
+// HeldRange reports whether a range became quiescent in time, which means that its leader has
+// applied the whole log and no key is locked. If the request asked for no pause, it only identifies
+// the range.
 type HeldRange struct {
 	Range  base.RangeID
 	Span   base.Span
-	Reason string // it was not, in words; empty: it is still
+	Reason string // why the range did not become quiescent; empty if it did
 }
 
 // Append implements Body.
@@ -65,8 +66,8 @@ func (x *BackupHeld) Decode(b []byte) error {
 	return d.End("BackupHeld")
 }
 
-// BackupTake has a node take a snapshot of all ranges that it holds, and let them go on with stamps
-// above At.
+// BackupTake asks a node to take a snapshot of all ranges that it has paused, and then to resume
+// their writes with timestamps above At.
 type BackupTake struct {
 	Backup uint64
 	At     base.Timestamp
@@ -82,13 +83,13 @@ func (x *BackupTake) Decode(b []byte) error {
 	return d.End("BackupTake")
 }
 
-// BackupTaken has the ranges in a node's snapshot.
+// BackupTaken is the response to BackupTake. It lists the ranges in the node's snapshot.
 type BackupTaken struct {
-	Pause  time.Duration // for which their writes have waited
+	Pause  time.Duration // how long writes to the ranges were paused
 	Ranges []SavedRange
 }
 
-// SavedRange is a range as a backup has it.
+// SavedRange is the metadata that a backup stores for a range.
 type SavedRange struct {
 	Range       base.RangeID
 	Span        base.Span
@@ -122,14 +123,14 @@ func (x *BackupTaken) Decode(b []byte) error {
 	return d.End("BackupTaken")
 }
 
-// BackupRead asks for records of a range in a node's snapshot, from a key on. They have so many
-// bytes on average.
+// BackupRead requests the next chunk of a range's records from a node's snapshot, starting at the
+// key From. Bytes is the average chunk size.
 type BackupRead struct {
 	Backup     uint64
 	From       []byte
 	Bytes      uint32
-	Known      []byte // SHA-256 of records that need not be sent
-	NoThrottle bool   // the node does not rest for its clients' sake
+	Known      []byte // SHA-256 of a chunk that the caller already has, and that need not be sent
+	NoThrottle bool   // disables the throttling that protects client traffic
 }
 
 // Append implements Body.
@@ -145,11 +146,11 @@ func (x *BackupRead) Decode(b []byte) error {
 	return d.End("BackupRead")
 }
 
-// BackupRecords has records of a range as command.Load takes them.
+// BackupRecords is the response to BackupRead: a chunk of records in the format of command.Load.
 type BackupRecords struct {
 	Records []byte
-	Next    []byte // the key behind them; empty: these were the last ones
-	Same    bool   // they are the known ones, and not here
+	Next    []byte // the key at which the next chunk starts; empty after the last chunk
+	Same    bool   // the chunk matches BackupRead.Known, so Records is omitted
 }
 
 // Append implements Body.
@@ -164,7 +165,7 @@ func (x *BackupRecords) Decode(b []byte) error {
 	return d.End("BackupRecords")
 }
 
-// BackupEnd has a node drop what it has for a backup.
+// BackupEnd asks a node to release everything that it holds for a backup.
 type BackupEnd struct{ Backup uint64 }
 
 // Append implements Body.
@@ -177,23 +178,23 @@ func (x *BackupEnd) Decode(b []byte) error {
 	return d.End("BackupEnd")
 }
 
-// Place says where the ranges of a keyspace or topic are. The zero Place is the default of a
-// cluster.
+// Place holds the replication factor and the placement constraints of a keyspace or topic. The zero
+// value means the cluster's default.
 type Place struct {
 	Replicas int
 	catalogue.Domains
 }
 
-// OpenRestored gives restored keyspaces and topics the names under which users find them, all at
-// once.
+// OpenRestored atomically gives restored keyspaces and topics their final names, which makes them
+// visible to users.
 type OpenRestored struct{ Owners []Restored }
 
-// Restored is a keyspace or a topic that has all its records again.
+// Restored is a keyspace or topic whose records have all been restored.
 type Restored struct {
-	Keyspace base.KeyspaceID // the other id is 0
+	Keyspace base.KeyspaceID // exactly one of Keyspace and Topic is set
 	Topic    base.TopicID
-	Name     string            // which it gets
-	Groups   []catalogue.Group // of the topic
+	Name     string            // the final name
+	Groups   []catalogue.Group // the topic's consumer groups
 }
 
 func appendRestored(b []byte, r *Restored) []byte {

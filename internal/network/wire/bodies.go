@@ -8,19 +8,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Body is the body of a Call or a Reply, by method. Append appends the encoding.
-// Decode fills a zero value from one, whole; byte slices alias b, and anything that
-// Append did not write yields a Corrupt error.
+// Body is the payload of a Call or a Reply. Its concrete type depends on the method. Append appends
+// the encoding to b. Decode decodes all of b into a zero value, whose byte slices then alias b.
+// Decode returns a Corrupt error for any input that Append cannot have produced.
 type Body interface {
 	Append(b []byte) []byte
 	Decode(b []byte) error
 }
 
-// ReadIndex asks a range's orderer up to where to apply before a read (K4).
+// ReadIndex asks a range's leader for the log index up to which a replica must apply before it
+// serves a read (K4).
 type ReadIndex struct {
-	At     base.Timestamp // of the read; 0: issue a fresh one
-	Newest bool           // no timestamp: the newest versions of this one range
-	Spans  []base.Span    // that the read looks at; none: all. Earlier versions do not know them
+	At     base.Timestamp // the read timestamp; 0 asks the leader for a fresh one
+	Newest bool           // the read has no timestamp, and returns the newest versions in this one range
+	Spans  []base.Span    // the spans that are read, or empty for all keys; unknown to earlier versions
 }
 
 // Append implements Body.
@@ -40,14 +41,15 @@ func (x *ReadIndex) Decode(b []byte) error {
 	if d.Len() > 0 {
 		x.Spans = d.Spans()
 		if len(x.Spans) == 0 {
-			d.Fail("it lists no spans")
+			d.Fail("the optional list of spans must not be empty when present")
 		}
 	}
-	return d.End("Barrier")
+	return d.End("ReadIndex")
 }
 
-// ReadIndexReply allows a read at At once its replica has applied up to Mark.Index; a
-// replica that learns of a term above Mark.Term before that asks again.
+// ReadIndexReply allows a replica to serve a read at At once it has applied the log up to
+// Mark.Index. If the replica first learns of a term above Mark.Term, it must request a new read
+// index.
 type ReadIndexReply struct {
 	At   base.Timestamp
 	Mark base.LogMark
@@ -64,12 +66,12 @@ func (x *ReadIndexReply) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.At = base.Timestamp(d.Uvarint())
 	x.Mark = d.Mark()
-	return d.End("BarrierReply")
+	return d.End("ReadIndexReply")
 }
 
 // Timestamps asks the oracle for timestamps.
 type Timestamps struct {
-	N uint32 // how many
+	N uint32 // the number of timestamps
 }
 
 // Append implements Body.
@@ -79,7 +81,7 @@ func (x *Timestamps) Append(b []byte) []byte { return binary.AppendUvarint(b, ui
 func (x *Timestamps) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.N = d.Uint32()
-	return d.End("Stamps")
+	return d.End("Timestamps")
 }
 
 // TimestampsReply issues N timestamps: First, First+1, and so on.
@@ -98,10 +100,10 @@ func (x *TimestampsReply) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.First = base.Timestamp(d.Uvarint())
 	x.N = d.Uint32()
-	return d.End("StampsReply")
+	return d.End("TimestampsReply")
 }
 
-// ClockSampleReply is a node's wall clock.
+// ClockSampleReply is a reading of a node's wall clock.
 type ClockSampleReply struct {
 	WallMS int64 // milliseconds since 1970
 }
@@ -116,11 +118,11 @@ func (x *ClockSampleReply) Decode(b []byte) error {
 	return d.End("ClockSampleReply")
 }
 
-// ReplicaCreate tells a node to hold a replica of a range.
+// ReplicaCreate asks a node to create a replica of a range.
 type ReplicaCreate struct {
 	Descriptor base.RangeDescriptor
-	Campaign   bool // stand for orderer at once, whichever replica the descriptor names first
-	// AsOf is when the range stood in the catalogue.
+	Campaign   bool // campaign for leadership immediately, even if the descriptor lists another replica first
+	// AsOf is a timestamp at which the catalogue contained the range.
 	AsOf base.Timestamp
 }
 
@@ -139,7 +141,8 @@ func (x *ReplicaCreate) Decode(b []byte) error {
 	return d.End("ReplicaCreate")
 }
 
-// Fence asks a replica to take no part in an epoch of its chain any more, nor in earlier ones.
+// Fence asks a replica of a chain to stop participating in the given configuration epoch and all
+// earlier ones.
 type Fence struct{ Epoch uint64 }
 
 // Append implements Body.
@@ -152,7 +155,7 @@ func (x *Fence) Decode(b []byte) error {
 	return d.End("Fence")
 }
 
-// ReplicaRemove tells a node to destroy a replica.
+// ReplicaRemove asks a node to destroy a replica.
 type ReplicaRemove struct {
 	Range   base.RangeID
 	Replica base.ReplicaID
@@ -175,12 +178,13 @@ func decodeRemove(d *codec.Reader, x *ReplicaRemove) {
 	x.Replica = base.ReplicaID(d.Uvarint())
 }
 
-// SnapshotFile is one piece of a snapshot, in order from Seq 0 to the one that is Last.
+// SnapshotFile is one piece of a snapshot. The pieces are sent in order, starting with Seq 0, and
+// the final one has Last set.
 type SnapshotFile struct {
 	Range base.RangeID
 	From  base.ReplicaID
 	To    base.ReplicaID
-	ID    uint64 // of the snapshot, chosen by the sender
+	ID    uint64 // identifies the snapshot; chosen by the sender
 	Seq   uint32
 	Last  bool
 	Meta  replication.SnapshotMeta

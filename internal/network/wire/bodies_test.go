@@ -187,7 +187,7 @@ func TestBodiesRoundTrip(t *testing.T) {
 	}
 }
 
-// Nodes of a released version know nothing after the extensions.
+// Nodes of a released version cannot decode any field after the extensions.
 func TestSessionOpenIsCompatibleWithReleases(t *testing.T) {
 	released := []byte{2, 1, 1, 3, 4, 5, 1, 6, 0, 0}
 	var o SessionOpen
@@ -199,8 +199,8 @@ func TestSessionOpenIsCompatibleWithReleases(t *testing.T) {
 	}
 }
 
-// Nodes of a released version close sessions without telling what the application took, and
-// understand nothing else.
+// Nodes of a released version close sessions without reporting which deliveries the application
+// received, and can decode only that form.
 func TestSessionCloseIsCompatibleWithReleases(t *testing.T) {
 	released := []byte{2, 1, 5, 6, 1}
 	var c SessionClose

@@ -26,7 +26,7 @@ func readChainOrder(d *codec.Reader) *allocator.ChainOrder {
 	}
 	x.Nodes = codec.List(d, 1, func(d *codec.Reader, n *base.NodeID) { *n = base.NodeID(d.Uvarint()) })
 	if x.Do == 0 || x.Do > allocator.ShortenChain || x.Do != allocator.ReorderChain && len(x.Nodes) != 1 {
-		d.Fail("%d is no change of a chain for %d nodes", x.Do, len(x.Nodes))
+		d.Fail("chain operation %d is unknown, or does not take %d nodes", x.Do, len(x.Nodes))
 	}
 	return x
 }

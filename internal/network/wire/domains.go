@@ -5,10 +5,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// DomainChange changes where the replicas of a keyspace or topic are.
-type DomainChange struct{ In, LeadersIn *string } // nil: no change; empty: anywhere
+// DomainChange changes the placement constraints of a keyspace or topic.
+type DomainChange struct{ In, LeadersIn *string } // nil means no change; "" removes the constraint
 
-// Of returns what becomes of a policy.
+// Of returns d with the change applied.
 func (c *DomainChange) Of(d catalogue.Domains) catalogue.Domains {
 	if c.In != nil {
 		d.In = *c.In

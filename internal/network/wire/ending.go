@@ -5,11 +5,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// EndRanges tells a node to end the logs of the ranges that it orders in a span. The topic or
-// keyspace that has the span is being deleted.
+// EndRanges asks a node to permanently end the logs of the ranges that it leads in a span, because
+// the topic or keyspace that owns the span is being deleted.
 //
-// Before that, Close has the ranges refuse new writes. The reply names those that do so, and that
-// no transaction needs any more.
+// A request with Close set is the preceding step: it makes the ranges reject new writes. Its
+// response lists the ranges that are closed and that no transaction needs any more.
 type EndRanges struct {
 	Span  base.Span
 	Close bool
@@ -27,7 +27,8 @@ func (x *EndRanges) Decode(b []byte) error {
 	return d.End("EndRanges")
 }
 
-// RangesEnded has the spans of ranges whose logs have ended for good, as replicas on the node know.
+// RangesEnded is the response to EndRanges. It lists the spans of the ranges whose logs have ended
+// permanently, according to the node's replicas.
 type RangesEnded struct{ Spans []base.Span }
 
 // Append implements Body.

@@ -9,43 +9,43 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// EventRead asks for the events of a topic's partitions [From, To), all in one range, as they are
-// at one moment: a replica that has applied all that was acknowledged before reads them from one
-// snapshot. One of the questions is set.
+// EventRead queries the events in the partitions [From, To) of a topic, which must all be in one
+// range. The read is consistent: a replica that has applied all previously acknowledged writes
+// serves it from one snapshot. Exactly one kind of query is set.
 type EventRead struct {
 	Topic       base.TopicID
 	From, To    base.Partition
-	Find        *timeline.Ref // in partition From
+	Find        *timeline.Ref // looks up one event in partition From
 	List        *timeline.List
 	Count       *timeline.Count
-	Status      base.GroupID    // how far this group is; 0: not asked
-	Reset       *timeline.Start // in place of that: what a reset of the group to this place would do
-	DeadLetters *DeadLetters    // in partition From
-	// At has the range write nothing at or below this timestamp any more, so nothing that is due
-	// earlier is added after the moment of the answer (K4). 0: not asked. Only for nodes from
-	// command.FollowLevel on.
+	Status      base.GroupID    // queries the progress of this group; 0 if not requested
+	Reset       *timeline.Start // with Status, previews a reset of the group to this position instead
+	DeadLetters *DeadLetters    // lists dead letters in partition From
+	// At, if not 0, raises the range's read watermark (K4). The range then writes nothing at or
+	// below this timestamp, so no event with an earlier due time can appear after the response. It
+	// requires feature level command.FollowLevel.
 	At base.Timestamp
 }
 
-// DeadLetters asks for dead letters of a group.
+// DeadLetters requests a page of a consumer group's dead-letter queue.
 type DeadLetters struct {
 	Group base.GroupID
-	From  uint64 // first number
-	Limit int    // 0: as many as fit into a page
+	From  uint64 // the number of the first entry to return
+	Limit int    // maximum number of entries; 0 means as many as fit into a page
 }
 
-// EventReadReply answers the question of an EventRead.
+// EventReadReply is the response to an EventRead.
 type EventReadReply struct {
-	Found *timeline.Found // nil: there is no such event
+	Found *timeline.Found // the result of Find; nil if there is no such event
 	Page  *timeline.Page
-	Steps []timeline.Step // the answer to Count
-	// Status is the answer to Status, for each partition that has the group.
+	Steps []timeline.Step // the result of Count
+	// Status is the result of a Status query, with one entry for each partition that has the group.
 	Status      []timeline.GroupStatus
 	DeadLetters *timeline.DeadLetterPage
-	Resets      []timeline.ResetEffect // the answer to Reset, like Status
+	Resets      []timeline.ResetEffect // the result of Reset, with one entry per partition like Status
 }
 
-// Scans says whether the question is about many events.
+// Scans reports whether the query may read many events.
 func (x *EventRead) Scans() bool { return x.List != nil || x.Count != nil || x.DeadLetters != nil }
 
 // Span returns the smallest span that holds the keys of the partitions.
@@ -97,7 +97,7 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	if d.Len() > 0 {
 		if x.At = base.Timestamp(d.Uvarint()); x.At == 0 {
-			d.Fail("it has an empty timestamp")
+			d.Fail("the optional read timestamp must not be 0 when present")
 		}
 	}
 	return d.End("EventRead")
@@ -116,7 +116,8 @@ func (x *EventReadReply) Append(b []byte) []byte {
 	})
 	b = codec.AppendList(b, x.Steps, func(b []byte, s *timeline.Step) []byte {
 		hasOutcomes := s.Waiting|s.Dead != 0
-		b = append(codec.AppendNumbers(binary.AppendVarint(b, s.FromMS), s.Events, s.Bytes), flags(s.Estimated, hasOutcomes))
+		b = append(codec.AppendNumbers(binary.AppendVarint(b, s.FromMS), s.Events, s.Bytes),
+			flags(s.Estimated, hasOutcomes))
 		if hasOutcomes {
 			b = codec.AppendNumbers(b, s.Waiting, s.Dead)
 		}
@@ -150,7 +151,7 @@ func (x *EventReadReply) Decode(b []byte) error {
 		hasOutcomes := false
 		if readFlags(d, &s.Estimated, &hasOutcomes); hasOutcomes {
 			if s.Waiting, s.Dead = d.Uvarint(), d.Uvarint(); s.Waiting|s.Dead == 0 {
-				d.Fail("a count has empty outcomes")
+				d.Fail("the optional outcomes of a count must not be 0 when present")
 			}
 		}
 	})
@@ -164,8 +165,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 	return d.End("EventReadReply")
 }
 
-// flags returns a byte that says two things. Versions below command.OutcomesLevel know the first
-// one alone.
+// flags packs two booleans into a byte. Versions below command.OutcomesLevel understand only the
+// first.
 func flags(first, second bool) (b byte) {
 	if first {
 		b = 1
@@ -184,7 +185,7 @@ func readFlags(d *codec.Reader, first, second *bool) {
 	*first, *second = b&1 != 0, b&2 != 0
 }
 
-// appendSome appends a value that may be missing.
+// appendSome appends an optional value.
 func appendSome[T any](b []byte, x *T, one func([]byte, *T) []byte) []byte {
 	if b = codec.AppendBool(b, x != nil); x != nil {
 		b = one(b, x)
@@ -192,7 +193,7 @@ func appendSome[T any](b []byte, x *T, one func([]byte, *T) []byte) []byte {
 	return b
 }
 
-// readSome reads a value that may be missing.
+// readSome reads an optional value, and returns nil if it is absent.
 func readSome[T any](d *codec.Reader, one func(*codec.Reader, *T)) *T {
 	if !d.Bool() {
 		return nil

@@ -7,24 +7,25 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// SeriesStep is the time from one point of a Series to the next.
+// SeriesStep is the interval between two points of a Series.
 const SeriesStep = 10 * time.Second
 
-// Stats answer MethodStats: what a node does, and how far groups are in the ranges that it leads.
+// Stats is the response to MethodStats. It holds a node's recent metrics, and the lag of the
+// consumer groups in the ranges that the node leads.
 type Stats struct {
-	Step   int64 // number of the last step in the series, counted since 1970 in oracle time
+	Step   int64 // index of the last point in the series, in SeriesSteps since 1970 in oracle time
 	Series []Series
-	Groups []GroupLag // those with the most lag; the last one, without a name, sums up all others
+	Groups []GroupLag // the groups with the most lag; a final entry without a name sums up all others
 }
 
-// Series has the newest points of a metric, the oldest first.
+// Series holds the most recent points of a metric, the oldest first.
 type Series struct {
 	Metric string
-	Worst  bool // a point is the longest time, in ms; else it is a number of things
+	Worst  bool // each point is a maximum duration in ms, rather than a count
 	Points []uint64
 }
 
-// GroupLag is what a group still has to do in the ranges that a node leads.
+// GroupLag is the backlog of a consumer group in the ranges that a node leads.
 type GroupLag struct {
 	Topic, Group        string
 	Lag, Retrying, Dead uint64
@@ -55,10 +56,11 @@ func (x *Stats) Decode(b []byte) error {
 		g.Topic, g.Group, g.Lag, g.Retrying, g.Dead, g.OldestMS = d.Text(), d.Text(), d.Uvarint(), d.Uvarint(),
 			d.Uvarint(), d.Varint()
 	})
-	return d.End("Figures")
+	return d.End("Stats")
 }
 
-// Problems answer MethodProblems: what a node finds wrong with itself, as sentences.
+// Problems is the response to MethodProblems. It lists the problems that a node has diagnosed in
+// itself, one sentence each.
 type Problems struct{ Texts []string }
 
 // Append implements Body.
@@ -73,21 +75,22 @@ func (x *Problems) Decode(b []byte) error {
 	return d.End("Problems")
 }
 
-// GroupHourRequest names a group of a topic, or all of them if Group is empty.
+// GroupHourRequest requests the last hour of statistics for a consumer group, or for all groups of
+// the topic if Group is empty.
 type GroupHourRequest struct{ Topic, Group string }
 
-// GroupHour answers it with the last hour of the group at one node.
+// GroupHour is the response to a GroupHourRequest. It holds one node's statistics for the group.
 type GroupHour struct {
-	Minute  int64         // number of the last minute, counted since 1970 in oracle time
-	Minutes []GroupMinute // the oldest first; none if the node does not remember the group
+	Minute  int64         // index of the last minute, in minutes since 1970 in oracle time
+	Minutes []GroupMinute // the oldest first; empty if the node has no statistics for the group
 }
 
-// GroupMinute is what clients of a node did in a group within a minute, and what the ranges that it
-// leads still had to do at the end.
+// GroupMinute holds one minute of a node's statistics for a consumer group: the deliveries and acks
+// of the node's clients, and the lag at the end of the minute in the ranges that the node leads.
 type GroupMinute struct {
 	Delivered, Acked uint32
 	Lag              uint32
-	LateMS           uint32 // of the latest first delivery
+	LateMS           uint32 // the longest delay between an event's due time and its first delivery
 }
 
 // Append implements Body.
@@ -99,7 +102,7 @@ func (x *GroupHourRequest) Append(b []byte) []byte {
 func (x *GroupHourRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.Group = d.Text(), d.Text()
-	return d.End("GroupAsk")
+	return d.End("GroupHourRequest")
 }
 
 // Append implements Body.

@@ -15,18 +15,18 @@ import (
 // A frame is a format version byte, the CRC32C of the messages in little-endian order,
 // and the messages, one after another.
 
-// FrameVersion is the version of the frame's format. It only goes up.
+// FrameVersion is the version of the frame format. It must never decrease.
 const FrameVersion = 1
 
 const frameHeader = 5
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// MaxBody is the length of the longest body that travels in parts. It is gRPC's limit for a
-// message to a client.
+// MaxBody is the maximum length of a reply body that is sent in parts. It equals gRPC's size limit
+// for a message to a client.
 const MaxBody = math.MaxInt32
 
-// First byte of a message. On the wire; never renumber.
+// The first byte of a message is one of these tags. They are sent on the wire; never renumber them.
 const (
 	tagReplication = 1
 	tagCall        = 2
@@ -46,15 +46,15 @@ func AppendFrame(b []byte, msgs []Message) []byte {
 	return b
 }
 
-// DecodeMessages returns the messages of a frame. They alias the frame, which belongs to
-// them from then on. To keep a small part of a message for long, copy it. Any bytes that
-// AppendFrame did not write yield a Corrupt error.
+// DecodeMessages returns the messages of a frame. They alias the frame and take ownership of it. To
+// keep a small part of a message for a long time, copy it, so that the frame can be freed. Any
+// input that AppendFrame cannot have produced yields a Corrupt error.
 func DecodeMessages(frame []byte) ([]Message, error) {
 	if len(frame) < frameHeader {
-		return nil, fault.New(fault.Corrupt, "a frame has %d bytes", len(frame))
+		return nil, fault.New(fault.Corrupt, "a frame of %d bytes is shorter than the frame header", len(frame))
 	}
 	if frame[0] != FrameVersion {
-		return nil, fault.New(fault.Corrupt, "a frame has format version %d, this node knows %d",
+		return nil, fault.New(fault.Corrupt, "a frame has format version %d, but this node supports version %d",
 			frame[0], FrameVersion).WithRemedy("run the same release on all nodes")
 	}
 	body := frame[frameHeader:]
@@ -76,7 +76,7 @@ func DecodeMessages(frame []byte) ([]Message, error) {
 	return msgs, nil
 }
 
-// AppendMessage appends one message as it stands in a frame. It panics if m is empty.
+// AppendMessage appends the encoding of one message within a frame. It panics if m is empty.
 func AppendMessage(b []byte, m *Message) []byte {
 	switch {
 	case m.Replication != nil:
@@ -96,7 +96,7 @@ func AppendMessage(b []byte, m *Message) []byte {
 		b = codec.AppendFault(b, r.Fault)
 		return codec.AppendBytes(b, r.Body)
 	}
-	invariant.Violated("a message between nodes has one field set")
+	invariant.Violated("a message between nodes must have one field set")
 	return b
 }
 
@@ -124,7 +124,8 @@ func decodeMessage(d *codec.Reader) Message {
 		r.Body = d.Bytes()
 		if end := r.Offset + uint64(len(r.Body)); len(r.Body) == 0 || end < r.Offset || end > r.Total ||
 			r.Total > MaxBody {
-			d.Fail("%d bytes at %d are no part of a body of %d", len(r.Body), r.Offset, r.Total)
+			d.Fail("a reply part of %d bytes at offset %d is not valid for a body of %d bytes",
+				len(r.Body), r.Offset, r.Total)
 		}
 		return Message{Reply: r}
 	default:
@@ -133,8 +134,8 @@ func decodeMessage(d *codec.Reader) Message {
 	}
 }
 
-// Size estimates the memory that a message takes, in bytes. The message takes no more in a
-// frame. Size is cheap, so that queues can bound their memory with it.
+// Size estimates the memory that a message takes, in bytes. This is also an upper bound of its
+// encoded size. Size is cheap, so that queues can use it to bound their memory.
 func Size(m *Message) int {
 	switch {
 	case m.Replication != nil:

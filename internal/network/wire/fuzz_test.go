@@ -17,7 +17,8 @@ import (
 // seeds is how many drawn values of a kind each corpus starts with.
 const seeds = 5
 
-// Frames come from other nodes. The checksum is made to fit, so that it hides no parser.
+// Frames come from other nodes. The test fixes up the checksum, so that the input reaches the
+// parser.
 func FuzzDecodeMessages(f *testing.F) {
 	for i := range 10 * seeds {
 		f.Add(AppendFrame(nil, rapid.SliceOfN(messageGen, 1, 3).Example(i)))
@@ -43,8 +44,7 @@ func FuzzDecodeMessages(f *testing.F) {
 	})
 }
 
-// What calls and replies carry comes from other nodes: Barrier and ReadIndexReply, Stamps and
-// TimestampsReply, and so on; bodyGens has them all.
+// The bodies of calls and replies come from other nodes. bodyGens lists all their types.
 func FuzzDecodeBody(f *testing.F) {
 	gens := bodyGens()
 	names := slices.Sorted(maps.Keys(gens))

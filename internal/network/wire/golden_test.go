@@ -14,7 +14,7 @@ var rewrite = flag.Bool("rewrite", false, "write testdata/bodies.txt anew")
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
 var level4 = []string{"RangeOptions.Changed"}
 
-// What nodes say to each other has the same form in all that speak one version of the peer
+// The encoding of messages is the same in all releases that use the same version of the peer
 // protocol.
 func TestBodyEncodingsAreStable(t *testing.T) {
 	encodings := map[string][]byte{}
@@ -40,7 +40,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"version speaks it; then run this test with -rewrite", *rewrite, encodings)
 }
 
-// Earlier versions know no spans, and get none.
+// Earlier versions cannot decode spans, so a request for all keys must not contain any.
 func TestReadIndexWithoutSpansKeepsOldEncoding(t *testing.T) {
 	if b := (&ReadIndex{At: 2, Newest: true}).Append(nil); string(b) != "\x02\x01" {
 		t.Errorf("it is % x", b)

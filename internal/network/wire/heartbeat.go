@@ -9,70 +9,72 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Heartbeat is a node's report about itself to placement (R1).
+// Heartbeat is a node's periodic status report to placement (R1).
 type Heartbeat struct {
 	Node     catalogue.Node
 	Capacity allocator.Capacity
-	// Knows is the AsOf of the last answer that the node has. It knows the cluster's nodes as they
-	// were then; 0 means that it does not.
+	// Knows is the AsOf of the last HeartbeatReply that the node received. The node has the list of
+	// the cluster's nodes as of that timestamp. 0 means that it has no list.
 	Knows base.Timestamp
-	// Number is one higher than that of the process's last heartbeat.
+	// Number is a sequence number that increases by one with each heartbeat of the process.
 	Number uint64
-	// Full says that Replicas lists every replica of the node; else those that changed
-	// since the last heartbeat, and Gone those that are not here any more.
+	// Full is set if Replicas lists every replica on the node. Otherwise the heartbeat is a delta:
+	// Replicas lists the replicas that have changed since the last heartbeat, and Gone those that
+	// are no longer on the node.
 	Full     bool
 	Replicas []allocator.Replica
 	Gone     []base.RangeID
-	// Described are the ranges of HeartbeatReply.Describe, and those that changed and that this
-	// node orders.
+	// Described holds the descriptors that placement requested in HeartbeatReply.Describe, and the
+	// changed descriptors of the ranges that this node leads.
 	Described []base.RangeDescriptor
-	// Removed are replicas that were destroyed here, as far as the node remembers; not always
-	// all of them.
+	// Removed lists replicas that were destroyed on this node. The list may be incomplete.
 	Removed []ReplicaRemove
-	// Stopping says that the process ends soon, so its replicas should leave their chains.
+	// Stopping is set if the process is about to exit, so that its replicas should leave their
+	// chains.
 	Stopping bool
-	// Permissions is access.Rules.Changes of the rights that the node goes by.
+	// Permissions is the version (rbac.Rules.Changes) of the permissions that the node enforces.
 	Permissions uint64
 }
 
-// MaxRemoved is how many of its removed replicas a heartbeat names.
+// MaxRemoved is the maximum number of entries in Heartbeat.Removed.
 const MaxRemoved = 64
 
-// HeartbeatReply is placement's answer: the addresses of all nodes, and the changes that this
-// node should make.
+// HeartbeatReply is placement's response to a Heartbeat. It holds the addresses of all nodes, and
+// the changes that the receiving node should make.
 type HeartbeatReply struct {
-	Nodes  []base.NodeDescriptor // none if they are as the node knows them
-	System base.RangeDescriptor  // the system range, as the catalogue has it
-	// ranges of which this node should hold a replica, and newer records of its chains
+	Nodes  []base.NodeDescriptor // empty if the node's list is up to date
+	System base.RangeDescriptor  // the descriptor of the system range in the catalogue
+	// Create lists the ranges of which the node should create a replica, and newer configuration
+	// records of the node's chains.
 	Create       []base.RangeDescriptor
 	Remove       []ReplicaRemove
 	Transfer     []allocator.Transfer
-	Describe     []base.RangeID  // ranges that placement does not know, or not as they are now
-	Resend       bool            // placement lacks an earlier heartbeat: the next one must be full
-	AsOf         base.Timestamp  // when the catalogue said so
-	Forget       []ReplicaRemove // of Heartbeat.Removed: nobody creates these any more
-	Expelled     bool            // the node is no member of the cluster any more
+	Describe     []base.RangeID  // ranges whose descriptors placement lacks or has only in an outdated form
+	Resend       bool            // placement missed an earlier heartbeat, so the next one must be full
+	AsOf         base.Timestamp  // the timestamp of the catalogue state on which this response is based
+	Forget       []ReplicaRemove // entries of Heartbeat.Removed that placement will never create again
+	Expelled     bool            // the node has been removed from the cluster
 	Level        uint32          // the feature level that all nodes of the cluster support
-	SnapshotRate uint64          // bytes of snapshots that the node may send, and receive, in a second
-	// Lease says that the node's replicas of chains may answer reads by themselves, for 0.9 ×
-	// allocator.LeaseLength since it sent the report. That does not hold for the ranges of Except,
-	// nor for records installed since the report.
+	SnapshotRate uint64          // limit in bytes per second for sending snapshots, and for receiving them
+	// Lease grants the node's chain replicas a lease to serve reads locally. It lasts for 0.9 ×
+	// allocator.LeaseLength from the time at which the node sent the heartbeat. It covers neither
+	// the ranges in Except nor chain records that were installed after the heartbeat.
 	Lease  bool
 	Except []base.RangeID
-	// Permissions is access.Rules.Changes as it was when the report came; 0 if nothing ever
-	// changed, or if placement could not make sure.
+	// Permissions is the version (rbac.Rules.Changes) of the permissions when the heartbeat
+	// arrived. It is 0 if they have never changed, or if placement could not confirm the version.
 	Permissions uint64
 }
 
 // Append implements Body.
 func (x *Heartbeat) Append(b []byte) []byte {
-	if b = x.append(b); x.Permissions != 0 { // only nodes of command.AccessLevel read it
+	if b = x.append(b); x.Permissions != 0 { // only nodes at command.AccessLevel or above can decode this
 		b = binary.AppendUvarint(b, x.Permissions)
 	}
 	return b
 }
 
-// append appends all but the rights, as it stands in a NodeReport too.
+// append appends all fields except Permissions. A NodeReport embeds the same encoding.
 func (x *Heartbeat) append(b []byte) []byte {
 	b = catalogue.AppendNode(b, &x.Node)
 	b = codec.AppendNumbers(b, x.Capacity.DiskTotal, x.Capacity.DiskFree, x.Capacity.MemoryLimit,
@@ -92,14 +94,15 @@ func (x *Heartbeat) Decode(b []byte) error {
 	return d.End("Heartbeat")
 }
 
-// readPermissionsVersion reads the end of a message, if there is one.
+// readPermissionsVersion reads the optional Permissions field at the end of a message. It returns 0
+// if the field is absent.
 func readPermissionsVersion(d *codec.Reader) uint64 {
 	if d.Len() == 0 {
 		return 0
 	}
 	n := d.Uvarint()
 	if n == 0 {
-		d.Fail("it ends with no change of rights")
+		d.Fail("the optional permissions version must not be 0 when present")
 	}
 	return n
 }
@@ -117,8 +120,8 @@ func (x *Heartbeat) read(d *codec.Reader) {
 	x.Removed, x.Stopping = codec.List(d, 2, decodeRemove), d.Bool()
 }
 
-// The flags of a replica. The numbers of flagChain follow the others, so that only replicas of
-// chains send them.
+// These are the flags of a replica in a heartbeat. The fields that belong to flagChain follow the
+// common ones, so that only replicas of chains need to send them.
 const (
 	flagLeader = 1 << iota
 	flagActive
@@ -126,7 +129,7 @@ const (
 	flagChain
 	flagWrites
 	flagEnded
-	flagHistory // only from command.HistoryLevel on
+	flagHistory // requires feature level command.HistoryLevel
 )
 
 func appendReplica(b []byte, r *allocator.Replica) []byte {
@@ -189,7 +192,7 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	}
 	if flags&flagHistory != 0 {
 		if r.Old, r.GCThreshold = d.Uvarint(), base.Timestamp(d.Uvarint()); r.Old|uint64(r.GCThreshold) == 0 {
-			d.Fail("a replica has an empty history")
+			d.Fail("the optional history fields of a replica must not be 0 when present")
 		}
 	}
 }
@@ -206,10 +209,10 @@ func (x *HeartbeatReply) Append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(x.AsOf))
 	b = codec.AppendBool(codec.AppendList(b, x.Forget, appendRemove), x.Expelled)
 	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.Level), x.SnapshotRate), x.Lease)
-	if len(x.Except) > 0 || x.Permissions != 0 { // only nodes of command.ExceptLevel read it
+	if len(x.Except) > 0 || x.Permissions != 0 { // only nodes at command.ExceptLevel or above can decode this
 		b = codec.AppendList(b, x.Except, appendRangeID)
 	}
-	if x.Permissions != 0 { // only nodes of command.AccessLevel read it
+	if x.Permissions != 0 { // only nodes at command.AccessLevel or above can decode this
 		b = binary.AppendUvarint(b, x.Permissions)
 	}
 	return b
@@ -239,7 +242,7 @@ func (x *HeartbeatReply) Decode(b []byte) error {
 	if d.Len() > 0 {
 		x.Except = codec.List(&d, 1, readRangeID)
 		if x.Permissions = readPermissionsVersion(&d); len(x.Except) == 0 && x.Permissions == 0 {
-			d.Fail("a lease has an empty list of exceptions")
+			d.Fail("the optional list of lease exceptions must not be empty when it is the last field")
 		}
 	}
 	return d.End("HeartbeatReply")

@@ -11,45 +11,45 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// CreateKeyspace asks for a keyspace and its ranges.
+// CreateKeyspace asks placement to create a keyspace and its ranges.
 type CreateKeyspace struct {
 	Name        string
 	Protocol    base.Protocol
-	Replicas    int      // 0: the default target
-	SplitBytes  *uint64  // nil: the default
-	Cuts        [][]byte // keys where ranges start, besides the first one, in order
+	Replicas    int      // replication factor; 0 means the default
+	SplitBytes  *uint64  // nil means the default
+	Cuts        [][]byte // sorted keys at which the keyspace is initially split into ranges
 	IfNotExists bool
 	catalogue.Domains
-	History *catalogue.History // nil: the default. Only for nodes from command.HistoryLevel on
+	History *catalogue.History // nil means the default; other values require command.HistoryLevel
 }
 
 // AlterKeyspace changes the policy of a keyspace.
 type AlterKeyspace struct {
 	Name       string
-	Protocol   base.Protocol // 0: no change
-	Replicas   *int          // nil: no change
-	SplitBytes *uint64       // nil: no change
+	Protocol   base.Protocol // 0 means no change
+	Replicas   *int          // nil means no change
+	SplitBytes *uint64       // nil means no change
 	DomainChange
-	History *catalogue.History // nil: no change. Only for nodes from command.HistoryLevel on
+	History *catalogue.History // nil means no change; other values require command.HistoryLevel
 }
 
-// DeleteKeyspace asks to destroy a keyspace and its ranges.
+// DeleteKeyspace asks placement to delete a keyspace and its ranges.
 type DeleteKeyspace struct {
 	Name string
 }
 
-// Check refuses keyspaces that no cluster could make.
+// Check validates the request, as far as that is possible without knowing the cluster.
 func (x *CreateKeyspace) Check() error {
 	if err := catalogue.CheckName("keyspace", x.Name); err != nil {
 		return err
 	}
 	if len(x.Cuts) > catalogue.MaxCuts {
-		return fault.New(fault.Invalid, "a keyspace can't begin with %d ranges", len(x.Cuts)+1).
-			WithRemedy("ask for at most %d; they split by themselves as they grow", catalogue.MaxCuts)
+		return fault.New(fault.Invalid, "too many initial ranges for a keyspace (%d)", len(x.Cuts)+1).
+			WithRemedy("request at most %d; ranges split automatically as they grow", catalogue.MaxCuts)
 	}
 	for i, key := range x.Cuts {
 		if len(key) == 0 || i > 0 && bytes.Compare(x.Cuts[i-1], key) >= 0 {
-			return fault.New(fault.Invalid, "the keys to split at are not different, or one is empty").
+			return fault.New(fault.Invalid, "the split keys must be distinct and must not be empty").
 				WithRemedy("name each key once")
 		}
 	}
@@ -62,29 +62,31 @@ func (x *CreateKeyspace) Check() error {
 	return checkPolicy(x.SplitBytes, x.Domains, x.History)
 }
 
-// CheckReplicas refuses numbers of replicas that no range of a keyspace can have. 0 is the
-// cluster's default.
+// CheckReplicas returns an error if n is not a valid replication factor for a keyspace with
+// protocol p. 0 means the cluster's default.
 func CheckReplicas(p base.Protocol, n int) error {
 	allowed, use := slices.Contains([]int{0, 1, 3, 5}, n), "use 1, 3 or 5, or 0 for the cluster's default"
 	if p == base.ProtocolChain {
 		allowed, use = n >= 0 && n <= base.MaxChain, "use 1 to 9, or 0 for the cluster's default"
 	}
 	if !allowed {
-		return fault.New(fault.Invalid, "a keyspace can't have %d replicas", n).WithRemedy("%s", use)
+		return fault.New(fault.Invalid, "%d is not a valid number of replicas for a keyspace", n).WithRemedy("%s", use)
 	}
 	return nil
 }
 
-// checkProtocol refuses protocols by which no range of a topic or keyspace can replicate.
+// checkProtocol returns an error unless p is a replication protocol that a topic or keyspace can
+// use.
 func checkProtocol(what string, p base.Protocol) error {
 	if p != base.ProtocolRaft && p != base.ProtocolChain {
-		return fault.New(fault.Invalid, "a %s can't replicate by protocol %d", what, p).WithRemedy("use raft or chain")
+		return fault.New(fault.Invalid, "a %s cannot use the unknown replication protocol %d",
+			what, p).WithRemedy("use raft or chain")
 	}
 	return nil
 }
 
-// Check refuses policies that no cluster could have. CheckReplicas does the same for the replicas,
-// once the keyspace's protocol is known.
+// Check validates the request, except for Replicas. Validate that with CheckReplicas once the
+// keyspace's protocol is known.
 func (x *AlterKeyspace) Check() error {
 	if x.Protocol != 0 {
 		if err := checkProtocol("keyspace", x.Protocol); err != nil {
@@ -96,8 +98,8 @@ func (x *AlterKeyspace) Check() error {
 
 func checkPolicy(split *uint64, domains catalogue.Domains, history *catalogue.History) error {
 	if split != nil && *split != 0 && (*split < catalogue.MinSplitBytes || *split > catalogue.MaxSplitBytes) {
-		return fault.New(fault.Invalid, "ranges can't split at %d bytes",
-			*split).WithRemedy("use 8 MiB to 1 GiB, or 0 for never")
+		return fault.New(fault.Invalid, "the split size of %d bytes is out of range",
+			*split).WithRemedy("use 8 MiB to 1 GiB, or 0 to disable automatic splits")
 	}
 	if history != nil {
 		if err := history.Check(); err != nil {
@@ -144,7 +146,7 @@ func readAlterKeyspace(d *codec.Reader) *AlterKeyspace {
 	}
 }
 
-// appendHistory ends a request with a history, if there is one.
+// appendHistory appends the optional history policy, which must be the last field of a request.
 func appendHistory(b []byte, h *catalogue.History) []byte {
 	if h == nil {
 		return b

@@ -10,12 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// LocksRequest asks a node for the locks of transactions in the ranges that it orders.
+// LocksRequest asks a node to list the transaction locks in the ranges that it leads. Its fields
+// are filters.
 type LocksRequest struct {
-	Spans  []base.Span    // only locks in these
-	Range  base.RangeID   // only those in this range; 0: in any
-	Before base.Timestamp // only those that are there since earlier
-	Limit  uint32         // only the oldest so many
+	Spans  []base.Span    // only locks in these spans
+	Range  base.RangeID   // only locks in this range; 0 means any range
+	Before base.Timestamp // only locks that were acquired before this timestamp
+	Limit  uint32         // at most this many locks, the oldest first
 }
 
 // Append implements Body.
@@ -29,13 +30,13 @@ func (x *LocksRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Spans = d.Spans()
 	x.Range, x.Before, x.Limit = base.RangeID(d.Uvarint()), base.Timestamp(d.Uvarint()), d.Uint32()
-	return d.End("LockAsk")
+	return d.End("LocksRequest")
 }
 
-// Locks are the locks that a LocksRequest selects.
+// Locks is the response to a LocksRequest.
 type Locks struct {
 	List  []Lock // the oldest first
-	Total uint64 // without the limit
+	Total uint64 // the number of matching locks, regardless of the limit
 }
 
 // Lock is a lock of a transaction.
@@ -45,16 +46,16 @@ type Lock struct {
 	base.Holder
 }
 
-// LockKind says what is locked. On the wire; never renumber.
+// LockKind specifies what a lock protects. The values are sent on the wire; never renumber them.
 type LockKind uint8
 
-// The kinds of locks.
+// These are the kinds of locks.
 const (
 	KeyLock   LockKind = 1
-	EventLock LockKind = 2 // what a transaction does to events of a partition
+	EventLock LockKind = 2 // a transaction's operations on the events of a partition
 )
 
-// Oldest returns the oldest n of some locks, whose order it changes.
+// Oldest sorts the locks in place by age and returns the n oldest.
 func Oldest(list []Lock, n int) []Lock {
 	slices.SortFunc(list, func(a, b Lock) int {
 		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Range, b.Range), bytes.Compare(a.Key, b.Key))
@@ -80,8 +81,9 @@ func (x *Locks) Decode(b []byte) error {
 	return d.End("Locks")
 }
 
-// PartsRequest asks a node what the ranges that it orders know of parts of transactions. Unlike a
-// Probe that a range applies, it changes nothing.
+// PartsRequest asks a node for the state of transaction parts in the ranges that it leads. A part
+// is the subset of a transaction's writes that one range prewrites. Unlike a Probe that a range
+// applies through its log, the request changes nothing.
 type PartsRequest struct{ Parts []twophase.Probe }
 
 // Append implements Body.
@@ -97,16 +99,16 @@ func (x *PartsRequest) Decode(b []byte) error {
 	x.Parts = codec.List(&d, 17, func(d *codec.Reader, p *twophase.Probe) {
 		p.Attempt, p.Anchor = d.Attempt(), d.Bytes()
 	})
-	return d.End("PartAsk")
+	return d.End("PartsRequest")
 }
 
-// Parts answers a PartsRequest, one for each.
+// Parts is the response to a PartsRequest. It has one entry for each requested part.
 type Parts struct{ List []Part }
 
-// Part is what a range knows of a part of a transaction.
+// Part is the state that a range has recorded for its part of a transaction.
 type Part struct {
-	Range base.RangeID   // 0: the node orders no range with the anchor
-	State twophase.State // 0: the range knows nothing
+	Range base.RangeID   // 0 if the node does not lead the range that contains the part's anchor key
+	State twophase.State // 0 if the range has no record of the part
 	Parts []twophase.Part
 }
 

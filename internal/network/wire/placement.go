@@ -20,7 +20,7 @@ import (
 type PlacementRequest struct {
 	CreateTopic    *CreateTopic
 	AlterTopic     *AlterTopic
-	TopicReady     *catalogue.Topic // all ranges know its limits
+	TopicReady     *catalogue.Topic // reports that all ranges of the topic have received its limits
 	DeleteTopic    *DeleteTopic
 	CreateGroup    *CreateGroup
 	SetGroup       *catalogue.Group
@@ -38,87 +38,89 @@ type PlacementRequest struct {
 	Reports        bool
 	Survey         bool
 	Chains         bool
-	// records of ranges: Reports also tells of their replicas, Survey sums them up, and Chains
-	// lists those that are chains
+	// Of is a span of range records in the catalogue, which qualifies one of the three queries
+	// above. Reports includes the replicas of these ranges, Survey summarizes the ranges, and
+	// Chains lists those that are chains.
 	Of           base.Span
-	Chain        base.RangeID // the state of this chain
+	Chain        base.RangeID // requests the state of this chain
 	ChainOrder   *allocator.ChainOrder
 	Problems     bool
 	ChangeAccess *ChangeAccess
 	OpenRestored *OpenRestored
-	Fits         *Place // fails as invalid if the cluster lacks nodes for it
+	Fits         *Place // fails with Invalid if the cluster lacks the nodes for this placement
 }
 
-// Reads says whether the request changes nothing.
+// Reads reports whether the request is read-only.
 func (x *PlacementRequest) Reads() bool {
 	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 || x.Fits != nil
 }
 
-// Newer says what in the request only nodes from a feature level on can read; level 0 if all can.
+// Newer returns the feature level that a node needs to decode the request, and a description of the
+// feature for error messages. The level is 0 if every node can decode it.
 func (x *PlacementRequest) Newer() (what string, level uint32) {
 	switch {
 	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||
 		x.AlterKeyspace != nil && x.AlterKeyspace.History != nil:
-		return "keyspaces that give up old versions by themselves", command.HistoryLevel
+		return "keyspaces with automatic garbage collection of old versions", command.HistoryLevel
 	case x.ChangeAccess != nil:
-		return "users and rights", command.AccessLevel
+		return "access control", command.AccessLevel
 	case x.OpenRestored != nil || x.Fits != nil:
 		return "backups", command.LoadLevel
 	}
 	return "", 0
 }
 
-// PlacementReply answers a PlacementRequest.
+// PlacementReply is the response to a PlacementRequest.
 type PlacementReply struct {
 	Topic     *catalogue.Topic
 	Keyspace  *catalogue.Keyspace
-	Created   bool   // the topic or keyspace is new
-	Pending   string // changes in the catalogue that not all nodes have made yet, in words
+	Created   bool   // the topic or keyspace did not exist before
+	Pending   string // describes changes to the catalogue that some nodes have not applied yet
 	Group     *catalogue.Group
-	Halves    [2]base.RangeID // of a split: the range that was split, and the new one
+	Halves    [2]base.RangeID // after a split, the range that was split and the new range
 	Node      base.NodeID
 	Nodes     []base.NodeDescriptor
 	Reports   []NodeReport
 	Survey    *allocator.Survey
-	Problems  []Problem // what placement can't mend by itself
+	Problems  []Problem // problems that placement cannot fix automatically
 	Operators []Operator
-	Settings  []allocator.Setting // to Settings, and to Set
+	Settings  []allocator.Setting // the response to both Settings and Set
 	Bootstrap *catalogue.Bootstrap
 	Chains    []allocator.ChainState
-	Next      []byte // the record at which the next part of Chains begins; nil: this was the last one
-	Loses     string // what a ChainOrder gives up, in a sentence
+	Next      []byte // the record key at which the next page of Chains begins; nil after the last page
+	Loses     string // a sentence that describes the data loss that a ChainOrder causes
 }
 
-// Problem is something that needs a person.
+// Problem describes a condition that needs an administrator's attention.
 type Problem struct {
-	Text string // a sentence
-	// Nodes and Ranges are those that the sentence names. Only nodes from command.NamesLevel on
-	// read them.
+	Text string // one sentence
+	// Nodes and Ranges are the IDs that Text mentions. Only nodes at command.NamesLevel or above
+	// can decode them.
 	Nodes  []base.NodeID
 	Ranges []base.RangeID
 }
 
-// CreateTopic asks for a topic and its ranges.
+// CreateTopic asks placement to create a topic and its ranges.
 type CreateTopic struct {
 	Name        string
 	Partitions  uint32
-	Protocol    base.Protocol // 0: raft
-	Replicas    int           // 0: the default target
+	Protocol    base.Protocol // 0 means Raft
+	Replicas    int           // replication factor; 0 means the default
 	IfNotExists bool
 	catalogue.Domains
-	Limits base.TopicPolicy // without a version
+	Limits base.TopicPolicy // Limits.Version is not set
 }
 
 // AlterTopic changes the policy of a topic.
 type AlterTopic struct {
 	Name     string
-	Protocol base.Protocol // 0: no change
-	Replicas *int          // nil: no change; 0: the default target
+	Protocol base.Protocol // 0 means no change
+	Replicas *int          // nil means no change; 0 means the default
 	DomainChange
 	LimitsChange
 }
 
-// LimitsChange changes the limits of a topic; nil: no change.
+// LimitsChange changes the limits of a topic. A nil field leaves its limit unchanged.
 type LimitsChange struct {
 	MaxEventBytes  *uint64
 	MaxHorizonMS   *int64
@@ -131,7 +133,7 @@ type LimitsChange struct {
 	RateBytes      *uint64
 }
 
-// LimitsOf returns what becomes of limits.
+// LimitsOf returns p with the change applied.
 func (c *LimitsChange) LimitsOf(p base.TopicPolicy) base.TopicPolicy {
 	Change(&p.MaxEventBytes, c.MaxEventBytes)
 	Change(&p.MaxHorizonMS, c.MaxHorizonMS)
@@ -145,7 +147,7 @@ func (c *LimitsChange) LimitsOf(p base.TopicPolicy) base.TopicPolicy {
 	return p
 }
 
-// Change sets a field if there is a new value.
+// Change sets *field to *to, unless to is nil.
 func Change[T any](field, to *T) {
 	if to != nil {
 		*field = *to
@@ -177,51 +179,53 @@ func appendSigned(b []byte, n *int64) []byte { return binary.AppendVarint(b, *n)
 
 func readSigned(d *codec.Reader, n *int64) { *n = d.Varint() }
 
-// DeleteTopic asks to destroy a topic and its ranges.
+// DeleteTopic asks placement to delete a topic and its ranges.
 type DeleteTopic struct {
 	Name string
 }
 
-// CreateGroup asks for a group's id. The caller makes the group's cursors and then says that the
-// group is ready, by SetGroup. The same goes for a change: first the record gets a policy with the
-// next version, or becomes deleted, and it is ready once all partitions know of that.
+// CreateGroup asks placement to allocate an ID for a new consumer group. The caller then creates
+// the group's cursors, and marks the group as ready with SetGroup. Changes follow the same two
+// steps: the record first gets the next version of the policy, or is marked as deleted, and becomes
+// ready once all partitions have applied the change.
 type CreateGroup struct {
 	Topic     base.TopicID
 	TopicName string
 	Name      string
 	Start     timeline.Start
-	Policy    timeline.Policy // with a value in each field
+	Policy    timeline.Policy // every field is set; defaults are already filled in
 }
 
-// Split asks to split the range that owns a key, so that another range starts there.
+// Split asks placement to split the range that contains Key, so that a new range starts at Key.
 type Split struct {
-	Key []byte // logical
-	// SpanEpoch is that of the range as the caller knows it. If a range with a higher one starts at
-	// the key, the split was done before.
+	Key []byte // a logical key
+	// SpanEpoch is the range's span epoch as the caller knows it. If a range with a higher epoch
+	// starts at the key, the split has already been done.
 	SpanEpoch uint64
 }
 
-// NodeOrder is a user's order about a node.
+// NodeOrder is a user's request to drain, undrain or remove a node.
 type NodeOrder struct {
 	Node base.NodeID
 	Do   NodeVerb
 }
 
-// NodeVerb says what a user orders for a node. On the wire; never renumber.
+// NodeVerb is the operation of a NodeOrder. The values are sent on the wire; never renumber them.
 type NodeVerb uint8
 
 const (
-	DrainNode    NodeVerb = iota + 1 // others take over its replicas
-	DrainLeaders                     // others take over its leadership
-	Undrain                          // the node is like others again
-	RemoveNode                       // it is no member of the cluster any more
+	DrainNode    NodeVerb = iota + 1 // moves the node's replicas to other nodes
+	DrainLeaders                     // transfers the leadership of its ranges to other nodes
+	Undrain                          // cancels a drain
+	RemoveNode                       // removes the node from the cluster
 )
 
-// Operator is an operator with its history.
+// Operator is a placement operation on one range, such as moving a replica, with its age and
+// progress.
 type Operator struct {
 	allocator.Operator
-	Age   time.Duration // since this placement leader first saw it
-	Stuck bool          // it has begun and makes no progress
+	Age   time.Duration // time since the current placement leader first saw the operator
+	Stuck bool          // the operator has started but is making no progress
 }
 
 func appendOperator(b []byte, o *Operator) []byte {
@@ -236,7 +240,7 @@ func readOperator(d *codec.Reader, o *Operator) {
 	o.Step, o.Percent, o.Age = int(d.Uvarint()), int(d.Uvarint()), time.Duration(d.Uvarint())
 }
 
-// NodeReport is placement's latest knowledge of a node.
+// NodeReport is placement's latest information about a node.
 type NodeReport struct {
 	Node      base.NodeDescriptor
 	Locality  base.Locality
@@ -245,7 +249,8 @@ type NodeReport struct {
 	Heartbeat Heartbeat
 }
 
-// A request to placement begins with its kind. On the wire; never renumber.
+// A request to placement begins with one of these kinds. They are sent on the wire; never renumber
+// them.
 const (
 	adminCreateTopic = iota + 1
 	adminDeleteTopic
@@ -341,7 +346,7 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 		return catalogue.AppendDomains(binary.AppendVarint(append(b, adminFits), int64(x.Fits.Replicas)),
 			&x.Fits.Domains)
 	}
-	invariant.Violated("a request to placement has one field set")
+	invariant.Violated("a request to placement must have one field set")
 	return b
 }
 
@@ -407,7 +412,7 @@ func (x *PlacementRequest) Decode(b []byte) error {
 	case adminNodeOrder:
 		x.NodeOrder = &NodeOrder{Node: base.NodeID(d.Uvarint()), Do: NodeVerb(d.Byte())}
 		if x.NodeOrder.Do == 0 || x.NodeOrder.Do > RemoveNode {
-			d.Fail("%d is no order about a node", x.NodeOrder.Do)
+			d.Fail("unknown node operation %d", x.NodeOrder.Do)
 		}
 	case adminCreateKeyspace:
 		x.CreateKeyspace = readCreateKeyspace(&d)
@@ -416,7 +421,7 @@ func (x *PlacementRequest) Decode(b []byte) error {
 	case adminDeleteKeyspace:
 		x.DeleteKeyspace = &DeleteKeyspace{Name: d.Text()}
 	default:
-		d.Fail("%d is no request to placement", kind)
+		d.Fail("unknown placement request kind %d", kind)
 	}
 	return d.End("PlacementRequest")
 }
@@ -447,9 +452,10 @@ func (x *PlacementReply) Append(b []byte) []byte {
 	return x.appendTrailer(codec.AppendBytes(codec.AppendBytes(b, x.Next), x.Loses))
 }
 
-// appendTrailer ends the reply with the history of the keyspace and the old bytes of the survey, and
-// then with what the problems name. Each part is there only if it or the next one says something:
-// versions below command.HistoryLevel and command.NamesLevel know none.
+// appendTrailer appends the two optional parts at the end of the reply. The first holds the
+// keyspace's history policy and the survey's sizes of old versions. The second holds the IDs that
+// the problems mention. A part is omitted unless it or the next part has content, because versions
+// below command.HistoryLevel and command.NamesLevel, respectively, cannot decode them.
 func (x *PlacementReply) appendTrailer(b []byte) []byte {
 	end, some := b, int64(0)
 	if x.Keyspace != nil {
@@ -496,7 +502,7 @@ func (x *PlacementReply) readTrailer(d *codec.Reader) {
 		x.Problems[i].Nodes, x.Problems[i].Ranges = codec.List(d, 1, readNodeID), codec.List(d, 1, readRangeID)
 	}
 	if !slices.ContainsFunc(x.Problems, Problem.hasIDs) {
-		d.Fail("a reply has an empty end")
+		d.Fail("the optional trailer must not be empty when present")
 	}
 }
 
@@ -551,15 +557,15 @@ func readOptional[T any](d *codec.Reader, one func(*codec.Reader, *T)) *T {
 	return x
 }
 
-// Check refuses topics that no cluster could make.
+// Check validates the request, as far as that is possible without knowing the cluster.
 func (r *CreateTopic) Check() error {
 	if err := catalogue.CheckName("topic", r.Name); err != nil {
 		return err
 	}
 	if r.Partitions == 0 || r.Partitions > catalogue.MaxPartitions {
-		return fault.New(fault.Invalid, "a topic has 1 to %d partitions, not %d",
+		return fault.New(fault.Invalid, "a topic must have 1 to %d partitions, got %d",
 			catalogue.MaxPartitions, r.Partitions).
-			WithRemedy("ask for a number in between; a topic's partitions share its ranges anyway")
+			WithRemedy("choose a number within these limits; several partitions can share one range")
 	}
 	if err := checkProtocol("topic", cmp.Or(r.Protocol, base.ProtocolRaft)); err != nil {
 		return err
@@ -573,17 +579,17 @@ func (r *CreateTopic) Check() error {
 	return r.Domains.Check()
 }
 
-// Check refuses protocols by which no topic can replicate. CheckTopicReplicas does the same for the
-// replicas, once the topic's protocol is known.
+// Check validates the protocol. Validate Replicas with CheckTopicReplicas once the topic's protocol
+// is known.
 func (x *AlterTopic) Check() error {
 	return checkProtocol("topic", cmp.Or(x.Protocol, base.ProtocolRaft))
 }
 
-// CheckTopicReplicas refuses numbers of replicas that no range of a topic can have. 0 is the
-// cluster's default.
+// CheckTopicReplicas returns an error if n is not a valid replication factor for a topic with
+// protocol p. 0 means the cluster's default.
 func CheckTopicReplicas(p base.Protocol, n int) error {
 	if n < 0 || p == base.ProtocolChain && n > base.MaxChain {
-		return fault.New(fault.Invalid, "a topic can't have %d replicas",
+		return fault.New(fault.Invalid, "%d is not a valid number of replicas for a topic",
 			n).WithRemedy("use 1 to %d, or 0 for the default", base.MaxChain)
 	}
 	return nil

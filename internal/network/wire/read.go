@@ -10,25 +10,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// ReadRequest reads one range, all at one timestamp. It says which state the read returns (K7):
-// linearizable, at a fresh timestamp, unless At, Newest or Local is set.
+// ReadRequest reads from one range, with all reads at the same timestamp. It also specifies the
+// consistency of the reads (K7). By default they are linearizable, at a fresh timestamp. At, Newest
+// and Local select other modes.
 type ReadRequest struct {
-	Newest  bool // linearizable, the newest versions of this one range, no timestamp
-	Local   bool // all that the replica has applied
-	Explain bool // the answer has ReadInfo
-	// Behind and Age let a read of the newest versions miss something: it lacks at most so many
-	// writes of the keys, or the state was the newest at most so long ago. A replica that can't
-	// tell asks others, as for any such read.
+	Newest  bool // a linearizable read of the newest versions in this one range, without a timestamp
+	Local   bool // reads whatever state the replica has applied, which may be stale
+	Explain bool // requests a ReadInfo in the response
+	// Behind and Age allow bounded staleness in a read of the newest versions. The result may lack
+	// at most Behind writes of the keys, or must have been current at most Age ago. A replica that
+	// cannot guarantee this contacts other replicas, as for a linearizable read.
 	Behind uint32
 	Age    time.Duration
-	At     base.Timestamp // exactly the state at this timestamp
-	// From is the node whose replica serves the read. That one asks others up to where it must
-	// apply. 0: any node, and only the orderer takes reads that need it.
+	At     base.Timestamp // reads the state at exactly this timestamp
+	// From is the node whose replica must serve the read. That replica obtains a read index from
+	// other replicas if necessary. With 0, any node may serve the read, but only the leader accepts
+	// reads that need the leader.
 	From  base.NodeID
 	Reads []Read
 }
 
-// Spans returns what the request looks at.
+// Spans returns the spans that the request reads.
 func (x *ReadRequest) Spans() []base.Span {
 	spans := make([]base.Span, len(x.Reads))
 	for i := range x.Reads {
@@ -37,49 +39,50 @@ func (x *ReadRequest) Spans() []base.Span {
 	return spans
 }
 
-// Scans says whether the request may look at any number of keys or versions.
+// Scans reports whether the request may read an unbounded number of keys or versions.
 func (x *ReadRequest) Scans() bool {
 	return slices.ContainsFunc(x.Reads, func(r Read) bool { return !r.Span.IsPoint() || r.Options.History })
 }
 
-// Read is one range read. Span is of logical keys.
+// Read is a read of one span of logical keys.
 type Read struct {
 	Span    base.Span
 	Options mvcc.RangeOptions
 }
 
-// ReadReply answers a ReadRequest, its results in the order of the reads. With a
-// Compacted fault beside it in the Reply, it says where history begins.
+// ReadReply is the response to a ReadRequest, with the results in the order of the reads. It also
+// accompanies a Compacted error in the Reply, to report the GC threshold.
 type ReadReply struct {
-	At          base.Timestamp // at which was read
-	GCThreshold base.Timestamp // of the range: reads below it are refused (K8)
+	At          base.Timestamp // the timestamp at which the reads were served
+	GCThreshold base.Timestamp // the range rejects reads below this timestamp (K8)
 	Results     []mvcc.RangeResult
-	Info        *ReadInfo // nil unless it was asked for
+	Info        *ReadInfo // nil unless the request set Explain
 }
 
-// ReadInfo says how a read was served.
+// ReadInfo describes how a read was served.
 type ReadInfo struct {
-	Node   base.NodeID // whose replica it was; 0: several
+	Node   base.NodeID // the node whose replica served the read; 0 if several did
 	Path   ReadPath
-	Age    time.Duration // the state was the newest at most so long ago; -1: the node can't tell
-	Behind uint32        // writes of the keys that the state surely lacks
-	Epoch  uint64        // of the range's configuration
+	Age    time.Duration // upper bound of the staleness of the result; -1 if it is unknown
+	Behind uint32        // number of writes of the keys that the result is known to lack
+	Epoch  uint64        // the range's configuration epoch
 }
 
-// ReadPath says whom a replica asked before it served a read. The numbers are those of the API.
+// ReadPath specifies which other replica, if any, a replica consulted before it served a read. The
+// values are the same as in the public API.
 type ReadPath uint8
 
-// The paths of reads.
+// These are the read paths.
 const (
-	PathClean  ReadPath = 1 // nobody: it knew of each write that might be committed
-	PathTail   ReadPath = 2 // the replica that learns first what is committed
+	PathClean  ReadPath = 1 // none, because the replica knew of every write that might be committed
+	PathTail   ReadPath = 2 // the chain's tail, which is the first to learn of commits
 	PathLeader ReadPath = 3
-	PathLocal  ReadPath = 4 // nobody: the read may be old
+	PathLocal  ReadPath = 4 // none, so the result may be stale
 
-	ReadPaths = 5 // how many there are, with 0
+	ReadPaths = 5 // number of values, including 0
 )
 
-// String returns the path's name in metrics.
+// String returns the path's label value in metrics.
 func (p ReadPath) String() string {
 	return [ReadPaths]string{"unknown", "clean", "tail", "orderer", "local"}[p]
 }
@@ -92,11 +95,13 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Reads, func(b []byte, r *Read) []byte {
 		return mvcc.AppendRangeOptions(codec.AppendSpan(b, r.Span), &r.Options)
 	})
-	if slices.ContainsFunc(x.Reads, usesVersionOptions) { // only nodes of command.HistoryLevel know that
+	// only nodes at command.HistoryLevel or above can decode these options
+	if slices.ContainsFunc(x.Reads, usesVersionOptions) {
 		for i := range x.Reads {
 			o := &x.Reads[i].Options
 			some := o.Writer != (base.RequestID{})
-			b = append(b, codec.Flag(optionHistory, o.History)|codec.Flag(optionWriter, some)|codec.Flag(optionChanged, o.Changed))
+			b = append(b, codec.Flag(optionHistory, o.History)|codec.Flag(optionWriter, some)|codec.Flag(optionChanged,
+				o.Changed))
 			if some {
 				b = codec.AppendRequest(b, o.Writer)
 			}
@@ -105,11 +110,12 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	return b
 }
 
-// Flags of a read, for options that commands never have. On the wire; never renumber.
+// These flags encode the options that only reads have, and commands never do. They are sent on the
+// wire; never renumber them.
 const (
 	optionHistory = 1 << iota
 	optionWriter
-	optionChanged // from command.ChangedLevel on
+	optionChanged // requires feature level command.ChangedLevel
 )
 
 func usesVersionOptions(r Read) bool {
@@ -135,11 +141,11 @@ func (x *ReadRequest) Decode(b []byte) error {
 				o.Writer = d.Request()
 			}
 			if flags >= optionChanged<<1 || flags&optionWriter != 0 && o.Writer == (base.RequestID{}) {
-				d.Fail("a read has flags %#x, and looks for the request %v", flags, o.Writer)
+				d.Fail("a read has invalid option flags %#x (writer request ID %v)", flags, o.Writer)
 			}
 		}
 		if !slices.ContainsFunc(x.Reads, usesVersionOptions) {
-			d.Fail("it asks for no history, and says so")
+			d.Fail("the optional version options must not all be empty when present")
 		}
 	}
 	return d.End("ReadRequest")

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A replication message begins with its protocol and flags that say which of the optional
-// parts follow its numbers and its body. On the wire; never renumber.
+// A replication message begins with its protocol and with these flags, which specify the optional
+// parts that follow its header fields and its body. They are sent on the wire; never renumber them.
 const (
 	hasEntries = 1 << iota
 	hasSnapshot
@@ -63,8 +63,9 @@ func replicationSize(m *replication.Message) int {
 	return n
 }
 
-// Most entries have the index after the one before them, and its term. So each entry is its type
-// with two flags, then its index and term only if they differ from that, then its data.
+// Entries are delta-encoded, because most have the same term as their predecessor and the next
+// index. Each entry begins with its type and these two flags. The differences from the expected
+// index and term follow only if they are not 0, and the data comes last.
 const (
 	entryIndexDiffers = 1 << iota
 	entryTermDiffers
@@ -102,7 +103,7 @@ func decodeEntries(d *codec.Reader, m *replication.Message) {
 	m.Entries = codec.List(d, 2, func(d *codec.Reader, e *base.Entry) {
 		head := d.Uvarint()
 		if head>>entryTypeShift > 0xff {
-			d.Fail("an entry has type %d", head>>entryTypeShift)
+			d.Fail("a log entry has the out-of-range type %d", head>>entryTypeShift)
 			return
 		}
 		index++

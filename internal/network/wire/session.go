@@ -11,32 +11,33 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SessionOpen opens a hand-out session at a range's orderer (E7). The range is the
-// Call's, the gateway its sender. The Call is answered by SessionOpened; open sessions are
-// refreshed by it.
+// SessionOpen opens a delivery session, which is a gateway's subscription at the leader of a range
+// (E7). The range is the one in the Call, and the gateway is the sender. The gateway also sends it
+// to refresh an open session. The response is a SessionOpened.
 type SessionOpen struct {
-	Session    uint64 // chosen by the gateway, unique there
+	Session    uint64 // the session ID; chosen by the gateway and unique within it
 	Topic      base.TopicID
 	Partitions []base.Partition
 	Group      base.GroupID
-	Granted    uint64 // how many events may be handed out, from the session's beginning on
-	Refresh    bool   // the session was open before: refuse if it is not
-	Taken      uint64 // the application has taken all deliveries below this number
+	Granted    uint64 // credits: the total number of deliveries allowed since the session began
+	Refresh    bool   // refreshes an existing session; the leader rejects it if the session is not open
+	Taken      uint64 // the application has received all deliveries with a lower number
 	Returned   []Numbers
 	Extended   []Extension
-	// rises when the application takes an event of any range, or asks for more time; 0: not known.
-	// Only for nodes from command.TakenLevel on
+	// Heartbeat is a liveness counter that increases whenever the application receives an event
+	// from any range or extends a deadline. 0 means unknown. It requires feature level
+	// command.TakenLevel.
 	Heartbeat uint64
 }
 
-// Extension moves the deadline of a delivery.
+// Extension extends the ack deadline of a delivery.
 type Extension struct {
 	Partition base.Partition
 	Position  base.Position
-	ByMS      int64 // from now
+	ByMS      int64 // the new deadline, in ms from now
 }
 
-// Numbers are deliveries of a session, from a number up to another one exclusive.
+// Numbers is the interval [From, To) of delivery numbers in a session.
 type Numbers struct{ From, To uint64 }
 
 // Append implements Body.
@@ -84,7 +85,7 @@ func (x *SessionOpen) Decode(b []byte) error {
 	})
 	if d.Len() > 0 {
 		if x.Heartbeat = d.Uvarint(); x.Heartbeat == 0 {
-			d.Fail("it has an empty pulse")
+			d.Fail("the optional heartbeat counter must not be 0 when present")
 		}
 	}
 	return d.End("SessionOpen")
@@ -99,26 +100,27 @@ func (x *SessionOpen) Spans() []base.Span {
 	return spans
 }
 
-// SessionOpened answers SessionOpen.
+// SessionOpened is the response to SessionOpen.
 type SessionOpened struct {
-	Next  uint64 // number of the next delivery: all below were sent before this answer
-	Pause Pause  // why the session gets nothing new of some partition
+	Next  uint64 // number of the next delivery; all earlier ones were sent before this response
+	Pause Pause  // set if delivery of new events from one of the session's partitions is paused
 }
 
-// Pause says why a group gets nothing new. On the wire; never renumber.
+// Pause is the reason why a consumer group receives no new events. The values are sent on the wire;
+// never renumber them.
 type Pause uint8
 
-// Reasons.
+// These are the reasons for a pause.
 const (
 	NotPaused  Pause = 0
-	Paused     Pause = 1 // somebody paused the group
-	WindowFull Pause = 2 // too many events are acked above one that is not
-	RetryFull  Pause = 3 // too many events are to be tried again
-	MemoryFull Pause = 4 // the orderer's node remembers too many events of all groups
-	Pauses     Pause = 5 // how many there are
+	Paused     Pause = 1 // a user paused the group
+	WindowFull Pause = 2 // too many events are acked after one that is still unacked
+	RetryFull  Pause = 3 // the group's retry list is full
+	MemoryFull Pause = 4 // the leader's node tracks too many events across all groups
+	Pauses     Pause = 5 // number of values
 )
 
-// String returns the reason's name in metrics.
+// String returns the reason's label value in metrics.
 func (p Pause) String() string {
 	if p >= Pauses {
 		return "unknown"
@@ -138,25 +140,26 @@ func (x *SessionOpened) Decode(b []byte) error {
 	return d.End("SessionOpened")
 }
 
-// DeliveryStatus says how the members of a group get on in a partition, as its orderer knows.
+// DeliveryStatus is the delivery state of a consumer group in one partition, as the range's leader
+// sees it.
 type DeliveryStatus struct {
 	Partition base.Partition
-	Members   uint32 // subscriptions that can get its events
-	InFlight  uint32 // events that members have, and that are not settled
-	Pause     Pause  // why they get nothing new
+	Members   uint32 // subscriptions that can receive the partition's events
+	InFlight  uint32 // events that were delivered to members and are not settled yet
+	Pause     Pause  // why the members receive no new events, if they do not
 }
 
-// Flight says that a member of a group has an event.
+// Flight describes an event that has been delivered to a member of a group and is not settled yet.
 type Flight struct {
 	Group   base.GroupID
-	SinceMS int64 // since then
-	UntilMS int64 // must be acked until then; 0: the member's application has not taken it
+	SinceMS int64 // the time of the delivery
+	UntilMS int64 // the ack deadline; 0 if the member's application has not received the event yet
 }
 
-// DeliveryStatuses answers MethodDeliveryStatuses.
+// DeliveryStatuses is the response to MethodDeliveryStatuses.
 type DeliveryStatuses struct {
-	Partitions []DeliveryStatus // how the group of Status gets on in each partition
-	Flights    []Flight         // the groups whose members have the event of Find
+	Partitions []DeliveryStatus // for EventRead.Status, the group's state in each partition
+	Flights    []Flight         // for EventRead.Find, the event's deliveries that are in flight
 }
 
 // Append implements Body.
@@ -179,19 +182,22 @@ func (x *DeliveryStatuses) Decode(b []byte) error {
 	x.Flights = codec.List(&d, 3, func(d *codec.Reader, f *Flight) {
 		f.Group, f.SinceMS, f.UntilMS = base.GroupID(d.Uvarint()), d.Varint(), d.Varint()
 	})
-	return d.End("HandOuts")
+	return d.End("DeliveryStatuses")
 }
 
-// SessionClose closes a session: its unacked deliveries return to the group.
+// SessionClose closes a session. Its unacked events become available to the group again.
 type SessionClose struct {
 	Session  uint64
-	Returned []Numbers // these never reached the member
-	Left     bool      // the member left in order; only gateways that don't know Taken say so
-	Taken    uint64    // the application has taken all deliveries below this number, and no others; or AllTaken
+	Returned []Numbers // deliveries that never reached the group member
+	Left     bool      // the member left gracefully; set only by older gateways that do not send Taken
+	// Taken is a delivery number: the application has received exactly the deliveries below it. It
+	// may also be AllTaken.
+	Taken uint64
 }
 
-// AllTaken says that the application may have taken all deliveries. It is not encoded, and all that
-// a node below command.TakenLevel understands.
+// AllTaken is the value of SessionClose.Taken when the application may have received all
+// deliveries. It is encoded by omitting the field, and is the only value that nodes below
+// command.TakenLevel understand.
 const AllTaken = math.MaxUint64
 
 // Append implements Body.
@@ -210,26 +216,26 @@ func (x *SessionClose) Decode(b []byte) error {
 	x.Returned, x.Left, x.Taken = decodeNumbers(&d), d.Bool(), AllTaken
 	if d.Len() > 0 {
 		if x.Taken = d.Uvarint(); x.Taken == AllTaken {
-			d.Fail("it tells that all was taken")
+			d.Fail("the optional field Taken must be omitted when its value is AllTaken")
 		}
 	}
 	return d.End("SessionClose")
 }
 
-// SessionEvents hands out events.
+// SessionEvents delivers a batch of events from a range's leader to a gateway.
 type SessionEvents struct {
-	First      uint64 // the first delivery's running number in the session, to see a gap
+	First      uint64 // the first delivery's number within the session, so that the gateway can detect gaps
 	Deliveries []Delivery
 }
 
-// Delivery is one event handed out.
+// Delivery is one delivery of an event to a consumer group.
 type Delivery struct {
 	Partition  base.PartitionID
-	Generation uint64 // of the group; acks and nacks repeat it
-	Attempt    uint32 // 1 the first time; nacks repeat it
-	Failures   uint32 // nacks and missed deadlines before
-	DeadlineMS int64  // time to ack it once the application has taken it
-	Replayed   bool   // the group had settled the event before, and is to handle it again
+	Generation uint64 // the group's generation; acks and nacks echo it
+	Attempt    uint32 // 1 for the first delivery; nacks echo it
+	Failures   uint32 // number of earlier nacks and missed ack deadlines
+	DeadlineMS int64  // time allowed for the ack, counted from when the application receives the event
+	Replayed   bool   // the group had already settled the event, and must process it again
 	Event      timeline.Event
 }
 
@@ -256,9 +262,9 @@ func (x *SessionEvents) Decode(b []byte) error {
 	return d.End("SessionEvents")
 }
 
-// SessionEnd says that the orderer ended a session, and why.
+// SessionEnd notifies a gateway that the leader has ended a session.
 type SessionEnd struct {
-	Fault *fault.Error // nil: as asked
+	Fault *fault.Error // the reason; nil if the gateway requested the end
 }
 
 // Append implements Body.

@@ -5,11 +5,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Reservation asks a range's orderer to let a transaction go first; without spans, it gives back
-// what the transaction had.
+// Reservation asks a range's leader to reserve keys for a transaction, so that it takes priority
+// over other writers. A request without spans releases the transaction's reservation.
 type Reservation struct {
-	First, Request base.RequestID // of the transaction: its first attempt, and the present one
-	Spans          []base.Span    // in order, none overlaps another
+	First, Request base.RequestID // request IDs of the transaction's first and current attempts
+	Spans          []base.Span    // sorted and not overlapping
 }
 
 // Append implements Body.
@@ -22,10 +22,10 @@ func (x *Reservation) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.First, x.Request = d.Request(), d.Request()
 	x.Spans = d.Spans()
-	return d.End("Turn")
+	return d.End("Reservation")
 }
 
-// Coordinates asks a node whether it is alive and still tries to commit an attempt.
+// Coordinates asks a node whether it is still coordinating the commit of a transaction attempt.
 type Coordinates struct{ Attempt base.Attempt }
 
 // Append implements Body.

@@ -1,5 +1,5 @@
-// Package wire defines the messages between nodes and encodes them. It does not know how they
-// travel.
+// Package wire defines the messages that nodes exchange, and their encoding. Package transport
+// sends them.
 package wire
 
 import (
@@ -15,62 +15,68 @@ type Message struct {
 	Reply       *Reply
 }
 
-// Call asks a node to do something, or tells it something (methods without a reply).
+// Call is an RPC request to another node, or a one-way notification if its method has no reply.
 type Call struct {
-	ID     uint64 // chosen by the caller; the reply, or the session, carries it
+	ID     uint64 // chosen by the caller; the reply, or later messages of the session, echo it
 	Method Method
 	Range  base.RangeID // 0 if the method is not about one range
-	Body   []byte       // by method
-	// TimeoutMS is how long, from receipt, the caller goes on waiting; 0: no limit.
+	Body   []byte       // an encoded Body, whose type depends on Method
+	// TimeoutMS is how long the caller will keep waiting, counted from the receipt of the call. 0
+	// means no limit.
 	TimeoutMS uint32
 }
 
-// Reply answers a Call, or is a part of a long answer.
+// Reply is the response to a Call, or one part of a long response.
 type Reply struct {
 	ID    uint64
-	Fault *fault.Error // nil if done; its cause does not travel
-	Body  []byte       // by method
-	// Total is the length of the whole body if this is the part of it from Offset on, which
-	// has no Fault; 0 if it is whole.
+	Fault *fault.Error // nil on success; its Cause is not transmitted
+	Body  []byte       // an encoded Body, whose type depends on the call's Method
+	// Offset and Total are set if the response is sent in parts. Body is then the part that starts
+	// at Offset, Total is the length of the whole body, and Fault is nil. Total is 0 if the
+	// response is complete in this Reply.
 	Offset, Total uint64
 }
 
-// Method is the kind of a Call. On the wire; never renumber.
+// Method is the kind of a Call. The values are sent on the wire; never renumber them.
 type Method uint8
 
-// Methods.
+// These are the methods, each with the types of its request body and its reply.
 const (
 	MethodPropose     Method = 1 // body: command envelope; reply: command result
-	MethodReadIndex   Method = 2 // body: Barrier; reply: ReadIndexReply
-	MethodTimestamps  Method = 3 // body: Stamps; reply: TimestampsReply (the oracle)
+	MethodReadIndex   Method = 2 // body: ReadIndex; reply: ReadIndexReply
+	MethodTimestamps  Method = 3 // body: Timestamps, sent to the oracle; reply: TimestampsReply
 	MethodClockSample Method = 4 // no body; reply: ClockSampleReply
-	// body: ReplicaCreate; reply: empty, once the replica is there, or has installed the record of
-	// its chain
-	MethodReplicaCreate    Method = 5
-	MethodReplicaRemove    Method = 6  // body: ReplicaRemove
-	MethodHeartbeat        Method = 7  // body: Heartbeat; reply: HeartbeatReply
-	MethodSnapshotFile     Method = 8  // body: SnapshotFile; reply: empty
-	MethodRead             Method = 9  // body: ReadRequest at an orderer; reply: ReadReply
-	MethodPlacement        Method = 10 // body: PlacementRequest; reply: PlacementReply (placement)
-	MethodSnapshotRequest  Method = 11 // body: SnapshotRequest; reply: empty, and the snapshot follows
-	MethodChangeMembers    Method = 12 // body: replication.Change; reply: empty, once it is applied
-	MethodSplitKey         Method = 13 // no body; reply: the logical key that halves the range's bytes
-	MethodEventRead        Method = 14 // body: EventRead at an orderer; reply: EventReadReply
-	MethodDeliveryStatuses Method = 15 // body: EventRead with Status or Find, at an orderer; reply: DeliveryStatuses
+	// body: ReplicaCreate; reply: empty, once the replica exists or has installed the configuration
+	// record of its chain
+	MethodReplicaCreate   Method = 5
+	MethodReplicaRemove   Method = 6  // body: ReplicaRemove
+	MethodHeartbeat       Method = 7  // body: Heartbeat; reply: HeartbeatReply
+	MethodSnapshotFile    Method = 8  // body: SnapshotFile; reply: empty
+	MethodRead            Method = 9  // body: ReadRequest, sent to the leader; reply: ReadReply
+	MethodPlacement       Method = 10 // body: PlacementRequest, sent to placement; reply: PlacementReply
+	MethodSnapshotRequest Method = 11 // body: SnapshotRequest; reply: empty, and the snapshot follows
+	MethodChangeMembers   Method = 12 // body: replication.Change; reply: empty, once it is applied
+	MethodSplitKey        Method = 13 // no body; reply: the logical key that splits the range's data in half
+	MethodEventRead       Method = 14 // body: EventRead, sent to the leader; reply: EventReadReply
+	// body: EventRead with Status or Find, sent to the leader; reply: DeliveryStatuses
+	MethodDeliveryStatuses Method = 15
 	MethodSessionOpen      Method = 16 // body: SessionOpen; reply: SessionOpened
 	MethodSessionClose     Method = 18 // body: SessionClose; reply: empty
-	MethodSessionEvents    Method = 19 // body: SessionEvents; orderer → gateway, ID is the session, no reply
-	MethodSessionEnd       Method = 20 // body: SessionEnd; orderer → gateway, ID is the session, no reply
-	MethodFence            Method = 21 // body: Fence; reply: empty if that is durable already
+	MethodSessionEvents    Method = 19 // body: SessionEvents; leader to gateway; ID is the session; no reply
+	MethodSessionEnd       Method = 20 // body: SessionEnd; leader to gateway; ID is the session; no reply
+	MethodFence            Method = 21 // body: Fence; reply: empty if the fence is already durable
 	MethodSeal             Method = 22 // body: replication.Seal; reply: empty, once it is applied
-	MethodEndRanges        Method = 23 // body: EndRanges; reply: RangesEnded at once, so ask again until it has all
-	MethodStats            Method = 24 // no body; reply: Figures
-	MethodGroupHour        Method = 25 // body: GroupHourRequest; reply: GroupHour
-	MethodProblems         Method = 26 // no body; reply: Problems
-	MethodReservation      Method = 30 // body: Turn at an orderer; reply: empty, once the transaction has the turn
-	// body: Coordinates; reply: empty if the node still works on the attempt, else an error
+	// body: EndRanges; reply: RangesEnded, sent immediately, so the caller polls until it lists all
+	// ranges
+	MethodEndRanges   Method = 23
+	MethodStats       Method = 24 // no body; reply: Stats
+	MethodGroupHour   Method = 25 // body: GroupHourRequest; reply: GroupHour
+	MethodProblems    Method = 26 // no body; reply: Problems
+	MethodReservation Method = 30 // body: Reservation, sent to the leader; reply: empty, once it is granted
+	// body: Coordinates; reply: empty if the node is still working on the attempt, otherwise an
+	// error
 	MethodCoordinates Method = 31
-	// body: BackupHold; reply: BackupHeld, once the ranges are still or the hold is over
+	// body: BackupHold; reply: BackupHeld, once the ranges are quiescent or the pause has expired
 	MethodBackupHold Method = 35
 	MethodBackupTake Method = 36 // body: BackupTake; reply: BackupTaken
 	MethodBackupRead Method = 37 // body: BackupRead; reply: BackupRecords

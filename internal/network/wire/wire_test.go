@@ -147,7 +147,8 @@ func TestModifiedFramesAreReportedCorrupt(t *testing.T) {
 	})
 }
 
-// The checksum hides the parser from the test above; here it fits the damage.
+// In the test above, the checksum rejects the input before the parser sees it. Here the checksum
+// matches the corrupt bytes.
 func TestParserSurvivesAnyBytes(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		var body []byte

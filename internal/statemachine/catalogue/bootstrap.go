@@ -6,14 +6,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Bootstrap names the founding nodes of a cluster. Each of them keeps it, and can create the
-// first ranges from it alone.
+// Bootstrap lists the founding nodes of a cluster. Each founding node stores it, and needs nothing
+// else to create the initial ranges.
 type Bootstrap struct {
 	Cluster base.ClusterID        `json:"cluster"`
-	Nodes   []base.NodeDescriptor `json:"nodes"` // by node id, from 1
+	Nodes   []base.NodeDescriptor `json:"nodes"` // sorted by node ID, starting at 1
 }
 
-// Check says whether a cluster can be formed with b; it may come from the network.
+// Check returns an error if a cluster cannot be formed from b, which may have come from the
+// network.
 func (b *Bootstrap) Check() error {
 	valid := !b.Cluster.IsZero() && len(b.Nodes) > 0
 	for i, n := range b.Nodes {
@@ -21,14 +22,15 @@ func (b *Bootstrap) Check() error {
 	}
 	if !valid {
 		return fault.New(fault.Invalid,
-			"what a cluster is to be formed with names no cluster, or its nodes are not numbered from 1").
+			"invalid bootstrap configuration: it must have a cluster ID, and nodes that are numbered from 1 and have "+
+				"peer addresses").
 			WithRemedy("run the same release on all nodes")
 	}
 	return nil
 }
 
-// DefaultReplicas is the number of replicas that a policy without a number aims at: 1
-// below three nodes, 3 from three on (R6).
+// DefaultReplicas returns the replication factor for a policy that specifies none: 1 in a cluster
+// of fewer than three nodes, and otherwise 3 (R6).
 func DefaultReplicas(nodes int) int {
 	if nodes < 3 {
 		return 1
@@ -36,8 +38,8 @@ func DefaultReplicas(nodes int) int {
 	return 3
 }
 
-// Ranges returns the first ranges: the system range, and one for the default keyspace,
-// led by different nodes where there are several.
+// Ranges returns the initial ranges: the system range and one range for the default keyspace. If
+// they have several replicas, their initial leaders are on different nodes.
 func (b *Bootstrap) Ranges() []base.RangeDescriptor {
 	ids := make([]base.NodeID, len(b.Nodes))
 	for i, n := range b.Nodes {
@@ -58,10 +60,10 @@ func (b *Bootstrap) Ranges() []base.RangeDescriptor {
 	return ranges
 }
 
-// Record is a record of any table, as it stands in the system range.
+// Record is an encoded record of any table, as it is stored in the system range.
 type Record struct{ Key, Value []byte }
 
-// Records returns the first records of the catalogue. That of the cluster comes first.
+// Records returns the initial records of the catalogue, beginning with the Cluster record.
 func (b *Bootstrap) Records() []Record {
 	list := []Record{{ClusterKey(), ClusterTable.Encode(&Cluster{ID: b.Cluster})}}
 	for _, k := range []Keyspace{
@@ -80,10 +82,10 @@ func (b *Bootstrap) Records() []Record {
 	return append(list, Record{CountersKey(), CounterTable.Encode(&next)})
 }
 
-// System returns the system range as the cluster was founded with it.
+// System returns the initial descriptor of the system range.
 func (b *Bootstrap) System() base.RangeDescriptor { return b.Ranges()[0] }
 
-// Pick returns n nodes, going round from the first-th.
+// Pick returns n consecutive nodes, starting at index first and wrapping around.
 func Pick(nodes []base.NodeID, first, n int) []base.NodeID {
 	picked := make([]base.NodeID, n)
 	for i := range picked {
@@ -92,7 +94,7 @@ func Pick(nodes []base.NodeID, first, n int) []base.NodeID {
 	return picked
 }
 
-// NewRange returns the descriptor of a new range that raft replicates on the nodes.
+// NewRange returns the descriptor of a new range that is replicated by Raft on the given nodes.
 func NewRange(
 	id base.RangeID, span base.Span, ks base.KeyspaceID, t base.TopicID, nodes []base.NodeID,
 ) base.RangeDescriptor {

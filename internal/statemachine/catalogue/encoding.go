@@ -10,24 +10,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Table encodes the records of one table: the version of its format, then the fields. On
-// disk. To change a record, raise its table's version and read the one before too.
+// Table encodes the records of one table as a format version followed by the fields. The encoding
+// is stored on disk. To change a record, increase its table's format version and keep decoding the
+// previous format.
 type Table[T any] struct {
 	format      byte
 	description string
 	append      func([]byte, *T) []byte
 	read        func(*codec.Reader, *T)
-	// addedBytes is the number of bytes that empty fields at the end take. Records of the format before
-	// lack these fields. 0: there is no such format.
+	// addedBytes is the encoded size, when empty, of the trailing fields that the current format
+	// added. Decode reads a record of the previous format by appending that many zero bytes. 0
+	// means that no previous format is supported.
 	addedBytes int
 }
 
-// The tables.
+// These are the tables of the catalogue.
 var (
 	ClusterTable     = Table[Cluster]{1, "the cluster's record", appendCluster, readCluster, 0}
 	CounterTable     = Table[Counters]{1, "the record of counters", appendCounters, readCounters, 0}
 	KeyspaceTable    = Table[Keyspace]{3, "a keyspace's record", appendKeyspace, readKeyspace, 2}
-	GCThresholdTable = Table[GCThreshold]{1, "a keyspace's horizon", appendGCThreshold, readGCThreshold, 0}
+	GCThresholdTable = Table[GCThreshold]{1, "a keyspace's GC threshold record", appendGCThreshold, readGCThreshold, 0}
 	NodeTable        = Table[Node]{2, "a node's record", AppendNode, ReadNode, 2}
 	RangeTable       = Table[base.RangeDescriptor]{1, "a range's record", codec.AppendRange, (*codec.Reader).Range, 0}
 	TopicTable       = Table[Topic]{3, "a topic's record", AppendTopic, ReadTopic, 0}
@@ -36,7 +38,7 @@ var (
 	DeletionTable    = Table[Deletion]{1, "the record of a deletion", appendDeletion, readDeletion, 0}
 	SettingTable     = Table[Setting]{1, "the record of a setting", appendSetting, readSetting, 0}
 	MoveTable        = Table[Move]{2, "the record of a move", AppendMove, ReadMove, 1}
-	RulesTable       = Table[rbac.Rules]{1, "the record of access", rbac.AppendRules, rbac.ReadRules, 0}
+	RulesTable       = Table[rbac.Rules]{1, "the access control record", rbac.AppendRules, rbac.ReadRules, 0}
 	UserTable        = Table[rbac.User]{1, "a user's record", rbac.AppendUser, rbac.ReadUser, 0}
 	RoleTable        = Table[rbac.Role]{1, "a role's record", rbac.AppendRole, rbac.ReadRole, 0}
 	TokenTable       = Table[rbac.Token]{1, "a token's record", rbac.AppendToken, rbac.ReadToken, 0}
@@ -45,8 +47,8 @@ var (
 // Encode returns the value of a record.
 func (t *Table[T]) Encode(record *T) []byte { return t.append([]byte{t.format}, record) }
 
-// Decode reads the value of a record, whose bytes alias it. Errors are faults of kind Corrupt,
-// or Unimplemented for an unknown format version.
+// Decode decodes the value of a record. Byte slices in the result alias value. The error has the
+// kind Corrupt, or Unimplemented for an unknown format version.
 func (t *Table[T]) Decode(value []byte) (T, error) {
 	var record T
 	if t.addedBytes > 0 && len(value) > 0 && value[0] == t.format-1 {
@@ -62,7 +64,7 @@ func appendCluster(b []byte, c *Cluster) []byte { return append(b, c.ID[:]...) }
 
 func readCluster(r *codec.Reader, c *Cluster) { copy(c.ID[:], r.Take(uint64(len(c.ID)))) }
 
-// AppendNode appends a node, as it stands in its record and in messages.
+// AppendNode appends a node in the encoding that both its record and messages use.
 func AppendNode(b []byte, n *Node) []byte {
 	return binary.AppendUvarint(codec.AppendBytes(codec.AppendNode(b, &n.NodeDescriptor), n.Locality), uint64(n.Level))
 }
@@ -82,22 +84,23 @@ func readCounters(r *codec.Reader, c *Counters) {
 	c.Topic, c.Group = base.TopicID(r.Uvarint()), base.GroupID(r.Uvarint())
 }
 
-// AppendKeyspace appends a keyspace without its history, as it stands in messages.
+// AppendKeyspace appends a keyspace without its history policy, in the encoding that messages use.
 func AppendKeyspace(b []byte, k *Keyspace) []byte {
 	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(k.ID)), k.Name)
 	b = binary.AppendVarint(append(b, byte(k.Protocol)), int64(k.Replicas))
 	return AppendDomains(binary.AppendUvarint(b, k.SplitBytes), &k.Domains)
 }
 
-// ReadKeyspace reads what AppendKeyspace wrote.
+// ReadKeyspace decodes a keyspace that AppendKeyspace encoded.
 func ReadKeyspace(r *codec.Reader, k *Keyspace) {
 	k.ID, k.Name = base.KeyspaceID(r.Uvarint()), r.Text()
 	k.Protocol, k.Replicas, k.SplitBytes = base.Protocol(r.Byte()), int(r.Varint()), r.Uvarint()
 	ReadDomains(r, &k.Domains)
 }
 
-// appendKeyspace appends a keyspace, and its history unless that always was kept forever. So
-// versions that know no other history read all records that they may meet.
+// appendKeyspace appends a keyspace followed by its history policy. It omits the policy if history
+// has always been kept forever. Older versions of Almanac support no other policy, so they can
+// decode every record that they may encounter.
 func appendKeyspace(b []byte, k *Keyspace) []byte {
 	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 {
 		b = binary.AppendVarint(b, int64(k.History))
@@ -119,19 +122,19 @@ func readKeyspace(r *codec.Reader, k *Keyspace) {
 		nonEmpty = k.SinceMS != 0
 	}
 	if !nonEmpty {
-		r.Fail("the keyspace has an empty history")
+		r.Fail("the optional history field of the keyspace must not be 0 when present")
 	}
 }
 
-// AppendDomains appends the part of a policy that says where replicas are.
+// AppendDomains appends the placement constraints of a policy.
 func AppendDomains(b []byte, d *Domains) []byte {
 	return codec.AppendBytes(codec.AppendBytes(b, d.In), d.LeadersIn)
 }
 
-// ReadDomains reads what AppendDomains wrote.
+// ReadDomains decodes the placement constraints that AppendDomains encoded.
 func ReadDomains(r *codec.Reader, d *Domains) { d.In, d.LeadersIn = r.Text(), r.Text() }
 
-// AppendMove appends a move, as it stands in its record and in messages.
+// AppendMove appends a move in the encoding that both its record and messages use.
 func AppendMove(b []byte, m *Move) []byte {
 	return append(codec.AppendNumbers(b, uint64(m.Range), uint64(m.From), uint64(m.To)), m.Position)
 }
@@ -166,7 +169,7 @@ func appendGCThreshold(b []byte, h *GCThreshold) []byte { return binary.AppendUv
 
 func readGCThreshold(r *codec.Reader, h *GCThreshold) { h.At = base.Timestamp(r.Uvarint()) }
 
-// AppendTopic appends a topic, as it stands in its record and in messages.
+// AppendTopic appends a topic in the encoding that both its record and messages use.
 func AppendTopic(b []byte, t *Topic) []byte {
 	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(t.ID)), t.Name)
 	b = binary.AppendUvarint(b, uint64(t.Partitions))
@@ -184,7 +187,7 @@ func ReadTopic(r *codec.Reader, t *Topic) {
 	t.Known = Knowledge(r.Byte())
 }
 
-// AppendGroup appends a group, as it stands in its record and in messages.
+// AppendGroup appends a consumer group in the encoding that both its record and messages use.
 func AppendGroup(b []byte, g *Group) []byte {
 	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(g.ID), uint64(g.Topic)), g.Name)
 	b = timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy)

@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// These bytes are on disk: they must never change while a table's format stays.
+// These bytes are stored on disk. They must not change unless the table's format version does.
 func TestRecordsOnDisk(t *testing.T) {
 	user := keys.UserSpan(base.DefaultKeyspace, []byte("a"), []byte("m"))
 	for name, tt := range map[string]struct {
@@ -110,7 +110,7 @@ func seed[T any](f *testing.F, table *Table[T]) {
 	}
 }
 
-// Records stand in the catalogue, and travel between nodes.
+// Records are decoded from the catalogue and from messages between nodes.
 func FuzzDecode(f *testing.F) {
 	seed(f, &ClusterTable)
 	seed(f, &CounterTable)
@@ -150,7 +150,7 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-// Records of the format before lack the last fields, which are empty then.
+// Records of the previous format lack the last fields, which decode as empty.
 func TestDecodeReadsPreviousFormat(t *testing.T) {
 	node := Node{NodeDescriptor: base.NodeDescriptor{Node: 1, Address: "a:1", Peer: "a:2", Instance: 7}}
 	wantOld(t, &NodeTable, node)

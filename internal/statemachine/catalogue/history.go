@@ -6,23 +6,24 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// History says for how many milliseconds a keyspace keeps versions of keys after newer ones have
-// replaced them. On disk and in the API.
+// History is how long a keyspace retains a version of a key after a newer version has replaced it,
+// in milliseconds. The values are stored on disk and appear in the API.
 type History int64
 
 const (
-	// HistoryForever keeps them until somebody compacts the keyspace. Those of earlier versions of
-	// Almanac have it.
+	// HistoryForever retains old versions until a client compacts the keyspace. Keyspaces that were
+	// created by earlier versions of Almanac have this policy.
 	HistoryForever History = 0
-	// HistoryAuto keeps them for a day, or for less if they take much space.
+	// HistoryAuto retains old versions for a day, or for a shorter time if they take much space.
 	HistoryAuto History = -1
-	// MinHistory is the shortest history, in ms: reads that take long must end within it.
+	// MinHistory is the shortest allowed history, in ms. Long-running reads must finish within it.
 	MinHistory History = 10 * 60 * 1000
-	// maxHistory is the longest, in ms: about 1000 years.
+	// maxHistory is the longest allowed history, in ms: about 1000 years.
 	maxHistory History = 1 << 45
 )
 
-// startMS returns the time from which on a history has all versions, in ms since 1970.
+// startMS returns the time since which the policy guarantees that all versions are retained, in ms
+// since 1970.
 func (h History) startMS(nowMS int64) int64 {
 	switch h {
 	case HistoryForever:
@@ -33,8 +34,9 @@ func (h History) startMS(nowMS int64) int64 {
 	return nowMS - int64(h)
 }
 
-// Alter gives a keyspace another history. A range may yet apply a horizon that the one before
-// allowed, however late: so a longer history is complete only from where that one began.
+// Alter changes the history policy of a keyspace. A range may still apply, after any delay, a GC
+// threshold that the previous policy allowed. A longer history is therefore complete only from the
+// start of the previous one, which Alter records in SinceMS.
 func (k *Keyspace) Alter(h History, nowMS int64) {
 	since := max(k.SinceMS, k.History.startMS(nowMS))
 	if k.History, k.SinceMS = h, since; since <= h.startMS(nowMS) {
@@ -42,12 +44,12 @@ func (k *Keyspace) Alter(h History, nowMS int64) {
 	}
 }
 
-// Check refuses histories that no keyspace can have.
+// Check returns an error if the history policy is out of range.
 func (h History) Check() error {
 	if h == HistoryForever || h == HistoryAuto || h >= MinHistory && h <= maxHistory {
 		return nil
 	}
-	return fault.New(fault.Invalid, "a keyspace can't keep its history for %v",
+	return fault.New(fault.Invalid, "the history duration %v is out of range",
 		time.Duration(min(max(h, -maxHistory), maxHistory))*time.Millisecond).
-		WithRemedy("use 10 minutes or more, auto or forever")
+		WithRemedy("use a duration of at least 10 minutes, or auto, or forever")
 }

@@ -2,8 +2,9 @@ package catalogue
 
 import "testing"
 
-// A keyspace with a longer history than before says from when on it is complete: earlier versions
-// may be on their way out. That is over once the new history no longer reaches back to them.
+// When a keyspace's history is lengthened, the keyspace records since when it is complete, because
+// earlier versions may already be due for garbage collection. The mark is cleared once the new
+// history no longer reaches back that far.
 func TestAlterRecordsStartOfLongerHistory(t *testing.T) {
 	const minute, hour, now = 60 * 1000, 60 * 60 * 1000, 1_800_000_000_000
 	k := Keyspace{History: HistoryAuto}

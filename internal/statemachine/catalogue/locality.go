@@ -16,12 +16,12 @@ const (
 	MaxLabelLength = 64 // bytes
 )
 
-// CheckLocality says whether a node can be there.
+// CheckLocality returns an error if l is not a valid locality for a node.
 func CheckLocality(l base.Locality) error {
 	labels := l.Labels()
 	if len(labels) > MaxLabels {
-		return fault.New(fault.Invalid, "locality %q has %d labels",
-			l, len(labels)).WithRemedy("use at most %d, the outermost first", MaxLabels)
+		return fault.New(fault.Invalid, "locality %q has too many labels (%d)",
+			l, len(labels)).WithRemedy("use at most %d labels, the outermost first", MaxLabels)
 	}
 	seen := make(map[string]bool)
 	for _, label := range labels {
@@ -30,15 +30,15 @@ func CheckLocality(l base.Locality) error {
 		}
 		key, _, _ := strings.Cut(label, "=")
 		if seen[key] {
-			return fault.New(fault.Invalid, "locality %q has two labels %s",
-				l, key).WithRemedy("give each label a key of its own")
+			return fault.New(fault.Invalid, "locality %q has more than one label with the key %s",
+				l, key).WithRemedy("use a different key for each label")
 		}
 		seen[key] = true
 	}
 	return nil
 }
 
-// Check says whether a policy can name the labels.
+// Check returns an error if a placement constraint is not a valid locality label.
 func (d *Domains) Check() error {
 	for _, label := range []string{d.In, d.LeadersIn} {
 		if label == "" {
@@ -51,21 +51,21 @@ func (d *Domains) Check() error {
 	return nil
 }
 
-// CheckLabel says whether a locality can have the label.
+// CheckLabel returns an error if label is not a valid locality label.
 func CheckLabel(label string) error {
 	problem := ""
 	key, value, ok := strings.Cut(label, "=")
 	switch {
 	case len(label) > MaxLabelLength:
-		problem = fmt.Sprintf("has %d bytes", len(label))
+		problem = fmt.Sprintf("is too long (%d bytes)", len(label))
 		label = label[:32] + "..."
 	case !ok || key == "" || value == "":
-		problem = "is not KEY=VALUE"
+		problem = "must have the form KEY=VALUE"
 	case strings.ContainsAny(value, "=,") || strings.Contains(key, ","):
-		problem = "has an equals sign or a comma too many"
+		problem = "must not contain a comma or a second equals sign"
 	case !utf8.ValidString(label) ||
 		strings.ContainsFunc(label, func(r rune) bool { return !unicode.IsGraphic(r) || unicode.IsSpace(r) }):
-		problem = "contains a space, or what can't be printed"
+		problem = "must not contain white space or unprintable characters"
 	default:
 		return nil
 	}

@@ -16,17 +16,17 @@ func TestLocalities(t *testing.T) {
 		}
 	}
 	for bad, want := range map[base.Locality]string{
-		"eu":                  `"eu" is not KEY=VALUE`,
-		"=eu":                 "is not KEY=VALUE",
-		"zone=":               "is not KEY=VALUE",
-		"zone=a,":             "is not KEY=VALUE",
-		"zone=a=b":            "an equals sign",
-		"zone=a b":            "a space",
-		"zone=\x01":           "can't be printed",
-		"zone=\xff":           "can't be printed",
-		"zone=a,zone=b":       "two labels zone",
-		"a=1,b=2,c=3,d=4,e=5": "has 5 labels",
-		base.Locality("a=" + strings.Repeat("x", 63)): "has 65 bytes",
+		"eu":                  `"eu" must have the form KEY=VALUE`,
+		"=eu":                 "must have the form KEY=VALUE",
+		"zone=":               "must have the form KEY=VALUE",
+		"zone=a,":             "must have the form KEY=VALUE",
+		"zone=a=b":            "a second equals sign",
+		"zone=a b":            "white space",
+		"zone=\x01":           "unprintable characters",
+		"zone=\xff":           "unprintable characters",
+		"zone=a,zone=b":       "more than one label with the key zone",
+		"a=1,b=2,c=3,d=4,e=5": "too many labels (5)",
+		base.Locality("a=" + strings.Repeat("x", 63)): "is too long (65 bytes)",
 	} {
 		if err := CheckLocality(bad); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: got %v, want %q", bad, err, want)

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Memory is a copy of the catalogue in memory. Put and Delete repeat there what was written to
-// the system range.
+// Memory is an in-memory copy of the catalogue. Its owner keeps it current by calling Put and
+// Delete for each write to the system range.
 type Memory struct {
 	Counters  Counters
 	Nodes     Rows[Node]
@@ -30,20 +30,20 @@ type Memory struct {
 	Roles     Rows[rbac.Role]
 	Tokens    Rows[rbac.Token]
 
-	Changes uint64 // how often Put and Delete were called
+	Changes uint64 // number of calls of Put and Delete
 
-	// RangeChanged is called after each change of a range's record, which was and is so; nil: there
-	// is none.
+	// RangeChanged, if set, is called after each change of a range's record, with the old and the
+	// new descriptor. was is nil for a new record, and is is nil for a deleted one.
 	RangeChanged func(was, is *base.RangeDescriptor)
 
-	// The records by their ids.
+	// These maps index the records by ID.
 	nodes     map[base.NodeID]*Node
 	ranges    map[base.RangeID]*base.RangeDescriptor
 	topics    map[base.TopicID]*Topic
 	keyspaces map[base.KeyspaceID]*Keyspace
 
-	counters Rows[Counters]   // one
-	rules    Rows[rbac.Rules] // one, or none
+	counters Rows[Counters]   // holds exactly one record
+	rules    Rows[rbac.Rules] // holds at most one record
 }
 
 // NewMemory returns an empty copy.
@@ -80,8 +80,9 @@ func NewMemory() *Memory {
 	return m
 }
 
-// index returns the records of a table by their ids, and a function that keeps them up to date. A
-// record may take the key of another one before that has a new key.
+// index returns a map of a table's records by ID, and a change callback that keeps the map current.
+// A record may be overwritten after its ID has been stored under another key, as in a split, so the
+// callback removes an entry only if it still points to the old record.
 func index[K comparable, T any](id func(*T) K) (map[K]*T, func(was, is *T)) {
 	all := make(map[K]*T)
 	return all, func(was, is *T) {
@@ -94,27 +95,27 @@ func index[K comparable, T any](id func(*T) K) (map[K]*T, func(was, is *T)) {
 	}
 }
 
-// Node returns a node by its id, or nil.
+// Node returns the node with the given ID, or nil.
 func (m *Memory) Node(id base.NodeID) *Node { return m.nodes[id] }
 
-// Range returns a range by its id, or nil.
+// Range returns the range with the given ID, or nil.
 func (m *Memory) Range(id base.RangeID) *base.RangeDescriptor { return m.ranges[id] }
 
-// Topic returns a topic by its id, or nil.
+// Topic returns the topic with the given ID, or nil.
 func (m *Memory) Topic(id base.TopicID) *Topic { return m.topics[id] }
 
-// Keyspace returns a keyspace by its id, or nil.
+// Keyspace returns the keyspace with the given ID, or nil.
 func (m *Memory) Keyspace(id base.KeyspaceID) *Keyspace { return m.keyspaces[id] }
 
-// Deleting says whether a user has ordered a deletion that is not done yet.
+// Deleting reports whether the deletion has been requested and is not complete yet.
 func (m *Memory) Deleting(d Deletion) bool { return m.Deletions.Get(DeletionKey(d)) != nil }
 
-// AccessSnapshot returns the records that say who may do what.
+// AccessSnapshot returns a snapshot of the access control records.
 func (m *Memory) AccessSnapshot() *rbac.Snapshot {
 	return rbac.NewSnapshot(m.Rules, m.Users.All(), m.Roles.All(), m.Tokens.All())
 }
 
-// Over returns the ranges that own a key in a span, in their order.
+// Over returns the ranges that overlap a span, in key order.
 func (m *Memory) Over(s base.Span) []*base.RangeDescriptor {
 	var list []*base.RangeDescriptor
 	for d := range m.Ranges.In(RangesAfter(s.Start)) {
@@ -126,7 +127,8 @@ func (m *Memory) Over(s base.Span) []*base.RangeDescriptor {
 	return list
 }
 
-// Put takes a record that was written, unless it belongs to a table that Memory does not have.
+// Put decodes and stores a record that was written to the system range. It ignores records of
+// tables that Memory does not mirror.
 func (m *Memory) Put(key, value []byte) error {
 	m.Changes++
 	for _, t := range m.tables() {
@@ -137,7 +139,7 @@ func (m *Memory) Put(key, value []byte) error {
 	return nil
 }
 
-// Delete forgets the records in a span that was deleted.
+// Delete removes the records in a span that was deleted from the system range.
 func (m *Memory) Delete(s base.Span) {
 	m.Changes++
 	for _, t := range m.tables() {
@@ -151,14 +153,14 @@ func (m *Memory) tables() [15]rows {
 		&m.rules, &m.Users, &m.Roles, &m.Tokens}
 }
 
-// rows are Rows of any type.
+// rows is the interface of a Rows with any record type.
 type rows interface {
 	owns(key []byte) bool
 	put(key, value []byte) error
 	delete(s base.Span)
 }
 
-// Rows are the records of a table, in the order of their keys. Nobody changes a record that it
+// Rows holds the records of one table in key order. Callers must not modify the records that it
 // returns.
 type Rows[T any] struct {
 	table   *Table[T]
@@ -227,7 +229,8 @@ func (r *Rows[T]) notifyChanged(was, is *T) {
 	}
 }
 
-// Protocol returns the protocol that a range should have. A policy without one leaves it as it is.
+// Protocol returns the replication protocol that the policy of a range requires. If the policy
+// specifies none, it returns the range's current protocol.
 func (m *Memory) Protocol(d *base.RangeDescriptor) base.Protocol {
 	if t := m.Topic(d.Topic); t != nil {
 		return cmp.Or(t.Protocol, d.Protocol)

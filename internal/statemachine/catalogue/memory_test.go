@@ -6,7 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// What was put and deleted in the system range is what the copy in memory has.
+// The in-memory copy reflects the puts and deletes in the system range.
 func TestMemoryMirrorsPutsAndDeletes(t *testing.T) {
 	m := NewMemory()
 	b := Bootstrap{Cluster: base.ClusterID{1}, Nodes: []base.NodeDescriptor{{Node: 1, Peer: "a"}, {Node: 2, Peer: "b"}}}

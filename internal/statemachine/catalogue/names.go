@@ -15,28 +15,29 @@ const (
 	MaxPartitions = 4096
 	MaxNameLength = 255
 	MaxKeyspaces  = 1000
-	MaxCuts       = 1000 // where ranges of a keyspace start, in one request
+	MaxCuts       = 1000 // maximum number of split keys in one request
 
 	MinSplitBytes     = 8 << 20
 	DefaultSplitBytes = 96 << 20
 	MaxSplitBytes     = 1 << 30
 )
 
-// CheckName says whether a keyspace, topic or group may bear the name.
+// CheckName returns an error if name is not valid for a keyspace, topic or group. The first
+// argument is the kind of object, for the error message.
 func CheckName(what, name string) error {
 	problem := ""
 	switch {
 	case name == "":
-		problem = "is empty"
+		problem = "must not be empty"
 	case len(name) > MaxNameLength:
-		problem = fmt.Sprintf("has %d bytes", len(name))
+		problem = fmt.Sprintf("is too long (%d bytes)", len(name))
 		name = name[:32] + "..."
 	case !utf8.ValidString(name):
 		problem = "is not valid UTF-8"
 	case strings.Contains(name, "/"):
-		problem = "contains a slash"
+		problem = "must not contain a slash"
 	case strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }):
-		problem = "contains what can't be printed"
+		problem = "must not contain unprintable characters"
 	default:
 		return nil
 	}
@@ -44,13 +45,13 @@ func CheckName(what, name string) error {
 		WithRemedy("use 1 to %d bytes of printable characters without slashes", MaxNameLength)
 }
 
-// UnknownKeyspace is the error of a keyspace that does not exist.
+// UnknownKeyspace returns the error for a keyspace that does not exist.
 func UnknownKeyspace(name string) *fault.Error {
 	return fault.New(fault.NotFound, "keyspace %q does not exist",
 		name).WithRemedy("create it: almanac keyspace create %s", fault.Word(name))
 }
 
-// UnknownTopic is the error of a topic that does not exist.
+// UnknownTopic returns the error for a topic that does not exist.
 func UnknownTopic(name string) *fault.Error {
 	return fault.New(fault.NotFound, "topic %q does not exist", name).WithRemedy("create it: almanac topic create %s",
 		fault.Word(name))
@@ -59,28 +60,29 @@ func UnknownTopic(name string) *fault.Error {
 const (
 	// MaxDedupWindowMS is the longest dedup window of a topic: 365 days.
 	MaxDedupWindowMS = 365 * 24 * 3600 * 1000
-	// maxHorizonMS is about the time until the last due time.
+	// maxHorizonMS bounds the scheduling delay and the retention time. It is roughly the time until
+	// the latest due time that can be represented.
 	maxHorizonMS = 1 << 45
 )
 
-// CheckLimits refuses limits that no topic can have.
+// CheckLimits returns an error if the limits of a topic are invalid.
 func CheckLimits(p *base.TopicPolicy) error {
 	if p.DedupWindowMS < base.WhilePending || p.DedupWindowMS > MaxDedupWindowMS {
-		return fault.New(fault.Invalid, "a dedup window of %d ms is not between 0 and 365 days", p.DedupWindowMS).
-			WithRemedy("use 0 if an id should be free once its event is due")
+		return fault.New(fault.Invalid, "the dedup window (%d ms) must be between 0 and 365 days", p.DedupWindowMS).
+			WithRemedy("use 0 to allow reuse of a message ID as soon as its event is due")
 	}
 	if p.MaxHorizonMS < 0 || p.MaxHorizonMS > maxHorizonMS {
-		return fault.New(fault.Invalid, "a horizon of %d ms is not between 0 and %d",
+		return fault.New(fault.Invalid, "the horizon (maximum scheduling delay) of %d ms must be between 0 and %d ms",
 			p.MaxHorizonMS, int64(maxHorizonMS)).
 			WithRemedy("use 0 for no limit")
 	}
 	if p.RetentionMS < 0 || p.RetentionMS > maxHorizonMS {
-		return fault.New(fault.Invalid, "a retention of %d ms is not between 0 and %d",
+		return fault.New(fault.Invalid, "the retention of %d ms must be between 0 and %d ms",
 			p.RetentionMS, int64(maxHorizonMS)).
-			WithRemedy("use 0 to keep events for ever")
+			WithRemedy("use 0 to keep events forever")
 	}
 	if p.RetentionHard && p.RetentionMS == 0 && p.RetentionBytes == 0 {
-		return fault.New(fault.Invalid, "retention_hard is set, but events are kept for ever").
+		return fault.New(fault.Invalid, "retention_hard requires a retention limit, but the topic has none").
 			WithRemedy("set retention_ms or retention_bytes too, or unset retention_hard")
 	}
 	return nil

@@ -9,29 +9,29 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// tableOrigin is keyed by topic id, then keyspace id, so the records of keyspaces are adjacent.
+// tableOrigin is keyed by topic ID, then keyspace ID, so the records of keyspaces are adjacent.
 const tableOrigin = "origin/"
 
 // Origin records the restore that filled a keyspace or topic. Gateways write it, and placement does
-// not read it. When placement deletes a keyspace, it leaves a record with only its id and name,
-// because guards may still contain the id.
+// not read it. When placement deletes a keyspace, it leaves a record with only the keyspace's ID
+// and name, because event guards may still contain the ID.
 type Origin struct {
 	Keyspace base.KeyspaceID // 0 for a topic
 	Topic    base.TopicID    // 0 for a keyspace
-	Name     string          // the name that it has once the restore is complete
+	Name     string          // the name of the keyspace or topic once the restore is complete
 	Source   Source
-	Guards   uint64         // hash of the keyspace ids that the restore writes into guards
-	Opened   base.Timestamp // when its ranges opened for clients; 0 while they load
+	Guards   uint64         // hash of the keyspace IDs that the restore writes into event guards
+	Opened   base.Timestamp // when its ranges were opened to clients; 0 while they are loading
 }
 
-// InterimSuffix follows the name of a keyspace or topic until its restore is complete.
+// InterimSuffix is appended to the name of a keyspace or topic until its restore is complete.
 const InterimSuffix = " (being restored)"
 
 // Source identifies the data that a restore loads.
 type Source struct {
 	Backup base.Timestamp // the backup timestamp
 	Until  base.Timestamp // later versions are not restored
-	ID     uint64         // of the keyspace or topic in the backup
+	ID     uint64         // ID of the keyspace or topic in the backup
 }
 
 // OriginTable encodes Origin records.
@@ -49,7 +49,7 @@ func readOrigin(r *codec.Reader, o *Origin) {
 	o.Guards, o.Opened = r.Uvarint(), base.Timestamp(r.Uvarint())
 }
 
-// OriginKey returns the key of the Origin of a keyspace or topic. The other id is 0.
+// OriginKey returns the key of the Origin of a keyspace or topic. The other ID must be 0.
 func OriginKey(ks base.KeyspaceID, t base.TopicID) []byte {
 	return orderedID(tableOrigin, uint64(t), uint64(ks))
 }
@@ -60,24 +60,26 @@ func KeyspaceOriginsSpan() base.Span {
 	return base.Span{Start: start, End: base.PrefixEnd(start)}
 }
 
-// nameRefBit marks name references. Real keyspace ids are range ids, which never get this large.
+// nameRefBit marks name references. Real keyspace IDs are range IDs, which never get this large.
 const nameRefBit = 1 << 62
 
-// NameRef returns an id that refers to whichever keyspace has the given name. A restore writes it
-// into guards whose keyspace does not exist in the cluster yet. It is stored; never change it.
+// NameRef returns an ID that refers to whichever keyspace has the given name. A restore writes it
+// into event guards whose keyspace does not exist in the cluster yet. The result is stored on disk,
+// so this function must never change.
 func NameRef(name string) base.KeyspaceID {
 	sum := sha256.Sum256([]byte(name))
 	return base.KeyspaceID(nameRefBit | binary.BigEndian.Uint64(sum[:])>>2)
 }
 
-// IsNameRef reports whether NameRef returned the id.
+// IsNameRef reports whether id is a result of NameRef.
 func IsNameRef(id base.KeyspaceID) bool { return id&nameRefBit != 0 }
 
-// Successors maps the ids of deleted keyspaces to the existing keyspaces that were restored, or are
-// being restored, under their names. origins are in the order of their ids.
+// Successors maps the IDs of deleted keyspaces to the existing keyspaces that were restored, or are
+// being restored, under their names. origins must be sorted by ID.
 //
-// If the last deleted keyspace of a name was an unfinished restore, its guards keep waiting. Their
-// successor is then any keyspace of that name or, while there is none, the reference to the name.
+// If the last deleted keyspace of a name was an unfinished restore, the event guards that refer to
+// it keep waiting. Its successor is then any keyspace of that name or, while there is none, the
+// NameRef of the name.
 func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.KeyspaceID {
 	names := make(map[base.KeyspaceID]string, len(existing))
 	for i := range existing {

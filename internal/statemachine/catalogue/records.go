@@ -1,6 +1,6 @@
-// Package catalogue defines the records of the system range: the cluster, its nodes, keyspaces,
-// topics, groups and ranges, with their keys and their encoding. Placement changes them, and
-// routers and gateways read them. The package does not know how that happens.
+// Package catalogue defines the cluster's metadata records, which are stored in the system range:
+// the cluster, its nodes, keyspaces, topics, groups and ranges, with their keys and their encoding.
+// Placement writes the records, and routers and gateways read them. The package itself does no I/O.
 package catalogue
 
 import (
@@ -9,44 +9,44 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Records are ordinary keys of the system keyspace: a table's name, a slash,
-// the record's own key. Table says how values are encoded.
+// Records are stored under ordinary keys of the system keyspace. A key consists of the table's
+// name, a slash and the record's own key. Table encodes the values.
 const (
-	tableCluster     = "cluster"   // the one Cluster record
-	tableCounters    = "counters"  // the one Counters record
-	tableNode        = "node/"     // by node id
-	tableKeyspace    = "keyspace/" // by name
-	tableGCThreshold = "horizon/"  // by keyspace id
-	tableTopic       = "topic/"    // by name
-	tableGroup       = "group/"    // by topic id, then name
-	tableRange       = "range/"    // by the span's end, so that a seek finds a key's range
-	tableDropped     = "dropped/"  // by range id, until all its replicas are destroyed
-	tableMove        = "move/"     // by range id, until it is done or cannot be done
-	tableSetting     = "setting/"  // by name
-	tableDrain       = "drain/"    // by node id, until the drain is taken back or the node is removed
-	tableDeletion    = "deletion/" // by keyspace id, then topic id, until the deletion is done
+	tableCluster     = "cluster"   // the only Cluster record
+	tableCounters    = "counters"  // the only Counters record
+	tableNode        = "node/"     // keyed by node ID
+	tableKeyspace    = "keyspace/" // keyed by name
+	tableGCThreshold = "horizon/"  // keyed by keyspace ID
+	tableTopic       = "topic/"    // keyed by name
+	tableGroup       = "group/"    // keyed by topic ID, then name
+	tableRange       = "range/"    // keyed by the span's end, so that a seek finds a key's range
+	tableDropped     = "dropped/"  // keyed by range ID; kept until all its replicas are destroyed
+	tableMove        = "move/"     // keyed by range ID; kept until the move is done or impossible
+	tableSetting     = "setting/"  // keyed by name
+	tableDrain       = "drain/"    // keyed by node ID; kept until the node is undrained or removed
+	tableDeletion    = "deletion/" // keyed by keyspace ID, then topic ID; kept until the deletion is done
 
-	// Who may do what. The prefix stands before all four tables.
+	// The four access control tables share one prefix.
 	prefixAccess = "access/"
-	tableRules   = prefixAccess + "rules"  // the one access.Rules record
-	tableUser    = prefixAccess + "user/"  // by name
-	tableRole    = prefixAccess + "role/"  // by name
-	tableToken   = prefixAccess + "token/" // by name
+	tableRules   = prefixAccess + "rules"  // the only rbac.Rules record
+	tableUser    = prefixAccess + "user/"  // keyed by name
+	tableRole    = prefixAccess + "role/"  // keyed by name
+	tableToken   = prefixAccess + "token/" // keyed by name
 )
 
-// Cluster is the record that says the cluster was formed.
+// Cluster is the record whose presence shows that the cluster has been formed.
 type Cluster struct {
 	ID base.ClusterID
 }
 
-// Node is a member of the cluster.
+// Node is the record of a node of the cluster.
 type Node struct {
 	base.NodeDescriptor
 	Locality base.Locality
-	Level    uint32 // the highest feature level that it supports (K10); 0 until it has reported
+	Level    uint32 // the highest feature level that the node supports (K12); 0 until it has reported
 }
 
-// Counters hand out identifiers; each is the next one free.
+// Counters allocates IDs. Each field holds the next unused ID of its kind.
 type Counters struct {
 	Node  base.NodeID
 	Range base.RangeID
@@ -54,52 +54,54 @@ type Counters struct {
 	Group base.GroupID
 }
 
-// Keyspace is a keyspace's policy. Its id is that of its first range, so it is never used again.
+// Keyspace is the record of a keyspace and its policy. Its ID is the ID of its first range, so it
+// is never reused.
 type Keyspace struct {
 	ID       base.KeyspaceID
 	Name     string
 	Protocol base.Protocol
-	Replicas int // 0: the default target
-	// SplitBytes is the size above which a range splits by itself; 0: never.
+	Replicas int // replication factor; 0 means the default
+	// SplitBytes is the size above which a range splits automatically; 0 means never.
 	SplitBytes uint64
 	Domains
 	History History
-	// SinceMS is from when on the history is complete, in ms since 1970, if it was shorter before;
-	// 0: it always was.
+	// SinceMS is the time since which the history is complete, in ms since 1970. It is set if the
+	// keyspace used to have a shorter history, and is 0 otherwise.
 	SinceMS int64
 }
 
-// Domains is the part of a policy that says where replicas are, by labels of localities. An empty
-// label means anywhere.
+// Domains holds the placement constraints of a policy, as locality labels. An empty label means no
+// constraint.
 type Domains struct {
-	In        string // all replicas are on nodes with this label
-	LeadersIn string // those on nodes with this label lead if they can
+	In        string // all replicas must be on nodes with this label
+	LeadersIn string // replicas on nodes with this label are preferred as leaders
 }
 
-// GCThreshold is the history horizon that every range of a keyspace has reached (K8). Routers write
-// it.
+// GCThreshold is the record of the GC threshold that every range of a keyspace has reached (K8).
+// Routers write it.
 type GCThreshold struct{ At base.Timestamp }
 
-// Topic is a topic's policy.
+// Topic is the record of a topic and its policy.
 type Topic struct {
 	ID         base.TopicID
 	Name       string
 	Partitions uint32
-	Replicas   int // as asked for; 0: the default target
+	Replicas   int // requested replication factor; 0 means the default
 	Protocol   base.Protocol
 	Domains
-	Limits base.TopicPolicy // which its ranges enforce
-	Known  Knowledge        // of its ranges, about the limits
+	Limits base.TopicPolicy // the limits that the topic's ranges enforce
+	Known  Knowledge        // whether all ranges have received the current Limits
 }
 
-// Knowledge says what all ranges of a topic know of its limits. On disk; never renumber.
+// Knowledge tracks whether all ranges of a topic have received its current limits. The values are
+// stored on disk; never renumber them.
 type Knowledge uint8
 
-// Knowledge of limits.
+// These are the states of the propagation of a topic's limits.
 const (
 	LimitsKnown    Knowledge = 0
-	LimitsUnknown  Knowledge = 1 // the topic is new, and some ranges may know no limits
-	LimitsOutdated Knowledge = 2 // some ranges may know earlier ones only
+	LimitsUnknown  Knowledge = 1 // the topic is new, and some ranges may have no limits yet
+	LimitsOutdated Knowledge = 2 // some ranges may still have earlier limits
 )
 
 // Group is a consumer group of a topic.
@@ -108,31 +110,31 @@ type Group struct {
 	Topic   base.TopicID
 	Name    string
 	Start   timeline.Start
-	Policy  timeline.Policy // with a value in each field
-	Ready   bool            // every partition has its cursor and its policy
-	Deleted bool            // partitions are about to forget it, and then this record goes too
+	Policy  timeline.Policy // every field is set; defaults are already filled in
+	Ready   bool            // every partition has the group's cursor and policy
+	Deleted bool            // the group is being removed from the partitions; this record is deleted last
 }
 
-// Drain is a user's order that a node gives away what it has.
+// Drain records a user's request to move replicas or leadership off a node.
 type Drain struct {
 	Node base.NodeID
-	// OnlyLeaders says that the node keeps its replicas, and that others lead their ranges.
+	// OnlyLeaders is set if the node keeps its replicas and only transfers their leadership.
 	OnlyLeaders bool
 }
 
-// Deletion is a user's order that a topic or a keyspace goes. The other id is 0.
+// Deletion records a user's request to delete a topic or a keyspace. The other ID is 0.
 type Deletion struct {
 	Keyspace base.KeyspaceID
 	Topic    base.TopicID
 }
 
-// Move is a user's order that another node has a replica of a range, or leads it.
+// Move records a user's request to move a replica of a range, or its leadership, to another node.
 type Move struct {
 	Range base.RangeID
-	From  base.NodeID // loses its replica; 0: no node does
+	From  base.NodeID // the node that loses its replica; 0 if none does
 	To    base.NodeID
-	// Position is where in its chain the replica on To belongs once it has all data, 1 for the
-	// head. 0: a replica moves, or the leadership.
+	// Position is the position in the chain that the replica on To takes once it has caught up,
+	// where 1 is the head. It is 0 for a plain move of a replica or of the leadership.
 	Position uint8
 }
 
@@ -172,7 +174,7 @@ func KeyspaceKey(name string) []byte { return systemKey(tableKeyspace + name) }
 // KeyspacesSpan returns the span of all keyspace records.
 func KeyspacesSpan() base.Span { return tableSpan(tableKeyspace) }
 
-// GCThresholdKey returns the key of a keyspace's horizon.
+// GCThresholdKey returns the key of a keyspace's GC threshold record.
 func GCThresholdKey(ks base.KeyspaceID) []byte { return orderedID(tableGCThreshold, uint64(ks)) }
 
 // TopicKey returns the key of a topic's record.
@@ -201,8 +203,8 @@ func RangeKey(s base.Span) []byte { return append(systemKey(tableRange), s.End..
 // RangesSpan returns the span of all range records.
 func RangesSpan() base.Span { return tableSpan(tableRange) }
 
-// RangesAfter returns the span of the range records whose span ends after key: the
-// first of them is the one that may hold key.
+// RangesAfter returns the span of the records of all ranges that end after key. The first of them
+// is the only one that can contain key.
 func RangesAfter(key []byte) base.Span {
 	s := tableSpan(tableRange)
 	s.Start = append(append(s.Start, key...), 0)
@@ -212,7 +214,8 @@ func RangesAfter(key []byte) base.Span {
 // Span returns the logical span of a topic's partitions.
 func (t *Topic) Span() base.Span { return keys.PartitionSpan(t.ID, 0, base.Partition(t.Partitions)) }
 
-// Limit changes the limits of a topic, which its ranges have to learn then.
+// Limit sets the limits of a topic. If they change, it increases their version and records that
+// they must be propagated to the ranges.
 func (t *Topic) Limit(p base.TopicPolicy) {
 	if p.Version = t.Limits.Version; p != t.Limits {
 		p.Version++
@@ -223,35 +226,36 @@ func (t *Topic) Limit(p base.TopicPolicy) {
 	}
 }
 
-// Enforced returns the limits as the topic's ranges have them.
+// Enforced returns the limits in the form that the topic's ranges store, with Partitions set.
 func (t *Topic) Enforced() base.TopicPolicy {
 	p := t.Limits
 	p.Partitions = t.Partitions
 	return p
 }
 
-// RangesOf returns the span of the records of the ranges that share a span. It begins and ends
-// where ranges do.
+// RangesOf returns the span of the records of the ranges that make up whole. whole must begin and
+// end at range boundaries.
 func RangesOf(whole base.Span) base.Span {
 	return base.Span{Start: RangesAfter(whole.Start).Start, End: append(RangeKey(whole), 0)}
 }
 
-// DroppedKey returns the key of the record that a range was dropped.
+// DroppedKey returns the key of the record of a dropped range.
 func DroppedKey(r base.RangeID) []byte { return orderedID(tableDropped, uint64(r)) }
 
 // DroppedSpan returns the span of all records of dropped ranges.
 func DroppedSpan() base.Span { return tableSpan(tableDropped) }
 
-// MoveKey returns the key of the record that a range moves.
+// MoveKey returns the key of a range's Move record.
 func MoveKey(r base.RangeID) []byte { return orderedID(tableMove, uint64(r)) }
 
 // SettingKey returns the key of the record of a setting.
 func SettingKey(name string) []byte { return systemKey(tableSetting + name) }
 
-// AccessSpan returns the span of all records that say who may do what.
+// AccessSpan returns the span of all access control records.
 func AccessSpan() base.Span { return tableSpan(prefixAccess) }
 
-// RulesKey returns the key of the record that says whether rights are looked at.
+// RulesKey returns the key of the rbac.Rules record, which specifies whether access control is
+// enabled.
 func RulesKey() []byte { return systemKey(tableRules) }
 
 // UserKey returns the key of a user's record.
@@ -263,10 +267,10 @@ func RoleKey(name string) []byte { return systemKey(tableRole + name) }
 // TokenKey returns the key of a token's record.
 func TokenKey(name string) []byte { return systemKey(tableToken + name) }
 
-// DrainKey returns the key of the record that a node is drained.
+// DrainKey returns the key of a node's Drain record.
 func DrainKey(n base.NodeID) []byte { return orderedID(tableDrain, uint64(n)) }
 
-// DeletionKey returns the key of the record that a topic or a keyspace is being deleted.
+// DeletionKey returns the key of the Deletion record of a topic or keyspace.
 func DeletionKey(d Deletion) []byte {
 	return orderedID(tableDeletion, uint64(d.Keyspace), uint64(d.Topic))
 }

@@ -7,9 +7,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// These functions append records and read them. Package catalogue adds their format versions.
+// These functions encode and decode the access control records. Package catalogue adds the format
+// versions.
 
-// AppendRules appends a Rules.
+// AppendRules appends the encoding of a Rules record.
 func AppendRules(b []byte, r *Rules) []byte {
 	return codec.AppendList(binary.AppendUvarint(codec.AppendBool(b, r.On), r.Changes), r.Secrets,
 		func(b []byte, s *Secret) []byte {
@@ -17,7 +18,7 @@ func AppendRules(b []byte, r *Rules) []byte {
 		})
 }
 
-// ReadRules reads what AppendRules wrote.
+// ReadRules decodes a record that AppendRules encoded.
 func ReadRules(d *codec.Reader, r *Rules) {
 	r.On, r.Changes = d.Bool(), d.Uvarint()
 	r.Secrets = codec.List(d, 33, func(d *codec.Reader, s *Secret) {
@@ -26,7 +27,7 @@ func ReadRules(d *codec.Reader, r *Rules) {
 	})
 }
 
-// AppendUser appends a User.
+// AppendUser appends the encoding of a User record.
 func AppendUser(b []byte, u *User) []byte {
 	b = appendGrants(codec.AppendBytes(b, u.Name), u.Grants)
 	b = codec.AppendList(b, u.Roles, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
@@ -37,7 +38,7 @@ func AppendUser(b []byte, u *User) []byte {
 	return b
 }
 
-// ReadUser reads what AppendUser wrote.
+// ReadUser decodes a record that AppendUser encoded.
 func ReadUser(d *codec.Reader, u *User) {
 	u.Name, u.Grants = d.Text(), readGrants(d)
 	u.Roles, u.Since = codec.List(d, 1, func(d *codec.Reader, name *string) { *name = d.Text() }), d.Uvarint()
@@ -45,25 +46,25 @@ func ReadUser(d *codec.Reader, u *User) {
 		return
 	}
 	if u.SinceMS, u.Deleted = d.Varint(), d.Bool(); u.SinceMS == 0 {
-		d.Fail("it ends with something that does not hold")
+		d.Fail("the optional revocation time must not be 0 when present")
 	}
 }
 
-// AppendRole appends a Role.
+// AppendRole appends the encoding of a Role record.
 func AppendRole(b []byte, r *Role) []byte {
 	return appendGrants(codec.AppendBytes(b, r.Name), r.Grants)
 }
 
-// ReadRole reads what AppendRole wrote.
+// ReadRole decodes a record that AppendRole encoded.
 func ReadRole(d *codec.Reader, r *Role) { r.Name, r.Grants = d.Text(), readGrants(d) }
 
-// AppendToken appends a Token.
+// AppendToken appends the encoding of a Token record.
 func AppendToken(b []byte, t *Token) []byte {
 	b = append(codec.AppendBytes(codec.AppendBytes(b, t.Name), t.User), t.Hash[:]...)
 	return appendGrants(binary.AppendVarint(binary.AppendUvarint(b, t.Made), t.EndMS), t.Grants)
 }
 
-// ReadToken reads what AppendToken wrote.
+// ReadToken decodes a record that AppendToken encoded.
 func ReadToken(d *codec.Reader, t *Token) {
 	t.Name, t.User = d.Text(), d.Text()
 	copy(t.Hash[:], d.Take(uint64(len(t.Hash))))
@@ -79,13 +80,13 @@ func appendGrants(b []byte, list []Grant) []byte {
 func readGrants(d *codec.Reader) []Grant {
 	list := codec.List(d, 3, func(d *codec.Reader, g *Grant) {
 		if g.Action = Action(d.Byte()); g.Action == 0 || g.Action >= See {
-			d.Fail("%d is no action", g.Action)
-			g.Action = Read // which has a name
+			d.Fail("a grant has the unknown action %d", g.Action)
+			g.Action = Read // any valid action, so that String does not panic
 		}
 		g.Keyspace, g.Span = d.Text(), d.Span()
 	})
 	if !slices.IsSortedFunc(list, compare) {
-		d.Fail("grants are not in order")
+		d.Fail("the grants are not sorted")
 	}
 	return list
 }

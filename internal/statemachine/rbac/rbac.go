@@ -1,6 +1,6 @@
-// Package rbac decides who may do what. It has the grants of users, roles and tokens, and their
-// records. It does not know how a caller proves who he is, nor which grants a call needs: the
-// gateways do.
+// Package rbac implements role-based access control. It defines the records of users, roles and
+// tokens, and evaluates their grants. The gateways authenticate callers and determine which grants
+// a call needs.
 package rbac
 
 import (
@@ -13,21 +13,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// Action is what a grant allows. On disk; never renumber.
+// Action is the operation that a grant allows. The values are stored on disk; never renumber them.
 type Action uint8
 
 // These are the actions.
 const (
-	Read      Action = iota + 1 // keys
-	Write                       // keys
-	Publish                     // to topics, which includes looking after what was published
-	Subscribe                   // to topics, which includes looking at their events
-	Manage                      // a keyspace or topics: make, change and delete them
-	View                        // the state of the cluster
-	Admin                       // the cluster, and who may do what
+	Read      Action = iota + 1 // read keys
+	Write                       // write keys
+	Publish                     // publish to topics, and manage the published events
+	Subscribe                   // subscribe to topics, and inspect their events
+	Manage                      // create, alter and delete a keyspace or topics
+	View                        // view the state of the cluster
+	Admin                       // administer the cluster, including users and permissions
 
-	// See is to know of a topic or keyspace. Nobody is granted it alone: all other actions on it
-	// include it, and View includes it for all.
+	// See allows a user to know that a topic or keyspace exists. It cannot be granted on its own.
+	// Every other action on a topic or keyspace implies it, and View implies it for all of them.
 	See
 )
 
@@ -45,16 +45,17 @@ var actions = [...]string{
 // String returns the name of the action.
 func (a Action) String() string { return actions[a] }
 
-// onCluster says whether the action is on the cluster as a whole.
+// onCluster reports whether the action applies to the cluster as a whole.
 func (a Action) onCluster() bool { return a == View || a == Admin }
 
-// onKeys says whether the action is on keys.
+// onKeys reports whether the action applies to keys.
 func (a Action) onKeys() bool { return a == Read || a == Write }
 
-// Grant is an action on something. Users have grants, and calls need some.
+// Grant is an action on a resource: keys, topics or the cluster. It describes both a permission
+// that a user has and a permission that a call needs.
 type Grant struct {
 	Action   Action
-	Keyspace string    // of the keys; "" if the grant is on topics or on the cluster
+	Keyspace string    // the keyspace of the keys; "" if the grant is on topics or on the cluster
 	Span     base.Span // the keys, or the names of topics
 }
 
@@ -70,17 +71,19 @@ func OnKeyspace(a Action, name string) Grant { return Grant{Action: a, Keyspace:
 // OnCluster returns a grant on the cluster, or on all topics.
 func OnCluster(a Action) Grant { return Grant{Action: a} }
 
-// Permissions are what several grants allow together. Nobody changes them.
+// Permissions is the union of several grants. It is immutable.
 type Permissions struct {
 	all   bool
 	views bool
-	spans [See + 1]map[string][]base.Span // by action and keyspace, in order; no two of a keyspace touch each other
+	// spans is indexed by action and keyspace. Each list is sorted, and its spans neither overlap
+	// nor are adjacent.
+	spans [See + 1]map[string][]base.Span
 }
 
-// AllPermissions is what root may do.
+// AllPermissions returns the permissions of root, which allow everything.
 func AllPermissions() *Permissions { return &Permissions{all: true} }
 
-// NewPermissions adds grants up.
+// NewPermissions returns the union of the grants.
 func NewPermissions(grants ...Grant) *Permissions {
 	r := &Permissions{}
 	for _, g := range grants {
@@ -109,10 +112,10 @@ func (r *Permissions) add(a Action, keyspace string, s base.Span) {
 	r.spans[a][keyspace] = append(r.spans[a][keyspace], s)
 }
 
-// empty reports whether the rights allow nothing. Every grant implies either View or See.
+// empty reports whether the permissions allow nothing. Every grant implies either View or See.
 func (r *Permissions) empty() bool { return !r.all && !r.views && len(r.spans[See]) == 0 }
 
-// Allow says whether the rights cover all that a call needs.
+// Allow reports whether the permissions cover the whole of the needed grant.
 func (r *Permissions) Allow(need Grant) bool {
 	if r.all || r.views && (need.Action == View || need.Action == See) {
 		return true
@@ -130,9 +133,9 @@ func (r *Permissions) Allow(need Grant) bool {
 	return i >= 0 && spans[i].Contains(need.Span)
 }
 
-// Part returns what lies between the first and the last key of a need on which the rights allow it;
-// ok is false if there is none. Its bounds are those of grants, or keys on which the rights allow
-// it too.
+// Part narrows the span of need so that it reaches from the first to the last key on which the
+// action is permitted. Keys in between may still be forbidden. ok is false if no key is permitted.
+// Each bound of the result is either the bound of a grant or a key that is itself permitted.
 func (r *Permissions) Part(need Grant) (part base.Span, ok bool) {
 	part = need.Span
 	if r.all {
@@ -155,7 +158,7 @@ func (r *Permissions) Part(need Grant) (part base.Span, ok bool) {
 	return part, true
 }
 
-// Grants returns the grants that the rights consist of.
+// Grants returns the permissions as a sorted list of grants.
 func (r *Permissions) Grants() (list []Grant) {
 	for action, of := range r.spans[:See] {
 		for keyspace, spans := range of {

@@ -92,24 +92,24 @@ func TestParse(t *testing.T) {
 
 func TestParseRejectsInvalidGrants(t *testing.T) {
 	for text, why := range map[string]string{
-		"write:shop/[m,a)": "not above its start",
-		"write:shop/[a,a)": "not above its start",
-		"write:shop/[a,m":  "not closed",
-		"write:shop":       "names a keyspace and no keys",
+		"write:shop/[m,a)": "must sort after its start",
+		"write:shop/[a,a)": "must sort after its start",
+		"write:shop/[a,m":  "must have the form [START,END)",
+		"write:shop":       "names a keyspace but no keys",
 		"write:/a":         "names no keyspace",
-		"write:shop/":      "names none",
-		"write:shop/a*b":   "contains one of",
-		"write:shop/%zz":   "badly encoded",
-		"publish:mail/a":   "have no slash",
-		"manage:shop/a":    "managed as a whole",
-		"admin:shop":       "on the whole cluster",
-		"drop:shop/*":      "begins with no action",
+		"write:shop/":      "must name a key",
+		"write:shop/a*b":   "reserved characters",
+		"write:shop/%zz":   "invalid percent-encoding",
+		"publish:mail/a":   "must not contain a slash",
+		"manage:shop/a":    "only to a whole keyspace",
+		"admin:shop":       "applies to the whole cluster",
+		"drop:shop/*":      "must begin with an action",
 		"":                 "is empty",
 		"manage:/*":        "names no keyspace",
-		"read:*/*":         "no wildcards",
-		"see:shop/*":       "begins with no action",
-		":a":               "begins with no action",
-		"subscribe:":       "not on what",
+		"read:*/*":         "must not contain a wildcard",
+		"see:shop/*":       "must begin with an action",
+		":a":               "must begin with an action",
+		"subscribe:":       "must name keys or topics",
 	} {
 		_, err := Parse(text)
 		if fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), why) || fault.As(err).Remedy == "" {
@@ -118,7 +118,7 @@ func TestParseRejectsInvalidGrants(t *testing.T) {
 	}
 }
 
-// What is taken is written in one way.
+// Every grant that Parse accepts has one canonical text.
 func FuzzParse(f *testing.F) {
 	f.Add("read:shop/orders/*")
 	f.Add("write:shop/[a%2C,m)")

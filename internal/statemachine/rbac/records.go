@@ -12,123 +12,130 @@ import (
 
 // Limits on users, roles and tokens.
 const (
-	MaxUsers     = 10_000 // and as many roles, and as many tokens
-	MaxGrants    = 1000   // of a user, role or token
-	MaxRoles     = 64     // of a user
+	MaxUsers     = 10_000 // also the maximum number of roles, and of tokens
+	MaxGrants    = 1000   // per user, role or token
+	MaxRoles     = 64     // per user
 	MaxNameBytes = 255
 )
 
 const (
-	// Root is the user who may do everything.
+	// Root is the superuser, who has all permissions.
 	Root = "root"
-	// Anonymous is the user of callers who prove nothing. He may do nothing unless he has a record.
+	// Anonymous is the user of callers without credentials. It has no permissions unless a user
+	// record with this name grants some.
 	Anonymous = "anonymous"
-	// nodeName is the name by which nodes prove themselves to each other.
+	// nodeName is the name with which nodes authenticate to each other.
 	nodeName = "node"
 )
 
-// Rules is the record that says whether rights are looked at, and how often users, roles, tokens
-// and this record have changed.
+// Rules is the record that holds the global state of access control. On specifies whether access
+// control is enabled. Changes counts the changes to users, roles, tokens and this record, and
+// serves as the version of all of them.
 type Rules struct {
 	On      bool
 	Changes uint64
 	Secrets []Secret // the newest first; at most MaxSecrets
 }
 
-// Secret signs what proves that somebody has logged in.
+// Secret is a key for signing login tokens.
 type Secret struct {
-	MadeMS int64 // since 1970
+	MadeMS int64 // creation time, in ms since 1970
 	Key    [32]byte
 }
 
-// MaxSecrets is how many secrets count. A new one takes the place of the oldest, so what that has
-// signed must have ended by then.
+// MaxSecrets is the number of secrets that are valid at the same time. A new secret replaces the
+// oldest one, so all tokens that the oldest one signed must have expired by then.
 const MaxSecrets = 2
 
-// User is somebody who may do something.
+// User is the record of a user and its permissions.
 type User struct {
 	Name   string
 	Grants []Grant
 	Roles  []string
-	Since  uint64 // the change from which on proofs count that were made for him
-	// Password is a hash by bcrypt; none: he has no password.
+	Since  uint64 // the user's tokens are valid only if they were created at this Rules.Changes or later
+	// Password is a bcrypt hash. It is empty if the user has no password.
 	Password []byte
-	// SinceMS is when his certificates were revoked, in ms since 1970. Those that were made later
-	// count. 0: all do.
+	// SinceMS is the time at which the user's certificates were revoked, in ms since 1970. Only
+	// certificates that were issued later are valid. 0 means that none were revoked.
 	SinceMS int64
-	// Deleted says that the record is there for SinceMS alone, in case there will be another user
-	// of that name.
+	// Deleted marks a tombstone. It preserves SinceMS in case a user with the same name is created
+	// later.
 	Deleted bool
 }
 
-// Role is a list of grants with a name.
+// Role is a named list of grants.
 type Role struct {
 	Name   string
 	Grants []Grant
 }
 
-// Token proves that its bearer is a user.
+// Token is the record of a bearer token that authenticates a user.
 type Token struct {
 	Name   string
 	User   string
-	Hash   [32]byte // SHA-256 of what the bearer shows
-	Made   uint64   // the change that made it
-	EndMS  int64    // when it ends, in ms since 1970; 0: never
-	Grants []Grant  // the bearer may do no more than these; none: all that the user may
+	Hash   [32]byte // SHA-256 of the secret token string
+	Made   uint64   // the value of Rules.Changes when the token was created
+	EndMS  int64    // expiry time in ms since 1970; 0 means never
+	Grants []Grant  // restricts the token to these grants; if empty, it has all of the user's permissions
 }
 
-// Check refuses users that no cluster can have.
+// Check returns an error if the user record is invalid.
 func (u *User) Check() error {
 	if u.Name == nodeName {
-		return fault.New(fault.Invalid, "no user can be called %q: nodes prove themselves to each other by that name",
+		return fault.New(fault.Invalid,
+			"the user name %q is reserved, because nodes authenticate to each other with it",
 			u.Name).
 			WithRemedy("use another name")
 	}
 	if len(u.Roles) > MaxRoles {
-		return fault.New(fault.TooLarge, "a user can't have %d roles",
-			len(u.Roles)).WithRemedy("use at most %d", MaxRoles)
+		return fault.New(fault.TooLarge, "the user has too many roles (%d)",
+			len(u.Roles)).WithRemedy("assign at most %d roles", MaxRoles)
 	}
-	if u.Name == Root && len(u.Grants) > 0 { // etcd's clients do give him roles
-		return fault.New(fault.Invalid, "root may do everything, so he needs no grants").
-			WithRemedy("leave them out, or use another user")
+	if u.Name == Root && len(u.Grants) > 0 { // roles are allowed, because etcd's clients assign roles to root
+		return fault.New(fault.Invalid, "root must not have grants, because it already has all permissions").
+			WithRemedy("omit the grants, or give them to another user")
 	}
 	return checkGrants(u.Grants)
 }
 
-// Check refuses roles that no cluster can have.
+// Check returns an error if the role record is invalid.
 func (r *Role) Check() error { return checkGrants(r.Grants) }
 
-// Check refuses tokens that no cluster can have.
+// Check returns an error if the token record is invalid.
 func (t *Token) Check() error {
 	if t.User == Anonymous {
-		return fault.New(fault.Invalid, "nobody can prove to be %s",
-			Anonymous).WithRemedy("make the token for another user")
+		return fault.New(fault.Invalid,
+			"cannot create a token for the user %s, which represents callers without credentials",
+			Anonymous).WithRemedy("create the token for another user")
 	}
 	return checkGrants(t.Grants)
 }
 
 func checkGrants(list []Grant) error {
 	if len(list) > MaxGrants {
-		return fault.New(fault.TooLarge, "%d grants are too many",
-			len(list)).WithRemedy("use at most %d, with prefixes or spans, or several roles", MaxGrants)
+		return fault.New(fault.TooLarge, "too many grants (%d)",
+			len(list)).
+			WithRemedy("use at most %d grants: combine them into prefixes or spans, or divide them among several roles",
+				MaxGrants)
 	}
 	return nil
 }
 
-// Snapshot has all records, as they were at one time. Nobody changes it.
+// Snapshot holds all access control records as of one point in time. It is immutable.
 type Snapshot struct {
 	Rules  Rules
 	Users  map[string]*User
 	Roles  map[string]*Role
 	Tokens map[string]*Token
-	Former map[string]*User // who was deleted; at most MaxUsers
+	Former map[string]*User // tombstones of deleted users; at most MaxUsers
 	byHash map[[32]byte]*Token
 
-	// AsOfMS is the time at which somebody read the records to change them, in ms since 1970.
+	// AsOfMS is the time at which the records were read in preparation for a change, in ms since
+	// 1970.
 	AsOfMS int64
 }
 
-// NewSnapshot returns a book of the records.
+// NewSnapshot returns a Snapshot that indexes the given records.
 func NewSnapshot(rules Rules, users []*User, roles []*Role, tokens []*Token) *Snapshot {
 	b := &Snapshot{
 		Rules:  rules,
@@ -189,8 +196,8 @@ func (b *Snapshot) RootOnly() *Snapshot {
 	return NewSnapshot(b.Rules, []*User{&root}, nil, tokens)
 }
 
-// Permissions returns what a user may do. A user without a record may do nothing, but root
-// everything.
+// Permissions returns the permissions of a user, including those of its roles. Root has all
+// permissions, and any other user without a record has none.
 func (b *Snapshot) Permissions(user string) *Permissions {
 	if user == Root {
 		return AllPermissions()
@@ -208,72 +215,77 @@ func (b *Snapshot) Permissions(user string) *Permissions {
 	return NewPermissions(grants...)
 }
 
-// Explain says whether a user may do something, and why.
+// Explain reports whether a user has the needed grant, and returns the reason as a phrase for
+// display.
 func (b *Snapshot) Explain(user string, need Grant) (allowed bool, reason string) {
 	u := b.Users[user]
 	switch {
 	case user == Root:
-		return true, "root may do everything"
+		return true, "root has all permissions"
 	case u == nil:
 		return false, fmt.Sprintf("there is no user %q", user)
 	case !b.Permissions(user).Allow(need):
-		return false, "no grant of his, or of his roles, covers it all"
+		return false, "the grants of the user and its roles do not fully cover it"
 	}
 	covers := func(g Grant) bool { return NewPermissions(g).Allow(need) }
 	if i := slices.IndexFunc(u.Grants, covers); i >= 0 {
-		return true, fmt.Sprintf("he has the grant %v", u.Grants[i])
+		return true, fmt.Sprintf("the user has the grant %v", u.Grants[i])
 	}
 	for _, name := range u.Roles {
 		if r := b.Roles[name]; r != nil {
 			if i := slices.IndexFunc(r.Grants, covers); i >= 0 {
-				return true, fmt.Sprintf("his role %s has the grant %v", name, r.Grants[i])
+				return true, fmt.Sprintf("the user's role %s has the grant %v", name, r.Grants[i])
 			}
 		}
 	}
-	return true, "several of his grants cover it together"
+	return true, "several of the user's grants cover it together"
 }
 
-// Bearer returns whom a token proves, by its hash. The reason why it proves nobody is for the log:
-// callers hear no more than that.
+// Bearer returns the record of the token with the given hash, or an error if the token is unknown
+// or revoked. The detailed reason is meant for the log: a client learns only that its token was not
+// accepted.
 func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	t := b.byHash[hash]
 	if t == nil {
 		return nil, fault.New(fault.Unauthenticated, "the token is unknown")
 	}
 	if u, ok := b.User(t.User); !ok || t.Made < u.Since && !plant.On(plant.TokenOutlivesUser) {
-		return nil, fault.New(fault.Unauthenticated, "the token's user was deleted, or all his tokens were revoked")
+		return nil, fault.New(fault.Unauthenticated,
+			"the token's user was deleted, or all of that user's tokens were revoked")
 	}
 	return t, nil
 }
 
-// Certified returns an error if a certificate that was made for a user at a time, in ms since 1970,
-// was revoked.
+// Certified returns an error if the user's certificate that was issued at madeMS, in ms since 1970,
+// has been revoked.
 func (b *Snapshot) Certified(user string, madeMS int64) error {
 	u := cmp.Or(b.Users[user], b.Former[user])
 	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS || plant.On(plant.TokenOutlivesUser) {
 		return nil
 	}
 	return fault.New(fault.Unauthenticated, "the certificate of user %s was revoked",
-		user).WithRemedy("make a new one with `almanac cert user`")
+		user).WithRemedy("issue a new certificate with `almanac cert user`")
 }
 
-// Caller is who makes a call, and what he may do.
+// Caller is the identity behind a call, with its permissions.
 type Caller struct {
 	User        string
-	Credential  string // how he has proved that, for people; empty: he has not
+	Credential  string // describes how the user authenticated, for display; empty if it did not
 	Permissions *Permissions
-	Only        *Permissions // what his token is limited to; nil: it is not
-	EndMS       int64        // when his proof ends, in ms since 1970; 0: never
+	Only        *Permissions // the grants to which the caller's token is restricted; nil if there is no restriction
+	EndMS       int64        // when the credentials expire, in ms since 1970; 0 means never
 }
 
-// May says why the caller lacks one of some grants; nil if he has them all.
+// May returns nil if the caller has all needed grants, and otherwise an error that names the first
+// missing one.
 func (c *Caller) May(needs ...Grant) error {
 	for _, need := range needs {
 		if !c.Permissions.Allow(need) {
 			return Denied(c.User, need)
 		}
 		if c.Only != nil && !c.Only.Allow(need) {
-			return fault.New(fault.PermissionDenied, "user %s may not do this with this token; it needs %v",
+			return fault.New(fault.PermissionDenied,
+				"permission denied: the token of user %s is restricted and lacks the grant %v",
 				c.User, need).
 				WithRemedy("use a token that has that grant, or one that is not limited to grants: almanac token add")
 		}
@@ -281,8 +293,7 @@ func (c *Caller) May(needs ...Grant) error {
 	return nil
 }
 
-// Admitted returns an error if the caller is a stranger: it has no credentials, and the user
-// anonymous has no grants.
+// Admitted returns an error if the caller has no credentials and the user anonymous has no grants.
 func (c *Caller) Admitted() error {
 	if c.User != Anonymous || !c.Permissions.empty() {
 		return nil
@@ -291,7 +302,7 @@ func (c *Caller) Admitted() error {
 		WithRemedy("send a token: --token-file FILE, or the header Authorization: Bearer TOKEN")
 }
 
-// Part is Rights.Part for what the caller may do.
+// Part is like Permissions.Part, but also applies the restrictions of the caller's token.
 func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 	if need.Span, ok = c.Permissions.Part(need); ok && c.Only != nil {
 		return c.Only.Part(need)
@@ -299,7 +310,8 @@ func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 	return need.Span, ok
 }
 
-// Grants returns what the caller may do, unless he is root.
+// Grants returns the caller's effective grants. Root's unrestricted permissions are not represented
+// as grants.
 func (c *Caller) Grants() []Grant {
 	if c.Only == nil {
 		return c.Permissions.Grants()
@@ -307,12 +319,12 @@ func (c *Caller) Grants() []Grant {
 	return slices.DeleteFunc(c.Only.Grants(), func(g Grant) bool { return !c.Permissions.Allow(g) })
 }
 
-// Denied is the error of a call that its caller may not make.
+// Denied returns the error for a call whose user lacks the needed grant.
 func Denied(user string, need Grant) error {
 	if user == Anonymous {
-		return fault.New(fault.Unauthenticated, "the call proves no user, and needs %v", need).
+		return fault.New(fault.Unauthenticated, "the call has no credentials, but requires the grant %v", need).
 			WithRemedy("send a token: --token-file FILE, or the header Authorization: Bearer TOKEN")
 	}
-	return fault.New(fault.PermissionDenied, "user %s may not do this; it needs %v", user, need).
-		WithRemedy("ask somebody who may administer the cluster for that grant, and see almanac whoami")
+	return fault.New(fault.PermissionDenied, "permission denied: user %s lacks the grant %v", user, need).
+		WithRemedy("ask a cluster administrator for that grant; list your own grants with almanac whoami")
 }

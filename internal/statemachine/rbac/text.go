@@ -17,7 +17,7 @@ import (
 // bytes that can't be printed, are percent-encoded as in a URL.
 func (g Grant) String() string {
 	switch {
-	case g.Action == See: // it cannot be granted, and view is the grant that includes it without revealing data
+	case g.Action == See: // See cannot be granted, so name view, which implies it without revealing data
 		return View.String()
 	case g.Action.onCluster():
 		return g.Action.String()
@@ -62,18 +62,20 @@ func escape(b []byte) string {
 
 func unescape(s string) ([]byte, error) {
 	if strings.ContainsAny(s, special[1:]) {
-		return nil, fault.New(fault.Invalid, "%q contains one of %s", s, special[1:]).
-			WithRemedy("percent-encode them, as %%2A for *; a * at the end means all that begins like this")
+		return nil, fault.New(fault.Invalid, "%q must not contain any of the reserved characters %s", s, special[1:]).
+			WithRemedy("percent-encode them, for example %%2A for *; an unencoded * is allowed only at the end, " +
+				"where it matches a prefix")
 	}
 	before, rest, encoded := strings.Cut(s, "%")
 	b := []byte(before)
 	for encoded {
 		if len(rest) < 2 {
-			rest = "??" // no digits
+			rest = "??" // fails in the hex decoder below
 		}
 		c, err := hex.DecodeString(rest[:2])
 		if err != nil {
-			return nil, fault.New(fault.Invalid, "%q is badly encoded", s).WithRemedy("write %%25 for %%")
+			return nil, fault.New(fault.Invalid, "%q contains invalid percent-encoding",
+				s).WithRemedy("write %%25 for a literal %%")
 		}
 		before, rest, encoded = strings.Cut(rest[2:], "%")
 		b = append(append(b, c...), before...)
@@ -94,44 +96,47 @@ func suggest(a Action, keyspace, keys, meaning string) string {
 	return "write " + strings.ReplaceAll(grant, " ", "%20") + " " + meaning
 }
 
-// Parse reads a grant that is written as String writes it.
+// Parse parses a grant in the syntax that Grant.String produces.
 func Parse(text string) (Grant, error) {
 	verb, target, hasTarget := strings.Cut(text, ":")
 	g := Grant{Action: Action(max(0, slices.Index(actions[:], verb)))}
 	reject := func(remedy, reason string) (Grant, error) {
-		return Grant{}, fault.New(fault.Invalid, "%q is no grant: %s", text, reason).WithRemedy("%s", remedy)
+		return Grant{}, fault.New(fault.Invalid, "invalid grant %q: %s", text, reason).WithRemedy("%s", remedy)
 	}
 	switch {
 	case text == "":
 		return reject(exampleGrants, "it is empty")
 	case g.Action == 0 || g.Action >= See:
-		return reject("use read, write, publish, subscribe, manage, view or admin", "it begins with no action")
+		return reject("use read, write, publish, subscribe, manage, view or admin", "it must begin with an action")
 	case g.Action.onCluster():
 		if hasTarget {
-			return reject("write only "+verb, "it is on the whole cluster")
+			return reject("write only "+verb, "this action applies to the whole cluster and takes no resource")
 		}
 		return g, nil
 	case target == "":
-		return reject(exampleGrants, "it says not on what")
+		return reject(exampleGrants, "it must name keys or topics after the action")
 	}
 	keyspace, keys, slash := strings.Cut(target, "/")
 	switch {
 	case g.Action != Manage && !g.Action.onKeys() && slash:
-		return reject("write it like "+verb+":mail or "+verb+":mail-*", "topics have no slash in their names")
+		return reject("write it like "+verb+":mail or "+verb+":mail-*", "a topic name must not contain a slash")
 	case g.Action.onKeys() && !slash && strings.ContainsAny(target, special[1:]):
-		return reject(suggest(g.Action, "default", target, "for the keyspace default; each keyspace needs its own grant"),
+		return reject(suggest(g.Action, "default", target,
+			"for the keyspace default; each keyspace needs its own grant"),
 			"it names no keyspace")
 	case g.Action.onKeys() && !slash:
-		return reject(suggest(g.Action, target, "*", "for all keys of that keyspace"), "it names a keyspace and no keys")
+		return reject(suggest(g.Action, target, "*", "for all keys of that keyspace"),
+			"it names a keyspace but no keys")
 	case g.Action.onKeys() && keyspace == "":
 		return reject(suggest(g.Action, "default", target, "for the keyspace default, if the keys begin with a slash"),
 			"it names no keyspace")
 	case slash && keyspace == "": // the grant would be on topics
 		return reject(suggest(g.Action, "default", "*", "for the keyspace default"), "it names no keyspace")
 	case slash && strings.Contains(keyspace, "*"):
-		return reject("use one grant for each keyspace, like "+verb+":shop/*", "keyspace names take no wildcards")
+		return reject("use one grant for each keyspace, like "+verb+":shop/*",
+			"a keyspace name must not contain a wildcard")
 	case g.Action == Manage && slash && keys != "*":
-		return reject(suggest(Manage, keyspace, "*", "to manage all of it"), "a keyspace is managed as a whole")
+		return reject(suggest(Manage, keyspace, "*", "to manage all of it"), "manage applies only to a whole keyspace")
 	case slash:
 		name, err := unescape(keyspace)
 		if err != nil {
@@ -144,16 +149,17 @@ func Parse(text string) (Grant, error) {
 	return g, err
 }
 
-// span reads one name or key, a prefix with *, or [FIRST,END).
+// span parses a single name or key, a prefix followed by *, or an interval [FIRST,END).
 func span(text string) (base.Span, error) {
 	if inner, ok := strings.CutPrefix(text, "["); ok {
 		first, end, two := strings.Cut(inner, ",")
 		end, closed := strings.CutSuffix(end, ")")
 		if !two || !closed {
-			return base.Span{}, fault.New(fault.Invalid, "the span %q is not closed", text).
-				WithRemedy("write it like [a,m), from a up to but without m; leave the end empty for none")
+			return base.Span{}, fault.New(fault.Invalid, "the span %q must have the form [START,END)", text).
+				WithRemedy(
+					"write it like [a,m), which includes a and excludes m; leave the end empty for no upper bound")
 		}
-		if first == "" && end == "" { // as from two shell variables that are not set
+		if first == "" && end == "" { // probably the result of two unset shell variables
 			return base.Span{}, fault.New(fault.Invalid, "the span %q has neither a start nor an end", text).
 				WithRemedy("write * to grant everything")
 		}
@@ -163,8 +169,8 @@ func span(text string) (base.Span, error) {
 		}
 		until, err := unescape(end)
 		if err == nil && len(until) > 0 && bytes.Compare(until, start) <= 0 {
-			err = fault.New(fault.Invalid, "the end of the span %q is not above its start",
-				text).WithRemedy("swap them")
+			err = fault.New(fault.Invalid, "the end of the span %q must sort after its start",
+				text).WithRemedy("swap the start and the end")
 		}
 		return base.Span{Start: start, End: until}, err
 	}
@@ -176,8 +182,8 @@ func span(text string) (base.Span, error) {
 	case prefix:
 		return base.Span{Start: key, End: base.PrefixEnd(key)}, nil
 	case len(key) == 0:
-		return base.Span{}, fault.New(fault.Invalid, "a grant on keys names none").
-			WithRemedy("name one, or write * for all")
+		return base.Span{}, fault.New(fault.Invalid, "the grant must name a key after the keyspace").
+			WithRemedy("name a key, or write * for all keys")
 	}
 	return base.PointSpan(key), nil
 }
@@ -202,7 +208,7 @@ func ParseAll(texts []string) ([]Grant, error) {
 	return Sorted(grants), nil
 }
 
-// Sorted sorts grants as records have them, each once.
+// Sorted sorts grants in place into the order that records require, and removes duplicates.
 func Sorted(grants []Grant) []Grant {
 	slices.SortFunc(grants, compare)
 	return slices.CompactFunc(grants, func(a, b Grant) bool { return compare(a, b) == 0 })
