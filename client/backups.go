@@ -6,12 +6,12 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Backups gives and takes what a cluster holds, in the messages of the API. "almanac backup" and
-// "almanac restore" store it.
+// Backups exports and imports the data of a cluster. The commands "almanac backup" and "almanac
+// restore" are built on it. Its methods use the protobuf messages of the API.
 type Backups struct{ c *Client }
 
-// Begin finds the moment of a backup, for which all writes wait for some milliseconds. It leaves
-// out the keyspaces and topics with some names.
+// Begin takes a consistent snapshot of the cluster, which pauses all writes for a few milliseconds.
+// The snapshot excludes the keyspaces and topics that are named in without.
 func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.BackupsBeginResponse, error) {
 	response := new(almanacv1.BackupsBeginResponse)
 	if err := b.c.unary(ctx, nonIdempotent, almanacv1.Backups_Begin_FullMethodName,
@@ -21,15 +21,15 @@ func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.Back
 	return response, nil
 }
 
-// Chunk returns records of a range as of the moment. A busy node lets the call wait, so that its
-// other clients go first.
+// Chunk returns the next records of a range from the snapshot. A busy node throttles the call to
+// protect client traffic.
 func (b *Backups) Chunk(
 	ctx context.Context, r *almanacv1.BackupsChunkRequest,
 ) (*almanacv1.BackupsChunkResponse, error) {
 	response := new(almanacv1.BackupsChunkResponse)
 	b.c.followSoon()
-	// The call goes to the node that has the records. Unlike a read it is not sent again while it
-	// waits, or that node would read them twice.
+	// Send the call to the node that has the records. It is not hedged like other reads, because a
+	// second request would make that node read the records twice.
 	a := attempts{c: b.c, kind: unhedged, to: Node(r.GetNodeId()), key: []byte{}}
 	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
 		return nil, err
@@ -37,12 +37,12 @@ func (b *Backups) Chunk(
 	return response, nil
 }
 
-// End says that the moment is no longer needed.
+// End releases the snapshot.
 func (b *Backups) End(ctx context.Context, r *almanacv1.BackupsEndRequest) error {
 	return b.c.unary(ctx, idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
 }
 
-// Load does a step of a restore. Each may be repeated.
+// Load performs one step of a restore. Every step is safe to retry.
 func (b *Backups) Load(ctx context.Context, r *almanacv1.BackupsLoadRequest) (*almanacv1.BackupsLoadResponse, error) {
 	response := new(almanacv1.BackupsLoadResponse)
 	if err := b.c.unary(ctx, rerunnable, almanacv1.Backups_Load_FullMethodName, r, response); err != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// The client asks the node that has the records for a chunk, and only once, although that node
-// takes its time.
+// The client requests a chunk from the node that has the records, and does not hedge the request
+// even if that node is slow.
 func TestBackupChunkIsNotHedged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()

@@ -18,18 +18,19 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// The files in Options.Certs.
+// These are the names of the files in the directory Options.Certs.
 const (
 	caFile   = "ca.crt"
 	certFile = "tls.crt"
 	keyFile  = "tls.key"
 )
 
-// tlsCredentials encrypts connections to a server, and proves who the program is.
+// tlsCredentials encrypts the connections to a server. If there is a client certificate, it also
+// authenticates the client (mutual TLS).
 type tlsCredentials struct{ *server }
 
-// ClientHandshake implements credentials.TransportCredentials. It reads the certificates anew for
-// each connection, so a program goes by new ones without a restart.
+// ClientHandshake implements credentials.TransportCredentials. It reloads the certificates for each
+// connection, so a program picks up rotated certificates without a restart.
 func (p tlsCredentials) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
@@ -39,7 +40,8 @@ func (p tlsCredentials) ClientHandshake(
 		p.lastDial.Store(&dialResult{err, last != nil && errors.Is(last.err, syscall.ECONNRESET)})
 		return nil, nil, err
 	}
-	if last := p.lastDial.Load(); last == nil || remoteAlert(last.err) == nil { // it stands until a node sends something
+	// Keep the TLS alert of an earlier connection until a node sends data: see tlsConn.
+	if last := p.lastDial.Load(); last == nil || remoteAlert(last.err) == nil {
 		p.lastDial.Store(&dialResult{})
 	}
 	info := credentials.TLSInfo{
@@ -54,7 +56,7 @@ func (p tlsCredentials) handshake(ctx context.Context, authority string, raw net
 	if err != nil {
 		return nil, &Error{Reason: ReasonInvalid,
 			Message: "the certificates in " + p.certs + " cannot be used: " + err.Error(),
-			Remedy:  "name a directory with " + caFile + ", " + certFile + " and " + keyFile + " (--certs)",
+			Remedy:  "specify a directory that contains " + caFile + ", " + certFile + " and " + keyFile + " (--certs)",
 			cause:   err}
 	}
 	if c.ServerName, _, err = net.SplitHostPort(authority); err != nil {
@@ -64,9 +66,9 @@ func (p tlsCredentials) handshake(ctx context.Context, authority string, raw net
 	return conn, conn.HandshakeContext(ctx)
 }
 
-// ServerHandshake implements credentials.TransportCredentials. Clients have no use for it.
+// ServerHandshake implements credentials.TransportCredentials. A client never calls it.
 func (p tlsCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("a client accepts no connections")
+	return nil, nil, errors.New("a client cannot accept connections")
 }
 
 // Info implements credentials.TransportCredentials.
@@ -77,16 +79,17 @@ func (p tlsCredentials) Info() credentials.ProtocolInfo {
 // Clone implements credentials.TransportCredentials.
 func (p tlsCredentials) Clone() credentials.TransportCredentials { return p }
 
-// OverrideServerName implements credentials.TransportCredentials. Its authority says what gRPC
-// would set here.
+// OverrideServerName implements credentials.TransportCredentials. It does nothing, because
+// ClientHandshake takes the server name from its authority argument.
 func (p tlsCredentials) OverrideServerName(string) error { return nil }
 
-// tlsConn is a connection with TLS. A node judges the client's certificate after the client's part
-// of the handshake, so a refusal comes in place of the first answer.
+// tlsConn is a TLS connection that records whether the node accepted the client's certificate. In
+// TLS 1.3 the node verifies the certificate after the client has finished its part of the
+// handshake, so a rejection arrives as an alert on the first read.
 type tlsConn struct {
 	*tls.Conn
 	server      *server
-	certChecked bool // only the goroutine that reads uses it
+	certChecked bool // accessed only by the reading goroutine
 }
 
 // Read implements net.Conn.
@@ -99,7 +102,8 @@ func (c *tlsConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// remoteAlert returns why the other end has refused a connection with TLS; nil if it has not.
+// remoteAlert returns the TLS alert with which the peer rejected the connection, or nil if err is
+// not such an alert.
 func remoteAlert(err error) error {
 	if op := (*net.OpError)(nil); errors.As(err, &op) && op.Op == "remote error" {
 		return op.Err
@@ -114,7 +118,7 @@ func tlsConfig(dir string) (*tls.Config, error) {
 	}
 	c := &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: x509.NewCertPool(), NextProtos: []string{"h2"}}
 	if !c.RootCAs.AppendCertsFromPEM(authorities) {
-		return nil, errors.New(caFile + " has no certificate")
+		return nil, errors.New(caFile + " contains no certificate")
 	}
 	cert, certErr := readPEM(dir, certFile)
 	key, keyErr := readPEM(dir, keyFile)
@@ -138,8 +142,8 @@ func readPEM(dir, name string) ([]byte, error) {
 	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN")), err
 }
 
-// explainTLS adds to e why no connection with TLS came about; false if that has nothing to do with
-// certificates.
+// explainTLS rewrites e to explain why the TLS connection failed. It returns false, and leaves e
+// unchanged, if the failure is unrelated to TLS.
 func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	err := d.err
 	var own *Error
@@ -154,24 +158,25 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	case errors.As(err, &own):
 		e.Message, e.Remedy = own.Message, own.Remedy
 	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.afterReset:
-		// one reset may come from a node that dies
+		// A plaintext port resets every handshake. A single reset may be a node that crashed.
 		e.Message = address + " does not encrypt connections"
-		e.Remedy = "leave out the certificates (--certs), or start the node with --certs"
+		e.Remedy = "connect without certificates (--certs), or start the node with --certs"
 	case errors.As(err, &host):
-		e.Message = address + " proves that it is another host: " + host.Error()
-		e.Remedy = "use a host that the node's certificate names, or make one for this host: almanac cert node"
+		e.Message = address + " has a certificate for a different host: " + host.Error()
+		e.Remedy = "use a host name from the node's certificate, or issue a certificate for this host: almanac " +
+			"cert node"
 	case errors.As(err, &foreign):
 		e.Message = address + " has a certificate of another CA than the one in " + filepath.Join(certs, caFile)
 		e.Remedy = "use the certificates of this cluster (--certs)"
 	case errors.As(err, &invalid):
-		e.Message = address + " has a certificate that does not count: " + invalid.Error()
+		e.Message = address + " has an invalid certificate: " + invalid.Error()
 		e.Remedy = "check the clocks, and renew the node's certificate: almanac cert node"
 	case alert != nil && alert.Error() == tls.AlertError(alertNoProtocol).Error():
 		e.explainHTTPPort(address)
 	case alert != nil:
-		e.Message = address + " refuses the certificate in " + certs + ": " + alert.Error()
-		e.Remedy = "use a certificate of a user from the CA of this cluster (--certs): almanac cert user NAME " +
-			"makes them"
+		e.Message = address + " rejected the client certificate in " + certs + ": " + alert.Error()
+		e.Remedy = "use a user certificate from the CA of this cluster (--certs): almanac cert user NAME " +
+			"issues one"
 	default:
 		return false
 	}
@@ -179,5 +184,6 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	return true
 }
 
-// alertNoProtocol is the alert of a port that does not speak what the client speaks.
+// alertNoProtocol is the TLS alert no_application_protocol. A port sends it if it does not support
+// the client's protocol, HTTP/2.
 const alertNoProtocol = 120

@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/certs"
 )
 
-// authority returns the directory of a CA from three years ago, and that of a user.
+// authority returns the directory of a CA that was created three years ago, and the certificate
+// directory of a user.
 func authority(t *testing.T) (ca certs.Dir, user string) {
 	t.Helper()
 	ca = certs.Dir{Path: t.TempDir(), Now: func() time.Time { return time.Now().AddDate(-3, 0, 0) }}
@@ -27,8 +28,8 @@ func authority(t *testing.T) (ca certs.Dir, user string) {
 	return ca, user
 }
 
-// encrypting returns the address of a node whose certificate is for a host and was made some years
-// ago.
+// encrypting starts a TLS node and returns its address. The node's certificate is for the given
+// host, and was issued the given number of years ago.
 func encrypting(t *testing.T, ca certs.Dir, host string, years int) string {
 	t.Helper()
 	ca.Now = func() time.Time { return time.Now().AddDate(-years, 0, 0) }
@@ -58,8 +59,8 @@ func TestCertificates(t *testing.T) {
 	node := encrypting(t, ca, "127.0.0.1", 0)
 	for what, x := range map[string]struct{ certs, address, says string }{
 		"all is well":                  {ada, node, ""},
-		"another host":                 {ada, encrypting(t, ca, "db.example", 0), "proves that it is another host"},
-		"an ended certificate":         {ada, encrypting(t, ca, "127.0.0.1", 3), "does not count"},
+		"another host":                 {ada, encrypting(t, ca, "db.example", 0), "for a different host"},
+		"an ended certificate":         {ada, encrypting(t, ca, "127.0.0.1", 3), "has an invalid certificate"},
 		"another CA":                   {foreign, node, "of another CA"},
 		"no files":                     {t.TempDir(), node, "cannot be used"},
 		"a node that encrypts nothing": {ada, l.Addr().String(), "does not encrypt"},
@@ -82,8 +83,8 @@ func TestCertificates(t *testing.T) {
 	}
 }
 
-// A node that dies amid a handshake resets the connection, as one does that encrypts nothing. Only
-// the latter does so each time.
+// A node that crashes during a handshake resets the connection, and so does a node without TLS.
+// Only the latter resets every connection.
 func TestSingleResetIsNotReportedAsMissingTLS(t *testing.T) {
 	_, ada := authority(t)
 	l := listen(t)

@@ -6,8 +6,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// chunk is a ScanResponse. A scan decodes it with a codec of its own, because the general one would
-// take most of the client's time.
+// chunk is a decoded ScanResponse. Scans use a hand-written codec, because the generic protobuf
+// decoder would dominate the client's CPU time.
 type chunk struct {
 	revision uint64
 	kvs      []KeyValue
@@ -58,19 +58,19 @@ func decodeKeyValue(b []byte) (kv KeyValue, err error) {
 	return kv, err
 }
 
-// field is a field of an encoded message.
+// field is one field of a protobuf message in wire format.
 type field struct {
 	id     protowire.Number
 	kind   protowire.Type
-	number uint64 // of a VarintType
-	bytes  []byte // of a BytesType; a part of the message
+	number uint64 // the value, if kind is VarintType
+	bytes  []byte // the value, if kind is BytesType; it aliases the encoded message
 }
 
 func (f *field) is(id protowire.Number, kind protowire.Type) bool {
 	return f.id == id && f.kind == kind
 }
 
-// eachField calls found with the fields of a message, until one returns an error.
+// eachField calls found for each field of the encoded message b, and stops at the first error.
 func eachField(b []byte, found func(field) error) error {
 	for len(b) > 0 {
 		id, kind, n := protowire.ConsumeTag(b)

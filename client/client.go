@@ -1,22 +1,31 @@
-// Package client is Almanac's Go client. It reads and writes keys, publishes and receives
-// events, and shows the state of the cluster.
+// Package client is the Go client for Almanac. It reads and writes keys, runs transactions,
+// publishes and consumes events, and administers the cluster.
 //
-// Many goroutines may use a Client and everything that it returns at once. Every error is an
+// A Client and its services are safe for concurrent use by multiple goroutines. Every error is an
 // *Error. The caller may reuse a slice once the function that received it has returned, except with
 // [Publisher.Publish], and owns the slices in every result.
 //
-// The client repeats calls after every failure that may pass, through another node if need be. A
-// write takes effect once, even if a node died with its answer: each write has a name, by which
-// the cluster finds an earlier attempt. Changes of topics and of the cluster have none, so the
-// client repeats them only if it is certain that nothing was done. It waits longer before each
-// attempt.
+// # Retries
 //
-// Any node answers any call. A client that lives for a moment learns which node orders which keys
-// and events, and sends calls about them there, if it can connect to that node. It spreads reads of
-// a chain's keys over all its nodes. If a node does not answer a read within a quarter of a second,
-// the client also asks a second one. It goes around nodes that stay silent. If the caller's time
-// ran out, errors.Is(err, context.DeadlineExceeded) is true, no matter where that was noticed
-// first.
+// The client retries calls after transient failures, with exponential backoff and jitter, and fails
+// over to another node if necessary. Retries of writes are idempotent: each write carries a request
+// ID, by which the cluster detects an earlier attempt. A write therefore takes effect at most once,
+// even if a node crashes before it responds. Administrative changes, such as those to topics or to
+// the cluster, have no request ID. The client retries them only if it is certain that the failed
+// attempt had no effect. If a write may or may not have taken effect, its error has
+// [ReasonUnknownOutcome].
+//
+// If the caller's deadline expires, errors.Is(err, context.DeadlineExceeded) is true, whether the
+// client, gRPC or a server noticed the expiry first.
+//
+// # Routing
+//
+// Any node accepts any call. Shortly after its first call, the client fetches the routing table,
+// and from then on sends each call directly to the leader of its range, if it can connect to that
+// node. With chain replication, it balances reads over all nodes of the chain.
+//
+// Reads are hedged: if a node does not respond within 250 ms, the client also sends the read to a
+// second node and uses the first response. It temporarily avoids nodes that are unresponsive.
 package client
 
 import (
@@ -44,40 +53,40 @@ const (
 	defaultTimeout   = 30 * time.Second
 	defaultRetryFor  = 10 * time.Second
 	maxReceiveBytes  = 64 << 20
-	maxHintedServers = 256 // addresses learned from hints, beyond the endpoints
+	maxHintedServers = 256 // limit on addresses learned from leader hints, besides the endpoints
 )
 
-// Options says how to reach a cluster.
+// Options configures how a client connects to a cluster.
 type Options struct {
-	// Endpoints are client addresses of some nodes, in any order: host:port, or just host for port
-	// 7400. An http:// in front and a slash at the end are ignored. Without endpoints the client
-	// uses DefaultEndpoint. The client connects to them directly, whatever variables such as
-	// HTTPS_PROXY say. To go through a proxy, set grpc.WithContextDialer in DialOptions.
+	// Endpoints are the client addresses of one or more nodes, in any order: host:port, or just
+	// host for port 7400. A leading http:// and a trailing slash are ignored. Without endpoints the
+	// client uses DefaultEndpoint. The client connects directly, and ignores environment variables
+	// such as HTTPS_PROXY. To use a proxy, set grpc.WithContextDialer in DialOptions.
 	Endpoints []string
 	// Timeout limits a call whose context has no deadline. 0 means 30 s, and a negative value
 	// means no limit. It does not apply to subscriptions.
 	Timeout time.Duration
-	// RetryFor limits how long the client repeats a call. 0 means 10 s, and a negative value
-	// turns retries off. For the calls of [Client.Update], 0 means until the context ends.
+	// RetryFor limits how long the client retries a call. 0 means 10 s, and a negative value
+	// disables retries. For the calls of [Client.Update], 0 means until the context ends.
 	RetryFor time.Duration
-	// ConnectFor limits how long a call looks for a node that answers. 0 means the same as
-	// RetryFor, or 10 s if retries are off.
+	// ConnectFor limits how long a call tries to connect to a node. 0 means the same as RetryFor,
+	// or 10 s if retries are disabled.
 	ConnectFor time.Duration
-	// Trying, if set, tells the program that a call has found no node for half a second, and
-	// which addresses it tries. The client calls it once each time that it loses all nodes. It
-	// must not block.
+	// Trying, if set, is called when a call has been unable to connect to any node for half a
+	// second. It receives the addresses that the client is trying. It is called once each time that
+	// the client loses all nodes, and must not block.
 	Trying func(addresses []string)
-	// Certs is a directory with certificates, for nodes that encrypt: ca.crt, with the CA of the
-	// cluster, and tls.crt and tls.key, which prove who the program is. "almanac cert user" makes
-	// them.
+	// Certs is a directory with the certificates for TLS. It contains ca.crt, the cluster's CA, and
+	// optionally tls.crt and tls.key, which authenticate the client (mutual TLS). The command
+	// "almanac cert user" creates them.
 	Certs string
-	// Token proves who makes the calls: see CreateToken in the API. The client sends it only over
-	// TLS or to nodes on this machine, unless Insecure is set.
+	// Token is an API token that authenticates the calls: see [Access.CreateToken]. The client
+	// sends it only over TLS or to nodes on this machine, unless Insecure is set.
 	Token string
-	// User and Password prove who makes the calls, in place of Token. The client logs in, and does
-	// so again before the login ends.
+	// User and Password authenticate the calls instead of Token. The client logs in, and renews the
+	// login before it expires.
 	User, Password string
-	// Insecure lets the client send Token or Password over connections that others may read.
+	// Insecure allows the client to send Token or Password over unencrypted connections.
 	Insecure bool
 	// DialOptions are used for every connection, after the client's own.
 	DialOptions []grpc.DialOption
@@ -102,15 +111,15 @@ type Client struct {
 	requests    *requestIDs
 	routes      routes
 	partitioner partitioner
-	ctx         context.Context // ends with the client
+	ctx         context.Context // cancelled when the client is closed
 	end         context.CancelFunc
 	following   sync.Once
 	used        atomic.Pointer[server]
-	hedging     atomic.Bool // whether a read is asking a second server now
+	hedging     atomic.Bool // set while a hedged read is in flight
 
 	mu        sync.Mutex
 	endpoints []*server          // from Options
-	nodes     []*server          // of the cluster, once the client follows the routes
+	nodes     []*server          // all nodes of the cluster, once the client has the routing table
 	servers   map[string]*server // by address, including addresses learned from hints
 	closed    bool
 }
@@ -151,7 +160,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 		if bad == nil && opts.Certs == "" && encrypted(endpoint) {
 			bad = &Error{
 				Reason:  ReasonInvalid,
-				Message: fmt.Sprintf("endpoint %q asks for encryption, and no certificates are given", endpoint),
+				Message: fmt.Sprintf("endpoint %q requires encryption, but no certificates are configured", endpoint),
 				Remedy:  remedyCerts,
 			}
 		}
@@ -170,7 +179,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	return c, nil
 }
 
-// Close closes all connections. Calls in flight fail, and the outcome of writes among them is
+// Close closes all connections. Calls in flight fail, and the outcome of any writes among them is
 // unknown. Close subscriptions first.
 func (c *Client) Close() error {
 	c.end()
@@ -197,8 +206,9 @@ func (c *Client) server(address string) (*server, error) {
 		return s, nil
 	}
 	if c.opts.Token+c.opts.User != "" && c.opts.Certs == "" && !c.opts.Insecure && !local(address) {
-		return nil, &Error{Reason: ReasonInvalid, Message: "the token would travel to " + address + " in clear text",
-			Remedy: "encrypt it with Options.Certs (--certs), or allow it with Options.Insecure (--insecure)"}
+		return nil, &Error{Reason: ReasonInvalid,
+			Message: "the credentials would be sent to " + address + " in clear text",
+			Remedy:  "enable TLS with Options.Certs (--certs), or allow clear text with Options.Insecure (--insecure)"}
 	}
 	s, err := newServer(address, c.requests, c.opts)
 	if err == nil {
@@ -225,11 +235,12 @@ func (c *Client) hinted(e *Error) *server {
 	return s
 }
 
-// current returns the server in use for calls that no route leads elsewhere.
+// current returns the default server, which receives the calls that have no route to another
+// server.
 func (c *Client) current() *server { return c.used.Load() }
 
-// failOver makes later calls go elsewhere: around s, and to the next server if s is still the one in
-// use.
+// failOver makes later calls avoid s. If s is still the default server, the next candidate becomes
+// the default.
 func (c *Client) failOver(s *server) {
 	s.avoid()
 	if next := c.candidates(s); len(next) > 1 {
@@ -237,8 +248,8 @@ func (c *Client) failOver(s *server) {
 	}
 }
 
-// candidates returns first and then the other servers that the client may ask: the endpoints and the
-// nodes that it has learned of, beginning after first.
+// candidates returns first, followed by all other known servers (the endpoints and the discovered
+// nodes) in round-robin order after first.
 func (c *Client) candidates(first *server) []*server {
 	c.mu.Lock()
 	all := append(c.endpoints[:len(c.endpoints):len(c.endpoints)], c.nodes...)
@@ -252,20 +263,21 @@ func (c *Client) candidates(first *server) []*server {
 	return list
 }
 
-// server is one node as the client sees it: a connection, and the stream that KV calls
-// share.
+// server is the client's view of one node: a gRPC connection, and the stream that KV calls share.
 type server struct {
 	address  string
 	conn     *grpc.ClientConn
 	requests *requestIDs
-	lastDial atomic.Pointer[dialResult] // nil before the first attempt, or if DialOptions replace our dialer
-	// the status with which something at the address answers over HTTP/1; 0: nothing does
+	// lastDial is the result of the last connection attempt. It is nil before the first attempt, or
+	// if DialOptions replace the client's dialer.
+	lastDial atomic.Pointer[dialResult]
+	// http is the status of the response to an HTTP/1 probe of the address, or 0 if there was none.
 	http  atomic.Int32
 	certs string // Options.Certs
 	auth  *authenticator
 
 	load       readLoad
-	avoidUntil atomic.Int64 // no route leads here before; nanoseconds since 1970
+	avoidUntil atomic.Int64 // routing skips this server until then; Unix nanoseconds
 
 	opening sync.Mutex          // held while mux is replaced
 	mux     atomic.Pointer[mux] // if nil or broken, the next call opens a new one
@@ -311,7 +323,7 @@ func newServer(address string, requests *requestIDs, opts Options) (*server, err
 				return opts.auth.watch(method, stream), nil
 			}),
 		grpc.WithDisableServiceConfig(),
-		grpc.WithDisableRetry(), // the client itself decides what to repeat
+		grpc.WithDisableRetry(), // the client has its own retry logic
 	}, opts.DialOptions...)
 	conn, err := grpc.NewClient("passthrough:///"+address, options...)
 	if err != nil {
@@ -323,8 +335,8 @@ func newServer(address string, requests *requestIDs, opts Options) (*server, err
 	return s, nil
 }
 
-// credentials returns how connections to the server are encrypted: not, if the client has no
-// certificates.
+// credentials returns the transport credentials for the server: TLS if the client has certificates,
+// and plaintext otherwise.
 func (s *server) credentials() credentials.TransportCredentials {
 	if s.certs == "" {
 		return insecure.NewCredentials()
@@ -332,12 +344,13 @@ func (s *server) credentials() credentials.TransportCredentials {
 	return tlsCredentials{s}
 }
 
-// withRecvLimit tells the server how large a message this client takes. The program may have changed that
-// by DialOptions.
+// withRecvLimit adds the client's maximum receive size to the outgoing metadata, so that the server
+// can reject a response that is too large. DialOptions may have overridden the default size.
 func withRecvLimit(ctx context.Context, options []grpc.CallOption) context.Context {
 	for _, o := range slices.Backward(options) {
 		if limit, ok := o.(grpc.MaxRecvMsgSizeCallOption); ok {
-			return metadata.AppendToOutgoingContext(ctx, "almanac-max-receive-bytes", strconv.Itoa(limit.MaxRecvMsgSize))
+			return metadata.AppendToOutgoingContext(ctx, "almanac-max-receive-bytes",
+				strconv.Itoa(limit.MaxRecvMsgSize))
 		}
 	}
 	return ctx

@@ -19,7 +19,7 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// start returns a server in memory and a client that uses it and hardly pauses.
+// start returns an in-memory server, and a client of it with a very short retry backoff.
 func start(t *testing.T) (*clienttest.Server, *Client) {
 	t.Helper()
 	s := clienttest.Start()
@@ -27,7 +27,7 @@ func start(t *testing.T) (*clienttest.Server, *Client) {
 	return s, open(t, clienttest.Network{"a:1": s}, "a:1")
 }
 
-// openService returns a client of a server that has only what register gives it.
+// openService returns a client of a server that has only the services that register adds.
 func openService(t *testing.T, register func(*grpc.Server)) *Client {
 	t.Helper()
 	s := grpc.NewServer()
@@ -117,7 +117,7 @@ func TestKV(t *testing.T) {
 	}
 }
 
-// What earlier releases had and later ones replaced goes on working.
+// Deprecated functions and fields of earlier releases still work.
 func TestDeprecatedAPIStillWorks(t *testing.T) {
 	_, c := start(t)
 	ctx, k := t.Context(), []byte("k")
@@ -133,8 +133,8 @@ func TestDeprecatedAPIStillWorks(t *testing.T) {
 	}
 }
 
-// TestRetryRules checks for each reason whether the client repeats a read or write, and a change,
-// which has no request id.
+// TestRetryRules checks, for each error reason, whether the client retries a read, a write with a
+// request ID, and an administrative change without one.
 func TestRetryRules(t *testing.T) {
 	for _, test := range []struct {
 		reason       Reason
@@ -208,8 +208,8 @@ func TestRetryRules(t *testing.T) {
 	}
 }
 
-// A definite error answers one attempt only: if an earlier one may have taken effect, the client
-// says so. An error that no attempt can pass holds for all.
+// A definite error usually covers only one attempt, so the client reports an unknown outcome if an
+// earlier attempt may have taken effect. An error that every attempt must get is returned as is.
 func TestUnknownOutcomeSurvivesLaterErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, test := range []struct {
@@ -233,7 +233,8 @@ func TestUnknownOutcomeSurvivesLaterErrors(t *testing.T) {
 	})
 }
 
-// TestRetriesStopAfterRetryFor checks that repeating stops after RetryFor with the last error.
+// TestRetriesStopAfterRetryFor checks that the client stops retrying after RetryFor and returns the
+// last error.
 func TestRetriesStopAfterRetryFor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -255,7 +256,8 @@ func TestRetriesStopAfterRetryFor(t *testing.T) {
 	})
 }
 
-// TestClientSkipsUnreachableEndpoints checks that refused connections are no obstacle, not even for writes.
+// TestClientSkipsUnreachableEndpoints checks that the client fails over if an endpoint does not
+// accept connections, even for writes.
 func TestClientSkipsUnreachableEndpoints(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := clienttest.Start()
@@ -273,8 +275,8 @@ func TestClientSkipsUnreachableEndpoints(t *testing.T) {
 	})
 }
 
-// TestClientFailsOverFromHungNode checks that a node that accepts calls and never answers delays only
-// one call.
+// TestClientFailsOverFromHungNode checks that a node that accepts calls and never responds delays
+// only one call.
 func TestClientFailsOverFromHungNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		frozen, well := clienttest.Start(), clienttest.Start()
@@ -295,8 +297,8 @@ func TestClientFailsOverFromHungNode(t *testing.T) {
 	})
 }
 
-// TestFollowsLeaderHint checks that a call goes to the node that the error names, although it
-// is no endpoint.
+// TestFollowsLeaderHint checks that a retry goes to the leader that the error names, even if that
+// node is not an endpoint.
 func TestFollowsLeaderHint(t *testing.T) {
 	follower, leader := clienttest.Start(), clienttest.Start()
 	defer follower.Stop()
@@ -313,8 +315,8 @@ func TestFollowsLeaderHint(t *testing.T) {
 	}
 }
 
-// If the connection breaks before the answer comes, the client repeats the call. A write takes
-// effect once, and gets the first answer.
+// If the connection breaks before the response arrives, the client retries the call. A write takes
+// effect once, and the retry returns the result of the first attempt.
 func TestWriteIsRetriedIdempotentlyAfterLostConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -349,8 +351,8 @@ func TestWriteIsRetriedIdempotentlyAfterLostConnection(t *testing.T) {
 	})
 }
 
-// TestTimedOutWriteHasUnknownOutcome checks the error of a write whose time ran out: it may have been done.
-// The late answer must do no harm.
+// TestTimedOutWriteHasUnknownOutcome checks that the error of a timed-out write reports that it may
+// have taken effect. The late response must be harmless.
 func TestTimedOutWriteHasUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -383,7 +385,8 @@ func TestTimedOutWriteHasUnknownOutcome(t *testing.T) {
 	})
 }
 
-// If the time of a call ends during an attempt, the error tells what was wrong with the one before.
+// If the deadline expires during an attempt, the error includes the failure of the previous
+// attempt.
 func TestDeadlineErrorIncludesPreviousFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -440,8 +443,8 @@ func TestDeadlineErrorIncludesPreviousFailure(t *testing.T) {
 	})
 }
 
-// TestMultiplexing checks that calls share frames, may overtake each other, and get their own
-// answers.
+// TestMultiplexing checks that calls share frames, may complete out of order, and each receive
+// their own response.
 func TestMultiplexing(t *testing.T) {
 	const calls = 500
 	s, c := start(t)
@@ -475,7 +478,7 @@ func TestMultiplexing(t *testing.T) {
 	}
 }
 
-// TestLargeValues checks frames above their usual size.
+// TestLargeValues checks calls that exceed the usual frame size.
 func TestLargeValues(t *testing.T) {
 	_, c := start(t)
 	for i := range 3 {

@@ -11,24 +11,26 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Cluster shows the state of the cluster, in the messages of the API.
+// Cluster administers the cluster and reports its state. Its methods use the protobuf messages of
+// the API.
 type Cluster struct{ c *Client }
 
-// Init forms a new cluster. The endpoint in use becomes its first node.
+// Init bootstraps a new cluster. The node at the current endpoint becomes its first node.
 func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
 	response := new(almanacv1.InitResponse)
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
 }
 
-// Join has the endpoint in use, which belongs to no cluster yet, join the cluster of the first peer
-// that answers. Peers are peer addresses of members.
+// Join makes the node at the current endpoint, which must not belong to a cluster yet, join the
+// cluster of the first peer that responds. peers holds peer addresses of that cluster's nodes.
 func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResponse, error) {
 	response := new(almanacv1.JoinResponse)
-	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName, &almanacv1.JoinRequest{Peers: peers}, response)
+	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName,
+		&almanacv1.JoinRequest{Peers: peers}, response)
 }
 
-// callCurrentNode makes a call that concerns the node at the endpoint in use, and so is never repeated at
-// another one: two nodes would form two clusters.
+// callCurrentNode makes a call that applies to the node at the current endpoint. It never fails
+// over, because sending Init to two nodes could form two clusters.
 func (k *Cluster) callCurrentNode(ctx context.Context, method string, request, response proto.Message) error {
 	ctx, cancel := k.c.withTimeout(ctx)
 	defer cancel()
@@ -46,7 +48,7 @@ func (k *Cluster) callCurrentNode(ctx context.Context, method string, request, r
 	return e
 }
 
-// Status returns the state of the cluster and of the node that answers.
+// Status returns the state of the cluster and of the responding node.
 func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error) {
 	response := new(almanacv1.StatusResponse)
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
@@ -56,8 +58,8 @@ func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error)
 	return response, nil
 }
 
-// Overview returns what needs a person, and how busy the cluster is. The node that answers makes it
-// at most once a second.
+// Overview returns the problems that need attention and the load on the cluster. The responding
+// node recomputes it at most once a second.
 func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, error) {
 	response := new(almanacv1.OverviewResponse)
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
@@ -67,7 +69,7 @@ func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, er
 	return response, nil
 }
 
-// Nodes returns all nodes, by id.
+// Nodes returns all nodes, sorted by ID.
 func (k *Cluster) Nodes(ctx context.Context) ([]*almanacv1.Node, error) {
 	response := new(almanacv1.NodesResponse)
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Nodes_FullMethodName, &almanacv1.NodesRequest{}, response)
@@ -77,8 +79,8 @@ func (k *Cluster) Nodes(ctx context.Context) ([]*almanacv1.Node, error) {
 	return response.GetNodes(), nil
 }
 
-// Ranges returns the ranges of a keyspace or of a topic, by name. If both names are empty, it
-// returns all ranges.
+// Ranges returns the ranges of the named keyspace or topic. If both names are empty, it returns all
+// ranges.
 func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almanacv1.RangeInfo, error) {
 	var list []*almanacv1.RangeInfo
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Topic: topic}
@@ -97,7 +99,8 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 // RangeOf returns the range that owns a key. An empty keyspace means the default one.
 func (k *Cluster) RangeOf(ctx context.Context, keyspace string, key []byte) (*almanacv1.RangeInfo, error) {
 	response := new(almanacv1.RangesResponse)
-	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...)} // nil asks for all ranges
+	// a nil key would select all ranges
+	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...)}
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
 	if err != nil {
 		return nil, err
@@ -105,25 +108,25 @@ func (k *Cluster) RangeOf(ctx context.Context, keyspace string, key []byte) (*al
 	for _, r := range response.GetRanges() {
 		return r, nil
 	}
-	return nil, &Error{Reason: ReasonInternal, Message: "the server names no range for the key"}
+	return nil, &Error{Reason: ReasonInternal, Message: "the server returned no range for the key"}
 }
 
-// Route is where a range is.
+// Route describes the span of a range and the nodes that hold it.
 type Route struct {
 	*almanacv1.Route
-	LeaderAddress string // client address of the node that orders the range; empty if there is none
+	LeaderAddress string // client address of the range's leader; empty if there is none
 }
 
-// first returns the start of the range, so that ranges of one keyspace or topic can be compared.
+// first returns the start of the range as a sort key for the ranges of one keyspace or topic.
 func (r *Route) first() string {
 	if r.GetTopic() != "" {
-		return fmt.Sprintf("%10s", r.GetStart()) // a number in decimal
+		return fmt.Sprintf("%10s", r.GetStart()) // pads the decimal partition number so that it sorts
 	}
 	return string(r.GetStart())
 }
 
-// Routes returns the routes of a keyspace's ranges, in the order of their keys. An empty name means
-// all ranges, those of topics too.
+// Routes returns the routes of a keyspace's ranges, in key order. An empty name means all ranges,
+// including those of topics.
 func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, err error) {
 	ctx, cancel := k.c.withTimeout(ctx)
 	defer cancel()
@@ -151,7 +154,7 @@ func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, er
 	}
 }
 
-// Split cuts a range in two, so that a new range starts at the key or partition of the request.
+// Split splits a range in two, so that a new range starts at the key or partition of the request.
 func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*almanacv1.SplitResponse, error) {
 	response := new(almanacv1.SplitResponse)
 	if err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
@@ -160,8 +163,8 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 	return response, nil
 }
 
-// Drain has other nodes take over the replicas of a node, or with onlyLeaders only its leadership
-// of ranges. It returns at once; Nodes shows the progress.
+// Drain moves the replicas of a node to other nodes or, with onlyLeaders, only its range
+// leaderships. It returns immediately; [Cluster.Nodes] shows the progress.
 func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*almanacv1.Node, error) {
 	response := new(almanacv1.DrainResponse)
 	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Drain_FullMethodName,
@@ -169,7 +172,7 @@ func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*al
 	return response.GetNode(), err
 }
 
-// Undrain ends a drain.
+// Undrain ends a drain, so that the node receives replicas and leaderships again.
 func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.UndrainResponse)
 	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Undrain_FullMethodName,
@@ -177,7 +180,7 @@ func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, er
 	return response.GetNode(), err
 }
 
-// Remove takes a drained or lost node out of the cluster for good.
+// Remove permanently removes a drained or lost node from the cluster.
 func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.RemoveResponse)
 	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Remove_FullMethodName,
@@ -185,9 +188,10 @@ func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, err
 	return response.GetNode(), err
 }
 
-// Leave has the node at the client's endpoint drained, and removes it once that is done. It returns
-// at once: repeat it with the node's id until the node is "removed". With more than one endpoint,
-// use node 0 only if any of them may leave.
+// Leave decommissions the node at the client's endpoint: it drains the node and then removes it. It
+// returns immediately, so call it repeatedly with the node's ID until the node's state is
+// "removed". Node 0 means whichever node receives the call. With more than one endpoint, use it
+// only if any of them may leave.
 func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.LeaveResponse)
 	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Leave_FullMethodName,
@@ -195,8 +199,8 @@ func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, erro
 	return response.GetNode(), err
 }
 
-// Move begins to move a replica of a range from one node to another. It returns the id of the
-// operator that does it; Operators shows the progress.
+// Move starts moving a replica of a range from one node to another. It returns the ID of the
+// operator that performs the move; [Cluster.Operators] shows the progress.
 func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator uint64, err error) {
 	response := new(almanacv1.MoveResponse)
 	err = k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Move_FullMethodName,
@@ -204,14 +208,16 @@ func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator 
 	return response.GetOperatorId(), err
 }
 
-// TransferLeader has a node lead a range of which it has a replica, and returns when it does.
+// TransferLeader transfers the leadership of a range to a node that holds one of its replicas, and
+// returns when that node leads the range.
 func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) error {
 	request := &almanacv1.TransferLeaderRequest{RangeId: rangeID, NodeId: node}
 	return k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_TransferLeader_FullMethodName, request,
 		new(almanacv1.TransferLeaderResponse))
 }
 
-// Operators returns what the cluster does with its ranges; with all, also what waits for its turn.
+// Operators returns the running changes to the replicas of ranges. With all, it also returns the
+// queued ones.
 func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operator, error) {
 	response := new(almanacv1.OperatorsResponse)
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Operators_FullMethodName,
@@ -219,7 +225,7 @@ func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operato
 	return response.GetOperators(), err
 }
 
-// Locks returns locks of transactions that are being committed, the oldest first.
+// Locks returns the locks of transactions that are being committed, oldest first.
 func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
 	response := new(almanacv1.LocksResponse)
 	if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
@@ -228,8 +234,8 @@ func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*
 	return response, nil
 }
 
-// Chains returns the ranges that replicate by chains: all of them, or those of a keyspace or topic,
-// or one by its id.
+// Chains returns the ranges that use chain replication: all of them, those of a keyspace or topic,
+// or the one with an ID.
 func (k *Cluster) Chains(
 	ctx context.Context, rangeID uint64, keyspace, topic string,
 ) (list []*almanacv1.Chain, err error) {
@@ -245,8 +251,8 @@ func (k *Cluster) Chains(
 	}
 }
 
-// ChangeChain changes a chain, and returns it as it is then. With DryRun it only says what would be
-// lost.
+// ChangeChain changes the members of a chain or their order, and returns the resulting chain. With
+// DryRun, it only reports the data that would be lost.
 func (k *Cluster) ChangeChain(
 	ctx context.Context, change *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {
@@ -254,21 +260,21 @@ func (k *Cluster) ChangeChain(
 	return response, k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
 }
 
-// CancelOperator ends a move that was ordered.
+// CancelOperator cancels a move that a user requested.
 func (k *Cluster) CancelOperator(ctx context.Context, id uint64) error {
 	request := &almanacv1.CancelOperatorRequest{Id: id}
 	return k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_CancelOperator_FullMethodName, request,
 		new(almanacv1.CancelOperatorResponse))
 }
 
-// Settings returns the settings that hold for all nodes, by name.
+// Settings returns the cluster-wide settings, sorted by name.
 func (k *Cluster) Settings(ctx context.Context) ([]*almanacv1.Setting, error) {
 	response := new(almanacv1.SettingsResponse)
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
 	return response.GetSettings(), err
 }
 
-// Set changes a setting for all nodes.
+// Set changes a cluster-wide setting.
 func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setting, error) {
 	response := new(almanacv1.SetResponse)
 	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Set_FullMethodName,

@@ -11,39 +11,40 @@ import (
 type ConsumeOptions struct {
 	// Limit is the maximum number of events in a batch. 0 means 1.
 	Limit int
-	// OnError, if set, is called for each batch that fails, on the goroutine that consumes. It is
-	// not called for conflicts, or for events that another member has settled.
+	// OnError, if set, is called for each batch that fails, on the consuming goroutine. It is not
+	// called for conflicts, or for events that another member has settled.
 	OnError func(ConsumeFailure)
 }
 
 // ConsumeFailure describes a batch whose transaction failed.
 type ConsumeFailure struct {
-	Err    error    // of the function, or of the commit
+	Err    error    // the error of the function or of the commit
 	Events []*Event // the batch
 	// Nacked reports that the batch was a single event, which is now nacked with Err. Otherwise
 	// Consume retries the events, and the failure does not count against them.
 	Nacked bool
 }
 
-// Consume calls f with batches of up to limit events of a subscription, until ctx ends. Then it
-// returns nil. It returns an error if the subscription ends before that.
+// Consume calls f with batches of up to limit events from a subscription, until ctx ends, and then
+// returns nil. It returns an error if the subscription ends first.
 //
-// Consume acks the events in the transaction that f gets. So the effects of f on its Tx happen
-// exactly once for each event, and all its other effects at least once: f may run several times for
-// the same events. Events that another member has settled meanwhile are left out the next time.
+// Consume acks the events in the transaction that it passes to f. The effects of f on its Tx
+// therefore happen exactly once for each event, and all its other effects at least once: f may run
+// several times for the same events. A retry omits the events that another member has settled in
+// the meantime.
 //
 // If f returns an error, or the cluster rejects the transaction, Consume bisects the batch and
-// calls f with each half. It nacks only an event that fails alone. The group gets that event again
-// after a delay, or moves it to its dead letters if it has failed too often.
+// calls f with each half. It nacks only an event that fails alone. That event is redelivered after
+// a delay, or moves to the dead-letter queue if it has failed too often.
 //
-// A temporary error of the cluster, such as a range without a quorum or a full disk, is no failure
-// of an event. Consume keeps the batch and retries it until ctx ends. Options.Timeout limits each
-// call to the cluster, and does not limit f. If f sets a timeout of its own, a call that starts
-// after it has expired is an error of f. A call that times out while it waits for the cluster is a
-// temporary error.
+// A transient error of the cluster, such as a range without a quorum or a full disk, does not count
+// as a failure of an event. Consume keeps the batch and retries it until ctx ends. Options.Timeout
+// limits each call to the cluster, and does not limit f. If f sets a timeout of its own, a call
+// that starts after it has expired counts as an error of f. A call that times out while it waits
+// for the cluster counts as a transient error.
 //
-// A panic in f reaches the caller, and counts as an error of f. If the caller recovers, the next
-// call of Consume continues with the halves of the batch.
+// A panic in f propagates to the caller, and counts as an error of f. If the caller recovers, the
+// next call of Consume continues with the halves of the batch.
 //
 // Use [Events.ConsumeWith] to log or count these errors.
 func (e *Events) Consume(ctx context.Context, s *Subscription, limit int, f func(*Tx, []*Event) error) error {
@@ -79,7 +80,7 @@ type consumer struct {
 	f       func(*Tx, []*Event) error
 	onError func(ConsumeFailure)
 	batches [][]*Event // a stack of the events that were taken and are not settled yet
-	retries int        // number of consecutive temporary errors
+	retries int        // number of consecutive transient errors
 }
 
 // push makes events the next batch.
@@ -102,7 +103,8 @@ func (k *consumer) step(ctx context.Context) error {
 	if k.batches = k.batches[:last]; err != nil || len(events) == 0 {
 		return err
 	}
-	// The batches that wait, and this one between its attempts, must not miss their deadlines.
+	// Extend the ack deadlines of the queued batches, and of this one, so that they do not expire
+	// while the transaction runs or is retried.
 	waiting, _ := k.s.stillHeld(slices.Concat(k.batches...))
 	stop := k.s.keepExtending(append(waiting, events...))
 	defer stop()
@@ -110,7 +112,7 @@ func (k *consumer) step(ctx context.Context) error {
 	returned := false
 	defer func() {
 		if !returned {
-			_ = k.fail(events, errPanicked) // the next call notices a subscription that has ended
+			_ = k.fail(events, errPanicked) // if the subscription has ended, the next call reports that
 		}
 	}()
 	var own, readErr error
@@ -119,7 +121,9 @@ func (k *consumer) step(ctx context.Context) error {
 			own = k.f(tx, slices.Clone(events))
 		}
 		if readErr = tx.readErr; own != nil {
-			return errFunctionFailed // update would retry a conflict of any other call, without a time limit
+			// Hide f's error from update. If it were a conflict of some other call that f made,
+			// update would retry it without a time limit.
+			return errFunctionFailed
 		}
 		return nil
 	})
@@ -142,7 +146,7 @@ func (k *consumer) step(ctx context.Context) error {
 	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
 		return k.fail(events, err) // a smaller batch may fit
 	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)):
-		// f may hide the reason of a read's error
+		// Check readErr too, because f may have replaced the read's error with its own.
 		if errors.Is(readErr, context.DeadlineExceeded) || errors.Is(own, context.DeadlineExceeded) {
 			k.bisect(events) // the batch may be too large for the timeout
 		} else {
@@ -157,8 +161,8 @@ func (k *consumer) step(ctx context.Context) error {
 }
 
 var (
-	errPanicked       = errors.New("the function of Consume panicked")
-	errFunctionFailed = errors.New("the function of Consume failed")
+	errPanicked       = errors.New("the function passed to Consume panicked")
+	errFunctionFailed = errors.New("the function passed to Consume failed")
 )
 
 // outage reports whether err is due to the state of the cluster and not to the events of a batch.
@@ -176,8 +180,9 @@ func outage(err error) bool {
 	return transient(e)
 }
 
-// clusterDown reports whether a call that the function made outside its transaction met an outage.
-// A quota or the credentials of such a call say nothing about the next attempt.
+// clusterDown reports whether a call that the function made outside its transaction failed because
+// of an outage. Quota and authentication errors of such a call do not count as an outage, because
+// they do not indicate that a retry could succeed.
 func clusterDown(err error) bool {
 	reason := rejectedFor(err)
 	return outage(err) && reason != "quota_exceeded" && reason != ReasonUnauthenticated
@@ -210,9 +215,10 @@ func (k *consumer) report(f ConsumeFailure) {
 	}
 }
 
-// dropSettled releases the event whose ack was rejected, and returns the events to retry. A member
-// that took over acks whole runs of events, so dropSettled also releases the following ones as long
-// as the group has acked them. One lookup costs less than another call of the function.
+// dropSettled releases the event whose ack was rejected, and returns the events to retry. When
+// another member takes over events, it acks consecutive runs of them, so dropSettled also releases
+// the following events as long as the group has acked them. One lookup is cheaper than another call
+// of the function.
 func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected int) []*Event {
 	settled := map[*Event]bool{}
 	for i := range events {
@@ -246,8 +252,8 @@ func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	}), s.endedErr()
 }
 
-// keepUnfinished stores batches for the next call of Consume. Their deadlines are not extended
-// meanwhile, so the group gets them again if there is no such call.
+// keepUnfinished stores batches for the next call of Consume. Their ack deadlines are not extended
+// meanwhile, so the events are redelivered if there is no such call.
 func (s *Subscription) keepUnfinished(batches [][]*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

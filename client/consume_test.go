@@ -297,7 +297,7 @@ func TestConsumeNacksEventThatOutlastsTimeoutOfFunction(t *testing.T) {
 	}
 }
 
-// The outage uses up the function's timeout, so that its second read is not sent.
+// The function's timeout expires during the outage, so its second read is not sent.
 func TestConsumeRetriesOutageThatOutlastsTimeoutOfFunction(t *testing.T) {
 	runConsumeTest(t, 4, func(t *consumeTest) {
 		end := time.Now().Add(20 * time.Second)

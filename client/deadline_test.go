@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// errors.Is says that the caller's time ended, no matter where that was noticed first.
+// errors.Is matches the error of the caller's context, whichever component noticed first that the
+// context had ended.
 func TestErrorsMatchContextErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		publish := func(ctx context.Context, c *Client) error {
@@ -93,7 +94,7 @@ func refuse(code codes.Code, reason string) func(*almanacv1.StreamCall) *almanac
 	}
 }
 
-// A server may notice it first, and report it in several ways.
+// A server may notice the expired deadline first, and can report it in several ways.
 func TestServerErrorsMatchContextErrors(t *testing.T) {
 	for reason, want := range map[string]error{
 		"deadline_exceeded": context.DeadlineExceeded, "cancelled": context.Canceled,
@@ -123,8 +124,8 @@ func TestServerErrorsMatchContextErrors(t *testing.T) {
 	}
 }
 
-// If a server gives up on a write just before the caller's time is over, the reason is the
-// deadline. If it gives up long before, it is not.
+// If a server abandons a write just before the caller's deadline, the error matches
+// context.DeadlineExceeded. If the server abandons it much earlier, the error does not.
 func TestUnknownOutcomeUnwrapsToTheDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, late := range []bool{true, false} {

@@ -15,11 +15,11 @@ import (
 	"time"
 )
 
-// defaultPort is the port of an endpoint that names none.
+// defaultPort is used for an endpoint without a port.
 const defaultPort = "7400"
 
-// parseEndpoint returns the address that an endpoint names. An endpoint is HOST or HOST:PORT,
-// and may have http:// or https:// in front and a slash at the end.
+// parseEndpoint returns the host:port address of an endpoint. An endpoint is HOST or HOST:PORT,
+// with an optional http:// or https:// prefix and an optional trailing slash.
 func parseEndpoint(endpoint string) (string, *Error) {
 	bad := func(problem string) (string, *Error) {
 		return "", &Error{
@@ -34,14 +34,14 @@ func parseEndpoint(endpoint string) (string, *Error) {
 		case "http", "https":
 			rest = after
 		default:
-			return bad("has a scheme that is not http")
+			return bad("has a scheme other than http or https")
 		}
 	}
 	rest = strings.TrimSuffix(rest, "/")
 	if i := strings.IndexFunc(rest, func(r rune) bool {
 		return r <= ' ' || strings.ContainsRune("/?#@,;", r)
 	}); i >= 0 {
-		return bad(fmt.Sprintf("has %q in it, which no host or port has", rest[i:i+1]))
+		return bad(fmt.Sprintf("contains %q, which is not valid in a host or port", rest[i:i+1]))
 	}
 	host, port, err := net.SplitHostPort(rest)
 	if err != nil { // there is no port, or this is an IPv6 address
@@ -52,27 +52,27 @@ func parseEndpoint(endpoint string) (string, *Error) {
 	}
 	if strings.ContainsAny(host, "[]:") {
 		if _, err := netip.ParseAddr(host); err != nil {
-			return bad("is not an address")
+			return bad("is not a valid address")
 		}
 	}
 	if host == "" && rest == "" {
 		return bad("is empty")
 	}
 	if n, err := strconv.Atoi(port); err != nil || n < 1 || n > 65535 {
-		return bad(fmt.Sprintf("has the port %q, not one of 1 to 65535", port))
+		return bad(fmt.Sprintf("has the port %q, but a port must be between 1 and 65535", port))
 	}
 	return net.JoinHostPort(host, port), nil
 }
 
-// encrypted says whether an endpoint asks for TLS.
+// encrypted reports whether an endpoint requires TLS.
 func encrypted(endpoint string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(endpoint)), "https://")
 }
 
-// remedyCerts is for programs without certificates.
-const remedyCerts = "name a directory with certificates: --certs, or Options.Certs in a program"
+// remedyCerts is the remedy for a client that needs TLS and has no certificates.
+const remedyCerts = "specify a certificate directory with --certs, or with Options.Certs in a program"
 
-// local says whether an address is on this machine.
+// local reports whether an address is on this machine.
 func local(address string) bool {
 	host, _, _ := net.SplitHostPort(address)
 	ip, err := netip.ParseAddr(host)
@@ -82,13 +82,13 @@ func local(address string) bool {
 // dialResult is the result of the last attempt to connect to a server.
 type dialResult struct {
 	err        error
-	afterReset bool // the attempt before was reset, too
+	afterReset bool // the previous attempt failed with a connection reset
 }
 
-// dial connects to a server and remembers why it failed.
+// dial connects to a server and records the result for later error messages.
 func (s *server) dial(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := connect(ctx, address)
-	if err != nil || s.certs == "" { // else the handshake has to succeed, too
+	if err != nil || s.certs == "" { // with TLS, ClientHandshake records a success
 		s.lastDial.Store(&dialResult{err: err})
 	}
 	if err != nil {
@@ -102,8 +102,9 @@ func connect(ctx context.Context, address string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", address)
 }
 
-// unreachable returns the error for a server that the client cannot connect to. If another
-// program listens there, it finds out which protocol that speaks.
+// unreachable returns the error for a server that the client cannot connect to. If something other
+// than a node's client port listens at the address, it probes the protocol to give a more specific
+// error.
 func (s *server) unreachable(ctx context.Context) *Error {
 	e := &Error{
 		Reason:      ReasonUnavailable,
@@ -114,7 +115,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 	}
 	d := s.lastDial.Load()
 	switch {
-	case d == nil: // DialOptions replace our dialer
+	case d == nil: // DialOptions replace the client's dialer, so the cause is unknown
 	case d.err != nil && e.explainTLS(d, s.address, s.certs):
 	case d.err != nil:
 		e.Message += ": " + dialReason(d.err)
@@ -125,13 +126,13 @@ func (s *server) unreachable(ctx context.Context) *Error {
 		}
 		switch s.http.Load() {
 		case 0:
-			e.Message += ": something listens there, and does not speak as a node does"
+			e.Message += ": the port is open, but does not speak the Almanac client protocol"
 		case http.StatusUpgradeRequired:
-			if s.certs != "" { // so does this client: the node has just come back
+			if s.certs != "" { // the client also uses TLS, so the node must have just restarted
 				break
 			}
 			e.Reason, e.notSent = ReasonInvalid, false
-			e.Message = s.address + " takes only encrypted connections"
+			e.Message = s.address + " accepts only encrypted connections"
 			e.Remedy = remedyCerts
 		default:
 			e.explainHTTPPort(s.address)
@@ -140,15 +141,15 @@ func (s *server) unreachable(ctx context.Context) *Error {
 	return e
 }
 
-// explainHTTPPort says that an address is the HTTP port of a node.
+// explainHTTPPort rewrites e to report that the address appears to be the HTTP port of a node.
 func (e *Error) explainHTTPPort(address string) {
 	e.Reason, e.notSent = ReasonInvalid, false
-	e.Message = address + " speaks HTTP/1.1, as the HTTP port of a node does"
-	e.Remedy = "name the client address of the node, the one in --listen: port " + defaultPort + " by default"
+	e.Message = address + " speaks HTTP/1.1, so it may be the HTTP port of a node"
+	e.Remedy = "use the node's client address, which --listen sets: port " + defaultPort + " by default"
 }
 
-// dialReason returns the innermost reason, without the operations that gRPC and net wrap around
-// it.
+// dialReason returns the innermost cause of a dial error, without the context that gRPC and package
+// net add to it.
 func dialReason(err error) string {
 	var name *net.DNSError
 	var call *os.SyscallError
@@ -159,13 +160,13 @@ func dialReason(err error) string {
 	case errors.As(err, &call):
 		return call.Err.Error()
 	case errors.As(err, &timeout) && timeout.Timeout():
-		return "no answer in time"
+		return "connection timed out"
 	}
 	return err.Error()
 }
 
-// speaksHTTP returns the status with which an HTTP/1 server at the address answers; 0 if there is
-// none.
+// speaksHTTP sends an HTTP/1 request to the server's address and returns the status of the
+// response, or 0 if there is none.
 func (s *server) speaksHTTP(ctx context.Context) int {
 	const timeout = 500 * time.Millisecond
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -186,6 +187,6 @@ func (s *server) speaksHTTP(ctx context.Context) int {
 	if err != nil {
 		return 0
 	}
-	_ = response.Body.Close() // it is empty
+	_ = response.Body.Close() // the response to HEAD has no body
 	return response.StatusCode
 }

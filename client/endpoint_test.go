@@ -30,7 +30,7 @@ func TestOpenRejectsBadEndpoints(t *testing.T) {
 	for endpoint, why := range map[string]string{
 		"": "is empty", "http://": "is empty", "https://a:1": "encryption", "ftp://a:1": "scheme",
 		"unix:///a": "scheme",
-		"a:0":       "port", "a:65536": "port", "a:x": "port", "a:": "port", "a:1:2": "not an address",
+		"a:0":       "port", "a:65536": "port", "a:x": "port", "a:": "port", "a:1:2": "not a valid address",
 		"a:1/metrics": "'/'", "a b:1": "' '", "a:1,b:1": "','", "me@a:1": "'@'",
 	} {
 		_, err := Open(t.Context(), Options{Endpoints: []string{"b:1", endpoint}})
@@ -42,7 +42,7 @@ func TestOpenRejectsBadEndpoints(t *testing.T) {
 	}
 }
 
-// dialing returns a client that really connects, and gives up soon.
+// dialing returns a client that opens real connections and has a short connect timeout.
 func dialing(t *testing.T, endpoints ...string) *Client {
 	t.Helper()
 	c, err := Open(t.Context(), Options{
@@ -58,7 +58,8 @@ func dialing(t *testing.T, endpoints ...string) *Client {
 
 var closed atomic.Uint32 // number of calls of closedPort
 
-// closedPort returns an address where nothing listens: systems give the lowest ports to nobody.
+// closedPort returns an address where nothing listens. Operating systems do not assign the lowest
+// ports automatically.
 func closedPort() string { return fmt.Sprint("127.0.0.1:", 1+closed.Add(1)%6) }
 
 // listen returns a listener on this machine that accepts connections and sends nothing.
@@ -91,7 +92,7 @@ func each(t *testing.T, c *Client, check func(what string, err error)) {
 	check("init", err)
 }
 
-// If nothing listens at an address, the error says so soon and in our words.
+// If nothing listens at an address, the call fails quickly with the client's own error message.
 func TestConnectionRefusedIsReportedQuickly(t *testing.T) {
 	address, other := closedPort(), closedPort()
 	// once returns a client that looks at each address once, however long a slow machine takes for
@@ -116,8 +117,8 @@ func TestConnectionRefusedIsReportedQuickly(t *testing.T) {
 	}
 }
 
-// A node that encrypts tells clients that do not. To one that does, it may have just come back, and
-// the request is tried again.
+// A TLS node responds to a plaintext probe with a hint to use TLS. If the client already uses TLS,
+// the node may have just restarted, so the client retries the request.
 func TestTLSClientRetriesRestartedTLSNode(t *testing.T) {
 	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusUpgradeRequired)
@@ -132,19 +133,19 @@ func TestTLSClientRetriesRestartedTLSNode(t *testing.T) {
 	}
 }
 
-// The client gives up in time on a listener that sends nothing, as a frozen node does.
+// The client times out on a listener that sends nothing, like a frozen node.
 func TestConnectTimesOutOnUnresponsiveListener(t *testing.T) {
 	l := listen(t)
 	each(t, dialing(t, l.Addr().String()), func(what string, err error) {
 		wantReason(t, err, ReasonUnavailable)
-		if want := "no node answers at " + l.Addr().String() + ": no answer in time"; err.Error() != want {
+		if want := "no node answers at " + l.Addr().String() + ": connection timed out"; err.Error() != want {
 			t.Errorf("%s: %q, want %q", what, err, want)
 		}
 	})
 }
 
-// The client recognises an HTTP port at the first call. Next to a node such an endpoint does no
-// harm.
+// The client recognises an HTTP port at the first call. Such an endpoint is harmless if another
+// endpoint works.
 func TestHTTPPortIsRecognised(t *testing.T) {
 	web := httptest.NewServer(http.NotFoundHandler())
 	defer web.Close()
@@ -153,7 +154,7 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 	c.opts.ConnectFor = time.Hour
 	each(t, c, func(what string, err error) {
 		wantReason(t, err, ReasonInvalid)
-		if e := err.(*Error); e.Message != address+" speaks HTTP/1.1, as the HTTP port of a node does" ||
+		if e := err.(*Error); e.Message != address+" speaks HTTP/1.1, so it may be the HTTP port of a node" ||
 			!strings.Contains(e.Remedy, "client address") {
 			t.Errorf("%s: %+v", what, e)
 		}
@@ -167,7 +168,7 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 	}
 }
 
-// The client reports the addresses once while it finds no node, and never if it finds one.
+// The client calls Options.Trying once while it cannot reach any node, and never if it can.
 func TestTryingIsCalledOnce(t *testing.T) {
 	var told [][]string
 	c := dialing(t, closedPort())
@@ -180,7 +181,8 @@ func TestTryingIsCalledOnce(t *testing.T) {
 	}
 }
 
-// If the first node accepts the connection and freezes, the first call loses only connectPause.
+// If the first node accepts the connection and then freezes, the first call is delayed only by
+// connectPause.
 func TestFirstConnectionUsesResponsiveEndpoint(t *testing.T) {
 	unresponsive, well := listen(t), listen(t)
 	s := clienttest.Start()

@@ -12,7 +12,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Reason is an error code for programs.
+// Reason is a machine-readable error code. Programs should branch on it, not on the message.
 type Reason string
 
 // These are the reasons that programs most often need. A server may send others.
@@ -42,25 +42,26 @@ const (
 // reasonStopped means that the node is shutting down.
 const reasonStopped Reason = "stopped"
 
-// Error is the type of all errors of this package.
+// Error is the type of all errors that this package returns.
 type Error struct {
 	Reason  Reason
-	Message string // one sentence that says what was wrong
-	Remedy  string // what to do about it; may be empty
-	// RetryAfter is how long to wait before trying again, with the reason "rate_limited".
+	Message string // a sentence that describes the failure
+	Remedy  string // a suggested action; may be empty
+	// RetryAfter is how long to wait before a retry. It is set with the reason "rate_limited".
 	RetryAfter time.Duration
-	// Refused says what a transaction could not do, with ReasonItemRefused.
+	// Refused identifies the event operation for which a transaction was rejected. It is set with
+	// ReasonItemRefused.
 	Refused *Refusal
 
 	leader  string // with ReasonNotLeader: the address of the leader, if known
 	notSent bool   // the request never left this process
-	lost    bool   // the connection broke before the answer arrived
+	lost    bool   // the connection broke before the response arrived
 	cause   error
 
 	unreachable bool   // the client could not connect to any server
-	before      *Error // the last failure before the caller's time ended
+	before      *Error // the last failure before the caller's context ended
 
-	ended error // context.DeadlineExceeded or context.Canceled, if the caller's time ended
+	ended error // context.DeadlineExceeded or context.Canceled, if the caller's context ended
 }
 
 // Error implements error.
@@ -75,8 +76,8 @@ func (e *Error) Error() string {
 func (e *Error) Unwrap() error { return e.cause }
 
 // Is makes errors.Is(err, context.DeadlineExceeded) and errors.Is(err, context.Canceled) true
-// whenever the call failed because the caller's time ended. The client, gRPC or a server may
-// have noticed that first.
+// whenever the call failed because the caller's context ended, whether the client, gRPC or a server
+// noticed that first.
 func (e *Error) Is(target error) bool { return e.ended != nil && target == e.ended }
 
 // ReasonOf returns the reason of err. It is empty if err is nil, and ReasonInternal if err is
@@ -95,12 +96,12 @@ func ReasonOf(err error) Reason {
 	return e.Reason
 }
 
-// errClosed says that the caller uses something after closing it.
+// errClosed returns the error for a use of something after it was closed.
 func errClosed(what string) *Error {
 	return &Error{Reason: ReasonClosed, Message: what + " is closed"}
 }
 
-// fromStatus turns an error of gRPC into an *Error.
+// fromStatus converts a gRPC error to an *Error.
 func fromStatus(err error) *Error {
 	if err == nil {
 		return nil
@@ -120,7 +121,7 @@ func fromStatus(err error) *Error {
 	}
 	e := withDetail(st.Code(), st.Message(), nil)
 	e.cause = err
-	if e.ended != nil { // gRPC's message says no more than ours
+	if e.ended != nil { // gRPC's message adds no information
 		e.Message = fromContext(e.ended).Message
 	}
 	e.Remedy = remedyOf(e.Reason)
@@ -128,25 +129,25 @@ func fromStatus(err error) *Error {
 	return e
 }
 
-// RemedyUnreachable is the remedy if no server answered. Programs that know where their
-// endpoints come from can replace it with better advice.
+// RemedyUnreachable is the remedy of the error that is returned if no server responds. A program
+// that knows where its endpoints come from can replace it with more specific advice.
 const RemedyUnreachable = "check that a node runs there, and that the endpoints are client addresses of nodes"
 
-// remedyOf returns a remedy for errors that gRPC made itself, without a server.
+// remedyOf returns the remedy for an error that gRPC generated itself, rather than a server.
 func remedyOf(r Reason) string {
 	switch r {
 	case ReasonUnavailable:
 		return RemedyUnreachable
 	case ReasonTooLarge:
-		return "send less in one request"
+		return "split the request into smaller ones"
 	case ReasonUnimplemented:
-		return "if the nodes are of an older version than this client, upgrade them first; otherwise check that the " +
+		return "if the nodes run an older version than this client, upgrade them first; otherwise check that the " +
 			"endpoints are client addresses of nodes"
 	}
 	return ""
 }
 
-// fromProto turns an error in a message into an *Error.
+// fromProto converts an error that is embedded in a response to an *Error.
 func fromProto(p *almanacv1.Error) *Error {
 	return withDetail(codes.Code(uint32(p.GetCode())), p.GetMessage(), p.GetDetail())
 }
@@ -172,9 +173,9 @@ func withDetail(code codes.Code, message string, d *almanacv1.ErrorDetail) *Erro
 	return e
 }
 
-// attributeToDeadline marks the error of a write that a server gave up because the caller's time ran
-// out. A server gives up a little earlier than the caller, so that its answer arrives in time:
-// by a tenth of the caller's time, at most 100 ms.
+// attributeToDeadline marks an unknown outcome as caused by the caller's deadline if that deadline
+// is about to expire. A server abandons a write slightly before the caller's deadline, so that its
+// response still arrives in time. The margin is a tenth of the caller's timeout, up to 100 ms.
 func (e *Error) attributeToDeadline(started, deadline time.Time) {
 	if e == nil || e.Reason != ReasonUnknownOutcome || e.ended != nil || deadline.IsZero() {
 		return
@@ -186,7 +187,7 @@ func (e *Error) attributeToDeadline(started, deadline time.Time) {
 	}
 }
 
-// reasonOfCode returns the reason for an error without details, which gRPC made itself.
+// reasonOfCode returns the reason for an error without details, which gRPC generated itself.
 func reasonOfCode(c codes.Code) Reason {
 	switch c {
 	case codes.Unavailable:
@@ -211,7 +212,7 @@ func reasonOfCode(c codes.Code) Reason {
 	return ReasonInternal
 }
 
-// fromContext turns the error of a context into an *Error.
+// fromContext converts the error of a context to an *Error.
 func fromContext(err error) *Error {
 	if errors.Is(err, context.DeadlineExceeded) {
 		return &Error{Reason: ReasonDeadline, Message: "the deadline passed", cause: context.DeadlineExceeded}
@@ -219,11 +220,11 @@ func fromContext(err error) *Error {
 	return &Error{Reason: ReasonCancelled, Message: "the call was cancelled", cause: context.Canceled}
 }
 
-// contextError returns the error for a call whose time ended. It includes the last failure before
-// that.
+// contextError returns the error for a call whose context ended with err. Its message includes
+// last, the most recent failure before that, which may be nil.
 func contextError(err error, last *Error) *Error {
 	e := fromContext(err)
-	if last != nil && last.cause == context.Canceled { // by the same end
+	if last != nil && last.cause == context.Canceled { // last is this same cancellation, so skip it
 		last = last.before
 	}
 	if last != nil {

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Errors that no server made have a remedy too.
+// Errors that gRPC generates, rather than a server, also have a remedy.
 func TestErrorsWithoutDetailHaveARemedy(t *testing.T) {
 	for code, reason := range map[codes.Code]Reason{
 		codes.Unavailable: ReasonUnavailable, codes.ResourceExhausted: ReasonTooLarge,

@@ -21,53 +21,54 @@ type Topic struct {
 	Name       string
 	ID         uint64
 	Partitions uint32
-	Protocol   string // by which its ranges replicate: "raft" or "chain"
+	Protocol   string // the replication protocol: "raft" or "chain"
 	Replicas   uint32
 	Retention  time.Duration // how long events are kept after their due time; 0 means forever
-	Ranges     uint32        // how many ranges share its partitions
-	RangesLeft uint32        // those of them that still replicate by the protocol before
+	Ranges     uint32        // number of ranges that hold its partitions
+	RangesLeft uint32        // number of ranges that have not finished a change of protocol
 	Bytes      uint64        // approximate size of its events
-	In         string        // locality label, such as region=eu, of the nodes that have its replicas; may be empty
-	LeadersIn  string        // locality label of the nodes that should lead its ranges; may be empty
+	In         string        // placement constraint: a locality label such as region=eu; may be empty
+	LeadersIn  string        // leader preference: a locality label; may be empty
 
-	MaxEventBytes uint64        // of payload, headers, message id and ordering key; 0 means no limit of the topic
-	MaxHorizon    time.Duration // how far ahead events may fall due; 0 means no limit of the topic
-	DedupWindow   time.Duration // how long a message id is taken, if its event does not fall due later
-	KeyIndex      bool          // whether ExpectLast can be used
+	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together; 0 means none
+	MaxHorizon    time.Duration // maximum scheduling delay; 0 means that the topic sets no limit
+	DedupWindow   time.Duration // how long a message ID is deduplicated; at least until its event is due
+	KeyIndex      bool          // whether NewEvent.ExpectLast can be used
 
-	RetentionBytes uint64 // the oldest events go if the topic has more bytes; 0 means no limit
-	RetentionHard  bool   // whether events go also if a group has not settled them
-	QuotaBytes     uint64 // publishes are refused while the topic has more bytes; 0 means no limit
-	RateEvents     uint64 // published a second; 0 means no limit
-	RateBytes      uint64 // published a second; 0 means no limit
+	RetentionBytes uint64 // size above which the oldest events are deleted; 0 means no limit
+	RetentionHard  bool   // whether retention also deletes events that a group has not settled
+	QuotaBytes     uint64 // size above which publishes are rejected; 0 means no limit
+	RateEvents     uint64 // maximum number of events published per second; 0 means no limit
+	RateBytes      uint64 // maximum number of bytes published per second; 0 means no limit
 
-	// Pending says in words what the cluster has still to do for a new topic. Requests to the
-	// topic may wait until then. Only CreateTopic sets it.
+	// Pending describes the work that the cluster must still do before a new topic is ready.
+	// Requests to the topic may block until then. Only CreateTopic sets it.
 	Pending string
 }
 
 // TopicOptions are the settings of a new topic. For zero values the cluster uses its defaults.
 type TopicOptions struct {
 	Partitions  uint32
-	Protocol    string // by which its ranges replicate: "raft", the default, or "chain"
+	Protocol    string // the replication protocol: "raft" (the default) or "chain"
 	Replicas    uint32
-	Retention   time.Duration // 0 means forever
+	Retention   time.Duration // how long events are kept after their due time; 0 means forever
 	IfNotExists bool          // return an existing topic unchanged instead of failing
 	In          string        // keep all replicas on nodes with this locality label, such as region=eu
 	LeadersIn   string        // prefer leaders on nodes with this locality label
 
-	MaxEventBytes uint64        // of payload, headers, message id and ordering key
-	MaxHorizon    time.Duration // how far ahead events may fall due
-	// DedupWindow is how long a message id is taken after its publish, at least until its event
-	// falls due. 0 frees it then; nil means 7 days.
+	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together
+	MaxHorizon    time.Duration // maximum scheduling delay: how far ahead a due time may be
+	// DedupWindow is how long a message ID is deduplicated after its event is published. The ID
+	// always stays in use until the event falls due, and 0 releases it at that time. nil means 7
+	// days.
 	DedupWindow *time.Duration
-	KeyIndex    bool // keep an index of ordering keys, which ExpectLast needs; it cannot be changed later
+	KeyIndex    bool // index the ordering keys, which ExpectLast requires; cannot be changed later
 
-	RetentionBytes uint64 // of events and dead letters; if the topic has more, its oldest events go
-	RetentionHard  bool   // retention does not wait until groups have settled an event
-	QuotaBytes     uint64 // of events and dead letters; while the topic has more, publishes are refused
-	RateEvents     uint64 // most events published in a second
-	RateBytes      uint64 // most bytes published in a second
+	RetentionBytes uint64 // size of events and dead letters above which the oldest events are deleted
+	RetentionHard  bool   // let retention delete events that a group has not settled
+	QuotaBytes     uint64 // size of events and dead letters above which publishes are rejected
+	RateEvents     uint64 // maximum number of events published per second
+	RateBytes      uint64 // maximum number of bytes published per second
 }
 
 // Position is the place of an event in its partition. Events are ordered by due time, then by
@@ -88,24 +89,26 @@ type Header struct {
 	Value []byte
 }
 
-// NewEvent is an event to publish. It falls due at Due, or after Delay, or at once. The client
-// rounds both up to whole milliseconds. It refuses a negative Delay. The cluster refuses due
-// times that are too far ahead, by default 100 years.
+// NewEvent is an event to publish. It falls due at Due, or after Delay, or immediately if neither
+// is set. The client rounds both up to whole milliseconds, and rejects a negative Delay. The
+// cluster rejects a due time that is too far ahead: by default, more than 100 years.
 type NewEvent struct {
 	Payload     []byte
 	Headers     []Header
-	MessageID   string // while the id is taken, Publish does not add another event with it; may be empty
+	MessageID   string // deduplication key: Publish ignores another event with it; may be empty
 	OrderingKey []byte // events with the same key go to the same partition; may be empty
 	Due         time.Time
 	Delay       time.Duration
-	// Replace makes a pending event with this MessageID move and become this one. Otherwise this
-	// one is published, also if the id is taken.
+	// Replace makes this event replace a pending event with the same MessageID, including its due
+	// time. If there is no such event, this one is published, even if the message ID is in use.
 	Replace bool
-	// ExpectLast publishes the event only if the last one of its OrderingKey has this sequence, or,
-	// with -1, if the key has none. The topic needs a KeyIndex.
+	// ExpectLast provides optimistic concurrency control per ordering key. The event is published
+	// only if the last event with its OrderingKey has this sequence number. -1 means that the key
+	// must have no event. The topic must have a KeyIndex.
 	ExpectLast *int64
-	// OnlyIf decides, when the event is due, whether groups get it. Until then the event can be
-	// cancelled and moved. The zero Guard always holds.
+	// OnlyIf is the event's guard. It is evaluated when the event falls due, and the event is
+	// delivered only if it holds. Until then the event can be cancelled and rescheduled. The zero
+	// Guard always holds.
 	OnlyIf Guard
 }
 
@@ -113,23 +116,23 @@ type NewEvent struct {
 type Published struct {
 	Partition    uint32
 	Position     Position
-	Handle       Position // with Partition it names the event for as long as it is kept, also once it has moved
+	Handle       Position // with Partition, identifies the event while it is kept, even if rescheduled
 	Outcome      PublishOutcome
-	Duplicate    bool   // the message id was taken; Position is that of the event which has it
-	LastSequence int64  // with PublishConflict: of the last event of the ordering key; -1 if it has none
-	Err          *Error // why the event was not published; with ReasonUnknownOutcome it may have been
+	Duplicate    bool   // the message ID was in use; Position is that of the existing event
+	LastSequence int64  // with PublishConflict: sequence of the ordering key's last event, or -1
+	Err          *Error // set if the publish failed; with ReasonUnknownOutcome, it may have succeeded
 }
 
-// PublishOutcome is what became of an event; 0 if that is unknown.
+// PublishOutcome is the result of publishing an event. It is 0 if the outcome is unknown.
 type PublishOutcome uint8
 
 // Outcomes of publishing an event.
 const (
-	PublishDone      PublishOutcome = 1 // it is a new event
-	PublishDuplicate PublishOutcome = 2 // its message id is taken; nothing was done
-	PublishReplaced  PublishOutcome = 3 // it took the place of the pending event with its message id
-	PublishConflict  PublishOutcome = 4 // another event is the last of its ordering key; nothing was done
-	PublishRefused   PublishOutcome = 5 // the topic does not take it; nothing was done
+	PublishDone      PublishOutcome = 1 // published as a new event
+	PublishDuplicate PublishOutcome = 2 // not published: its message ID is in use
+	PublishReplaced  PublishOutcome = 3 // replaced the pending event with the same message ID
+	PublishConflict  PublishOutcome = 4 // not published: ExpectLast did not match
+	PublishRefused   PublishOutcome = 5 // not published: the topic rejected it
 )
 
 // String returns the outcome in one word.
@@ -164,7 +167,7 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 	return t, nil
 }
 
-// ListTopics returns all topics, by name.
+// ListTopics returns all topics, sorted by name.
 func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 	response := new(almanacv1.ListTopicsResponse)
 	err := e.c.unary(ctx, idempotent, almanacv1.Events_ListTopics_FullMethodName,
@@ -190,7 +193,7 @@ func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) 
 	return topic(response.GetTopic()), nil
 }
 
-// AlterTopic changes the policy of a topic as far as the request says.
+// AlterTopic changes the policy fields of a topic that are set in the request.
 func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRequest) (Topic, error) {
 	response := new(almanacv1.AlterTopicResponse)
 	if err := e.c.unary(ctx, nonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
@@ -231,19 +234,19 @@ func topic(t *almanacv1.Topic) Topic {
 	}
 }
 
-// Publish adds events to a topic. By default it takes at most 10,000 events and 16 MiB at once,
-// and 4 MiB for each event. It returns one Published for each event, in the same order, and the
-// error of the first event that failed.
+// Publish adds events to a topic. By default, a call is limited to 10,000 events and 16 MiB, and
+// each event to 4 MiB. It returns one Published for each event, in the same order, and the error of
+// the first event that failed.
 //
-// Each event succeeds or fails alone. Publish repeats what failed and may succeed. Each event is
-// added once, even if a node died with the answer.
+// Each event succeeds or fails independently. Publish retries transient failures. The retries are
+// idempotent: each event is added at most once, even if a node crashes before it responds.
 func (e *Events) Publish(ctx context.Context, topic string, events ...NewEvent) ([]Published, error) {
 	return e.publish(ctx, topic, false, events)
 }
 
-// PublishAtomic adds all events to a topic or none. They need to belong to one partition, so give
-// them the same ordering key. It takes at most 1,000 events and 1 MiB. What the events expect is
-// compared with what stood before the first of them.
+// PublishAtomic adds either all events to a topic or none. They must belong to one partition, so
+// give them the same ordering key. A call is limited to 1,000 events and 1 MiB. Every ExpectLast is
+// compared with the state before the first of the events.
 func (e *Events) PublishAtomic(ctx context.Context, topic string, events ...NewEvent) ([]Published, error) {
 	return e.publish(ctx, topic, true, events)
 }
@@ -281,7 +284,9 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 			response, failure = a.publish(ctx, s, request, size)
 		}
 		if failure == nil {
-			failure = recordResults(results, response.GetResults(), func(e *Error) { e.attributeToDeadline(a.began, deadline) })
+			failure = recordResults(results, response.GetResults(), func(e *Error) {
+				e.attributeToDeadline(a.began, deadline)
+			})
 		} else if lost := markAmbiguous(failure); lost.ambiguous() {
 			markOpenUnknown(results, unknownOutcome(lost, lost))
 		}
@@ -295,19 +300,19 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 	return results, firstError(results)
 }
 
-// errPending stands for an answer that is still to come.
+// errPending is the placeholder error of an event that has no result yet.
 var errPending = &Error{Reason: ReasonUnavailable}
 
-// pending says whether another attempt may publish the event.
+// pending reports whether the event has no result yet, or failed with a retryable error.
 func (p *Published) pending() bool { return p.Err != nil && idempotent.mayRetry(p.Err) }
 
-// open reports whether the event's partition has not decided it yet. Each attempt carries all
-// events, so it may publish an open one even if that is not the reason for the attempt.
+// open reports whether the event's partition has not decided its outcome yet. Each attempt carries
+// all events, so a retry may publish an open event even if another event caused the retry.
 func (p *Published) open() bool {
 	return p.Err != nil && (p.Outcome == 0 || p.pending())
 }
 
-// markOpenUnknown stores e, which has ReasonUnknownOutcome, for the events that are open.
+// markOpenUnknown sets the error of all open events to e, which has ReasonUnknownOutcome.
 func markOpenUnknown(results []Published, e *Error) {
 	for i := range results {
 		if results[i].open() {
@@ -342,11 +347,11 @@ func firstError(results []Published) error {
 	return nil
 }
 
-// Publishes larger than maxStreamPublishBytes use a call of their own. On the shared stream they would
-// delay other calls.
+// maxStreamPublishBytes is the size above which a publish uses its own unary call. On the shared
+// stream, it would delay other calls.
 const maxStreamPublishBytes = 64 << 10
 
-// publish makes one attempt to publish events of so many bytes.
+// publish makes one attempt to send the request. size is its estimated size in bytes.
 func (a *attempts) publish(
 	ctx context.Context, s *server, request *almanacv1.PublishRequest, size int,
 ) (*almanacv1.PublishResponse, *Error) {
@@ -367,22 +372,22 @@ func (a *attempts) publish(
 	return reply.GetPublish(), nil
 }
 
-// checkEvents refuses events that no server would accept, before the client sends anything.
+// checkEvents rejects events that no server would accept, before the client sends anything.
 func checkEvents(r *almanacv1.PublishRequest) *Error {
 	for i, e := range r.GetEvents() {
 		problem := ""
 		switch {
 		case e.GetDelayMs() < 0:
-			problem = "its delay is negative"
+			problem = "the delay must not be negative"
 		case e.GetDelayMs() > 0 && e.GetDueMs() > 0:
-			problem = "it has both a due time and a delay"
+			problem = "a due time and a delay must not both be set"
 		default:
 			continue
 		}
 		return &Error{
 			Reason:  ReasonInvalid,
 			Message: fmt.Sprintf("event %d: %s", i, problem),
-			Remedy:  "set Due, or a Delay above 0, or neither to publish at once",
+			Remedy:  "set Due, or a Delay above 0, or neither to make the event due immediately",
 		}
 	}
 	return checkEventText(r)
@@ -398,11 +403,11 @@ func eventBytes(e *almanacv1.NewEvent) int {
 	return n
 }
 
-// recordResults stores the answers to those events that are open. If some are pending still, it returns
-// why.
+// recordResults stores the responses of one attempt in the results of the open events. If an event
+// should be retried, it returns that event's error.
 func recordResults(results []Published, responses []*almanacv1.Published, check func(*Error)) (retryErr *Error) {
 	if len(responses) != len(results) {
-		retryErr = &Error{Reason: ReasonUnknownOutcome, Message: "the server answered for another number of events"}
+		retryErr = &Error{Reason: ReasonUnknownOutcome, Message: "the server returned the wrong number of results"}
 		markOpenUnknown(results, retryErr)
 		return retryErr
 	}
@@ -424,7 +429,7 @@ func recordResults(results []Published, responses []*almanacv1.Published, check 
 		if to.pending() && (retryErr == nil || to.Err.Reason == ReasonUnknownOutcome) {
 			retryErr = to.Err
 		}
-		if before.ambiguous() && to.open() && !to.Err.final() { // this error is about this attempt only
+		if before.ambiguous() && to.open() && !to.Err.final() { // the error covers only this attempt
 			to.Outcome, to.Err = 0, unknownOutcome(before, to.Err)
 		}
 	}
@@ -458,7 +463,7 @@ func position(p *almanacv1.Position) Position {
 	return Position{DueMS: p.GetDueMs(), Sequence: p.GetSequence()}
 }
 
-// before says whether an event at p comes before one at q.
+// before reports whether p precedes q.
 func (p Position) before(q Position) bool {
 	return p.DueMS < q.DueMS || p.DueMS == q.DueMS && p.Sequence < q.Sequence
 }
@@ -467,13 +472,14 @@ func (p Position) proto() *almanacv1.Position {
 	return &almanacv1.Position{DueMs: p.DueMS, Sequence: p.Sequence}
 }
 
-// unary makes a unary call and repeats it where that is safe.
+// unary makes a unary call, and retries it as far as the retry class k allows.
 func (c *Client) unary(ctx context.Context, k retryClass, method string, request, response proto.Message) error {
 	a := attempts{c: c, kind: k}
 	return a.unary(ctx, method, request, response)
 }
 
-// unaryWriteWithRetries makes a unary write that takes effect once. id is the request's empty request ID.
+// unaryWriteWithRetries makes a complete unary write, including its retries. id points to the
+// request's empty request ID, which is assigned once and makes the retries idempotent.
 func (c *Client) unaryWriteWithRetries(
 	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
 ) error {
@@ -481,8 +487,11 @@ func (c *Client) unaryWriteWithRetries(
 	return a.unary(ctx, method, request, response)
 }
 
-// unaryWriteAttempt makes one attempt of a write, and assigns its request ID before the first one.
-func (a *attempts) unaryWriteAttempt(ctx context.Context, s *server, method string, request, response proto.Message) *Error {
+// unaryWriteAttempt makes a single attempt of a unary write. On the first attempt, it assigns the
+// request ID.
+func (a *attempts) unaryWriteAttempt(
+	ctx context.Context, s *server, method string, request, response proto.Message,
+) *Error {
 	m, err := s.openStream()
 	if err != nil {
 		return err
@@ -494,7 +503,7 @@ func (a *attempts) unaryWriteAttempt(ctx context.Context, s *server, method stri
 	return s.unary(ctx, method, request, response)
 }
 
-// unary makes the attempts of a unary call.
+// unary runs the retry loop of a unary call.
 func (a *attempts) unary(ctx context.Context, method string, request, response proto.Message) error {
 	if e := checkText(request); e != nil {
 		return e
@@ -522,8 +531,8 @@ func (a *attempts) unary(ctx context.Context, method string, request, response p
 	}
 }
 
-// unary makes one attempt. If it fails, the error says whether the request may have reached the
-// server.
+// unary makes one attempt of a unary call. If it fails, the error records whether the request may
+// have reached the server.
 func (s *server) unary(ctx context.Context, method string, request, response any) *Error {
 	deadline, _ := ctx.Deadline()
 	if e := expired(ctx, remaining(deadline)); e != nil {
@@ -536,6 +545,6 @@ func (s *server) unary(ctx context.Context, method string, request, response any
 	}
 	e := fromStatus(err)
 	e.notSent = to.Addr == nil
-	e.lost = !e.notSent && e.cause != nil // errors of servers carry details, so this one is gRPC's
+	e.lost = !e.notSent && e.cause != nil // an error with a cause comes from gRPC, not from a server
 	return e
 }

@@ -44,7 +44,7 @@ func TestTopics(t *testing.T) {
 	wantReason(t, err, ReasonNotFound)
 }
 
-// The client repeats a publish until each event has an answer that stays. Each event is added once.
+// The client retries a publish until each event has a final result. Each event is added once.
 func TestPublishRetriesIdempotently(t *testing.T) {
 	s, c := start(t)
 	seen := map[string]int{}
@@ -74,8 +74,8 @@ func TestPublishRetriesIdempotently(t *testing.T) {
 	wantReason(t, results[3].Err, ReasonInvalid)
 }
 
-// If the connection breaks before the answer comes, the client publishes again, on the stream or in
-// a call of its own. If that does not help, the outcome is unknown.
+// If the connection breaks before the response arrives, the client retries the publish, on the
+// stream or in a unary call. If the retries fail too, the outcome is unknown.
 func TestPublishAfterLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -90,8 +90,10 @@ func TestPublishAfterLostResponse(t *testing.T) {
 		must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}))
 		much := make([]byte, maxStreamPublishBytes)
 		for i, e := range []NewEvent{
-			{Payload: much[:maxStreamPublishBytes/2], Headers: []Header{{Name: "half", Value: much[:maxStreamPublishBytes/4]}}},
-			{Payload: much[:maxStreamPublishBytes/2], Headers: []Header{{Name: "all", Value: much[:maxStreamPublishBytes/2]}}},
+			{Payload: much[:maxStreamPublishBytes/2],
+				Headers: []Header{{Name: "half", Value: much[:maxStreamPublishBytes/4]}}},
+			{Payload: much[:maxStreamPublishBytes/2],
+				Headers: []Header{{Name: "all", Value: much[:maxStreamPublishBytes/2]}}},
 		} {
 			calls.Store(0)
 			lose.Store(1)
@@ -150,7 +152,7 @@ func take(t *testing.T, s *Subscription, n int) []string {
 	return payloads
 }
 
-// TestSubscribe checks that every event comes once, that a few credits are enough for many
+// TestSubscribe checks that every event is delivered once, that a few credits are enough for many
 // events, and that Close returns when the acks are committed.
 func TestSubscribe(t *testing.T) {
 	const events = 300
@@ -195,7 +197,7 @@ func TestPrefetchBounds(t *testing.T) {
 	})
 }
 
-// TestCloseReturnsPrefetched checks that unacked events are back with the group when Close
+// TestCloseReturnsPrefetched checks that unacked events have returned to the group when Close
 // returns.
 func TestCloseReturnsPrefetched(t *testing.T) {
 	server, c := start(t)
@@ -242,9 +244,9 @@ func TestFlushWaits(t *testing.T) {
 	})
 }
 
-// TestSubscriptionResumesAfterStreamLoss checks that a subscription survives the loss of its stream. Waiting events come
-// again, and the client repeats unanswered acks. The caller does not get events again that it
-// works on or has acked.
+// TestSubscriptionResumesAfterStreamLoss checks that a subscription survives the loss of its
+// stream. Queued events are redelivered, and the client resends unconfirmed acks. The application
+// receives no duplicates of the events that it is processing or has acked.
 func TestSubscriptionResumesAfterStreamLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
@@ -296,8 +298,8 @@ func TestSubscriptionResumesAfterStreamLoss(t *testing.T) {
 	})
 }
 
-// TestCloseConfirmsAfterLoss checks that Close opens another stream to confirm acks whose
-// answers were lost.
+// TestCloseConfirmsAfterLoss checks that Close opens another stream to confirm acks whose responses
+// were lost.
 func TestCloseConfirmsAfterLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
@@ -324,8 +326,8 @@ func TestCloseConfirmsAfterLoss(t *testing.T) {
 	})
 }
 
-// TestAckIsRetriedAfterTransientError checks that the client repeats acks that fail for a passing reason, and that
-// another reason ends the subscription.
+// TestAckIsRetriedAfterTransientError checks that the client retries an ack after a transient
+// error, and that a permanent error ends the subscription.
 func TestAckIsRetriedAfterTransientError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
@@ -358,8 +360,8 @@ func TestAckIsRetriedAfterTransientError(t *testing.T) {
 	})
 }
 
-// TestSubscribeFails checks that Subscribe reports lasting errors at once and waits for others
-// to pass.
+// TestSubscribeFails checks that Subscribe returns permanent errors immediately and retries
+// transient ones.
 func TestSubscribeFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
@@ -380,7 +382,8 @@ func TestSubscribeFails(t *testing.T) {
 	})
 }
 
-// TestNextReportsServerNotice checks that a caller that waits for events learns why none come.
+// TestNextReportsServerNotice checks that a caller that waits for events learns why none are
+// delivered.
 func TestNextReportsServerNotice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
@@ -460,8 +463,8 @@ func TestDueTime(t *testing.T) {
 	}
 }
 
-// TestSubscriptionSurvivesQuorumLoss checks that a subscription continues although, for a
-// while, no server can join the group again within the time of a request.
+// TestSubscriptionSurvivesQuorumLoss checks that a subscription continues even if its attempts to
+// rejoin the group time out for a while.
 func TestSubscriptionSurvivesQuorumLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)

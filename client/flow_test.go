@@ -59,7 +59,7 @@ func (f *flow) publish(n int) {
 	must[*almanacv1.PublishResponse](f.T)(f.server.Publish(f.Context(), request))
 }
 
-// nothing checks that no event comes for a while.
+// nothing checks that no event is delivered for a while.
 func (f *flow) nothing(s *Subscription, d time.Duration) {
 	f.Helper()
 	ctx, cancel := context.WithTimeout(f.Context(), d)
@@ -69,8 +69,8 @@ func (f *flow) nothing(s *Subscription, d time.Duration) {
 	}
 }
 
-// Slow members lose no events while they live. Waiting events stay with their member, however
-// long that takes, and acks are answered while the inbox is full.
+// A slow member loses no events while it is alive. Prefetched events stay with their member
+// indefinitely, and acks are confirmed even while the inbox is full.
 func TestSlowMembersHandleEachEventOnce(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		const events = 60
@@ -97,8 +97,8 @@ func TestSlowMembersHandleEachEventOnce(t *testing.T) {
 	})
 }
 
-// The client drops copies of events that the caller works on, that wait, or that are acked. It
-// neither loses nor doubles their credits.
+// The client drops duplicates of events that are queued, being processed or acked. Their credits
+// are neither lost nor returned twice.
 func TestDuplicateDeliveriesAreDropped(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		const prefetch = 30
@@ -134,7 +134,8 @@ func TestDuplicateDeliveriesAreDropped(t *testing.T) {
 	})
 }
 
-// An event that the caller took and gave up comes again. Its credit is free after its ack.
+// An event that the application took and never acked is redelivered. Its credit is freed by its
+// ack.
 func TestAbandonedEventIsRedelivered(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(1)
@@ -173,7 +174,8 @@ func TestCloseDoesNotWaitForAHungNode(t *testing.T) {
 	})
 }
 
-// A member whose application never asks for an event gets none, so others get them all.
+// A member whose application never calls Next receives no events, so the other members get them
+// all.
 func TestSubscriptionPrefetchesOnlyAfterFirstNext(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(5)
@@ -186,7 +188,7 @@ func TestSubscriptionPrefetchesOnlyAfterFirstNext(t *testing.T) {
 	})
 }
 
-// An event that the application forgets takes up a place until its deadline, and not for ever.
+// An event that the application never acks uses a credit only until its ack deadline.
 func TestUnackedEventFreesCreditAtDeadline(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(2)
@@ -216,7 +218,8 @@ func TestUnackedEventFreesCreditAtDeadline(t *testing.T) {
 	})
 }
 
-// What waits for an application that takes nothing goes to a member that asks, as at a node.
+// If a member's application takes no events, its prefetched events go to an active member, as they
+// would on a real node.
 func TestPrefetchedEventsOfHungMemberAreRedelivered(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(10)

@@ -11,13 +11,13 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// EventRef names an event of a topic: by MessageID, and by OrderingKey if it has one, or by
-// Partition and Handle.
+// EventRef identifies an event of a topic in one of two ways: by MessageID (plus OrderingKey, if
+// the event has one), or by Partition and Handle.
 type EventRef struct {
 	MessageID   string
 	OrderingKey []byte
 	Partition   uint32
-	Handle      Position // the event's position, or the one that it had when it was published
+	Handle      Position // the event's current position, or its position when it was published
 }
 
 func (r *EventRef) proto() *almanacv1.EventRef {
@@ -28,30 +28,30 @@ func (r *EventRef) proto() *almanacv1.EventRef {
 	return to
 }
 
-// EventState says whether an event is still to come.
+// EventState is the scheduling state of an event.
 type EventState string
 
 // States of events.
 const (
 	EventPending   EventState = "pending"
 	EventDue       EventState = "due"
-	EventCancelled EventState = "cancelled" // after it fell due
-	EventSkipped   EventState = "skipped"   // its guard did not hold, so no group gets it
+	EventCancelled EventState = "cancelled" // cancelled after it fell due
+	EventSkipped   EventState = "skipped"   // its guard did not hold, so it is not delivered
 )
 
-// StoredEvent is an event as a topic holds it.
+// StoredEvent is an event as it is stored in a topic.
 type StoredEvent struct {
 	Partition   uint32
 	Position    Position
-	Handle      Position // names the event with its partition as long as it exists, wherever it is moved
+	Handle      Position // with Partition, identifies the event even after a reschedule
 	State       EventState
 	MessageID   string
 	OrderingKey []byte
 	Headers     []Header
 	Payload     []byte
-	Size        uint64 // bytes that it takes in its partition
-	OnlyIf      Guard  // see NewEvent; the guard of a deleted keyspace names that by its number
-	Decided     uint64 // the revision at which OnlyIf was evaluated; 0: not yet
+	Size        uint64 // stored size, in bytes
+	OnlyIf      Guard  // see NewEvent; if its keyspace was deleted, the ID replaces the name
+	Decided     uint64 // the revision at which OnlyIf was evaluated; 0 if it has not been yet
 	// OnlyIfHidden is set if the event has a guard on keys that the caller may not read. OnlyIf is
 	// then empty.
 	OnlyIfHidden bool
@@ -85,18 +85,18 @@ func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
 	return to
 }
 
-// EventGroup says what became of an event in a group.
+// EventGroup is the delivery state of an event in one group.
 type EventGroup struct {
 	Group string
 	State string // unsettled, in_flight, acked, retrying or dead
-	// Since and Until say since when a member has the event, and until when it must ack it. Until
-	// is zero while the member's application has not taken the event.
+	// Since is when the event was delivered to the member that holds it, and Until is its ack
+	// deadline. Until is zero while the member's application has not taken the event.
 	Since, Until time.Time
-	Failures     uint32    // how often it was nacked, or not acked in time, if the group is to try it again
-	Next         time.Time // when the group may get it again; zero if it does not wait for that
+	Failures     uint32    // if the event is to be retried: its number of nacks and missed deadlines
+	Next         time.Time // earliest time of the next retry; zero if the event is not waiting for one
 }
 
-// Get returns an event, and what became of it in each group of its topic.
+// Get returns an event and its delivery state in each group of its topic.
 func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEvent, []EventGroup, error) {
 	response := new(almanacv1.EventsGetResponse)
 	request := &almanacv1.EventsGetRequest{Topic: topic, Event: ref.proto()}
@@ -117,14 +117,14 @@ func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEve
 	return storedEvent(response.GetEvent()), groups, nil
 }
 
-// EventFilter selects events that fit all that is set.
+// EventFilter selects the events that match every field that is set.
 type EventFilter struct {
-	Due         bool      // those that are due, in place of those that are pending
-	All         bool      // whether they are due or not
-	From, To    time.Time // due at From or later, and before To
-	IDPrefix    string    // of the message id
+	Due         bool      // select due events instead of pending ones
+	All         bool      // select both due and pending events
+	From, To    time.Time // select due times in the interval [From, To)
+	IDPrefix    string    // a prefix that the message ID must have
 	OrderingKey []byte
-	Headers     []Header // the event has them all
+	Headers     []Header // headers that the event must all have
 }
 
 func (f *EventFilter) proto() *almanacv1.EventFilter {
@@ -144,9 +144,10 @@ func (f *EventFilter) proto() *almanacv1.EventFilter {
 	return to
 }
 
-// List returns events of a topic in the order of their due times; at most limit, if that is above
-// 0. It holds only a few of them in memory. If a node fails, the list goes on at another one. If it
-// ends early, its last pair has the error. Without a deadline in ctx it may take any time.
+// List iterates over the events of a topic in order of due time, and stops after limit events if
+// limit is positive. It streams the events, so only a few are in memory at a time. If a node fails,
+// it resumes on another one. If the iteration fails, its last pair carries the error.
+// Options.Timeout does not apply: only ctx limits its duration.
 func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit int) iter.Seq2[StoredEvent, error] {
 	filter := proto.CloneOf(f.proto()) // the caller may reuse its buffers while the list is read
 	return func(yield func(StoredEvent, error) bool) {
@@ -161,7 +162,7 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 	}
 }
 
-// list makes one attempt, and changes r to what is left.
+// list makes one attempt, and updates r so that the next attempt resumes where this one stopped.
 func (s *server) list(
 	ctx context.Context, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
@@ -171,7 +172,8 @@ func (s *server) list(
 	})
 }
 
-// yieldEvents yields events, and takes them off limit. It says whether more are wanted.
+// yieldEvents yields events and subtracts their number from limit, unless limit is 0. It reports
+// whether the caller wants more events.
 func yieldEvents(events []*almanacv1.StoredEvent, limit *uint32, yield func(StoredEvent, error) bool) bool {
 	for _, e := range events {
 		if !yield(storedEvent(e), nil) {
@@ -185,26 +187,27 @@ func yieldEvents(events []*almanacv1.StoredEvent, limit *uint32, yield func(Stor
 	return *limit > 0
 }
 
-// EventAnswer says what a cancel or a move did to an event.
+// EventAnswer is the outcome of cancelling or rescheduling an event.
 type EventAnswer string
 
-// Answers to Cancel and Reschedule.
+// These are the outcomes of Cancel and Reschedule.
 const (
-	AnswerCancelled EventAnswer = "cancelled" // it was pending, and nobody gets it
-	AnswerWithdrawn EventAnswer = "withdrawn" // it was due, but nobody had got it yet, nor will
-	// a subscriber may have got it; groups that have not acked it get it no more
+	AnswerCancelled EventAnswer = "cancelled" // it was pending, and will not be delivered
+	AnswerWithdrawn EventAnswer = "withdrawn" // it was due, but was not delivered and will not be
+	// AnswerHandedOut means that the event may already have been delivered to a subscriber. It will
+	// not be delivered again to groups that have not acked it.
 	AnswerHandedOut        EventAnswer = "handed_out"
-	AnswerAlreadyCancelled EventAnswer = "already_cancelled" // by an earlier call
+	AnswerAlreadyCancelled EventAnswer = "already_cancelled" // an earlier call cancelled it
 	AnswerNotFound         EventAnswer = "not_found"
 	AnswerMoved            EventAnswer = "moved"
-	AnswerAlreadyDue       EventAnswer = "already_due" // so it was not moved
+	AnswerAlreadyDue       EventAnswer = "already_due" // it is already due, so it was not rescheduled
 )
 
-// EventChange says what became of an event that was to be cancelled or moved.
+// EventChange is the result of cancelling or rescheduling one event.
 type EventChange struct {
 	Answer    EventAnswer
 	Partition uint32
-	Position  Position // after a move the new one; zero if there is no event
+	Position  Position // after a reschedule, the new position; zero if there is no such event
 }
 
 func eventChange(c *almanacv1.EventChange) EventChange {
@@ -212,9 +215,9 @@ func eventChange(c *almanacv1.EventChange) EventChange {
 	return EventChange{Answer: EventAnswer(name), Partition: c.GetPartition(), Position: position(c.GetPosition())}
 }
 
-// Cancel takes back events of a topic; by default at most 10,000 at once. It answers for each, in
-// the same order. The cancel takes effect once, however often the client retries it. After
-// ReasonUnknownOutcome some of the events may be cancelled.
+// Cancel cancels events of a topic, by default at most 10,000 per call. It returns one result for
+// each event, in the same order. Retries are idempotent, so the cancel takes effect at most once.
+// After ReasonUnknownOutcome, some of the events may have been cancelled.
 func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
 	request := &almanacv1.EventsCancelRequest{
 		Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{},
@@ -234,12 +237,14 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 	return changes, nil
 }
 
-// Reschedule gives a pending event the due time of to: its Due, or its Delay from now, or at once.
-// If to has a payload that is not nil, the event gets that too. The rest of to is ignored.
+// Reschedule changes the due time of a pending event to to.Due, or to to.Delay from now, or to the
+// current time if neither is set. If to.Payload is not nil, it replaces the event's payload. The
+// other fields of to are ignored.
 func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
 	request, response := rescheduling(topic, &ref, &to), new(almanacv1.EventsRescheduleResponse)
 	request.RequestId = &almanacv1.RequestId{}
-	err := e.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName, request, response)
+	err := e.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName,
+		request, response)
 	return eventChange(response.GetResult()), err
 }
 
@@ -250,10 +255,10 @@ func rescheduling(topic string, ref *EventRef, to *NewEvent) *almanacv1.EventsRe
 	}
 }
 
-// EventStep is the length of the steps of a count.
+// EventStep is the width of the time buckets of a count.
 type EventStep uint8
 
-// Steps of a count.
+// These are the bucket widths of a count.
 const (
 	AllTogether EventStep = iota
 	ByMinute
@@ -261,22 +266,23 @@ const (
 	ByDay
 )
 
-// CountOptions refine a count.
+// CountOptions are the settings of [Events.Count].
 type CountOptions struct {
 	By       EventStep
-	TimeZone string // of the steps, such as Europe/Berlin; empty means UTC
-	Exact    bool   // look at every event; without it, large numbers are estimated
+	TimeZone string // time zone of the bucket boundaries, such as Europe/Berlin; empty means UTC
+	Exact    bool   // count every event; by default, large counts are estimated
 }
 
-// EventCount is a number of events.
+// EventCount is the number of events in one time bucket.
 type EventCount struct {
-	Start     time.Time // of the step; zero if the events are counted together
+	Start     time.Time // start of the bucket; zero if all events are counted together
 	Events    uint64
-	Bytes     uint64 // that they take in their partitions
+	Bytes     uint64 // their stored size
 	Estimated bool
 }
 
-// Count counts events of a topic: all together, or those of each step that has some.
+// Count counts the events of a topic that match a filter. It returns either one total, or one count
+// for each non-empty time bucket.
 func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o CountOptions) ([]EventCount, error) {
 	request := &almanacv1.EventsCountRequest{
 		Topic: topic, Filter: f.proto(), By: almanacv1.EventStep(o.By), TimeZone: o.TimeZone, Exact: o.Exact,
@@ -295,23 +301,24 @@ func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o Count
 	return counts, nil
 }
 
-// Cancels is how many events CancelWhere took back.
+// Cancels counts the events that CancelWhere cancelled.
 type Cancels struct {
-	Cancelled uint64 // they were pending
-	Withdrawn uint64 // they fell due meanwhile, and nobody had got them
-	HandedOut uint64 // they fell due meanwhile, and a subscriber may have got them
+	Cancelled uint64 // events that were still pending
+	Withdrawn uint64 // events that fell due during the call, but had not been delivered
+	HandedOut uint64 // events that fell due during the call, and may have been delivered
 }
 
-// CancelOptions refine CancelWhere.
+// CancelOptions are the settings of [Events.CancelWhere].
 type CancelOptions struct {
 	All    bool // must be set if the filter selects all pending events
-	DryRun bool // only count them
-	// Progress, if set, is called now and then with the numbers so far.
+	DryRun bool // only count the matching events
+	// Progress, if set, is called periodically with the totals so far.
 	Progress func(Cancels)
 }
 
-// CancelWhere takes back all pending events that a filter selects. If a node fails, it goes on at
-// another one. Repeating it does no harm. Without a deadline in ctx it may take any time.
+// CancelWhere cancels all pending events that match a filter. If a node fails, it resumes on
+// another one. It is safe to call again after an error. Options.Timeout does not apply: only ctx
+// limits its duration.
 func (e *Events) CancelWhere(
 	ctx context.Context, topic string, f EventFilter, o CancelOptions,
 ) (total Cancels, _ error) {
@@ -334,7 +341,8 @@ func (e *Events) CancelWhere(
 	return total, nil
 }
 
-// cancelWhere makes one attempt, adds to total, and changes r to what is left.
+// cancelWhere makes one attempt and adds its counts to total. It updates r so that the next attempt
+// resumes where this one stopped.
 func (s *server) cancelWhere(
 	ctx context.Context, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels),
 ) *Error {

@@ -9,7 +9,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Scans have their own codec, which decodes what servers send.
+// Scans decode the server's responses with their own codec.
 func FuzzChunk(f *testing.F) {
 	b, err := proto.Marshal(&almanacv1.ScanResponse{Revision: 7, Kvs: []*almanacv1.KeyValue{
 		{Key: []byte("k"), Value: []byte("v"), CreateRevision: 5, ModRevision: 6, Version: 2, Lease: -3},

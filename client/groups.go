@@ -8,10 +8,11 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Groups makes, changes and describes consumer groups, in the messages of the API.
+// Groups creates, changes and describes consumer groups. Its methods use the protobuf messages of
+// the API.
 type Groups struct{ c *Client }
 
-// Create makes a group.
+// Create creates a consumer group.
 func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsCreateResponse)
 	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Create_FullMethodName, r, response); err != nil {
@@ -29,7 +30,7 @@ func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*a
 	return response.GetGroup(), nil
 }
 
-// List returns the groups of a topic, by name.
+// List returns the groups of a topic, sorted by name.
 func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsListResponse)
 	if err := g.c.unary(ctx, idempotent, almanacv1.Groups_List_FullMethodName,
@@ -39,7 +40,7 @@ func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, er
 	return response.GetGroups(), nil
 }
 
-// Describe says how far a group is in each partition.
+// Describe returns the cursor and the lag of a group in each partition.
 func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.GroupsDescribeResponse, error) {
 	response := new(almanacv1.GroupsDescribeResponse)
 	request := &almanacv1.GroupsDescribeRequest{Topic: topic, Group: group}
@@ -49,8 +50,8 @@ func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.
 	return response, nil
 }
 
-// LastHour says what a group did in the last hour, minute by minute; without a group, what all
-// groups of the topic did.
+// LastHour returns per-minute statistics of a group for the last hour. If group is empty, it
+// returns the totals of all groups of the topic.
 func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv1.GroupMinute, error) {
 	response := new(almanacv1.GroupsLastHourResponse)
 	request := &almanacv1.GroupsLastHourRequest{Topic: topic, Group: group}
@@ -60,7 +61,7 @@ func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv
 	return response.GetMinutes(), nil
 }
 
-// Reset has a group begin anew from another place, and says what that does in each partition.
+// Reset moves the cursors of a group to another position, and returns the effect on each partition.
 func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]*almanacv1.GroupReset, error) {
 	response := new(almanacv1.GroupsResetResponse)
 	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
@@ -69,18 +70,19 @@ func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]
 	return response.GetPartitions(), nil
 }
 
-// Delete deletes a group with its dead letters.
+// Delete deletes a group and its dead letters.
 func (g *Groups) Delete(ctx context.Context, topic, group string) error {
 	request := &almanacv1.GroupsDeleteRequest{Topic: topic, Group: group}
-	return g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Delete_FullMethodName, request, new(almanacv1.GroupsDeleteResponse))
+	return g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Delete_FullMethodName, request,
+		new(almanacv1.GroupsDeleteResponse))
 }
 
-// DeadLetters shows the events that a group gave up, and has the group try them again.
+// DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group.
 type DeadLetters struct{ c *Client }
 
-// List returns the selected dead letters by partition and number; at most limit, if that is above
-// 0. If a node fails, the list goes on at another one. If it ends early, its last pair has the
-// error.
+// List iterates over the selected dead letters, sorted by partition and number, and stops after
+// limit of them if limit is positive. If a node fails, it resumes on another one. If the iteration
+// fails, its last pair carries the error.
 func (d *DeadLetters) List(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, limit int,
 ) iter.Seq2[*almanacv1.DeadLetter, error] {
@@ -96,7 +98,7 @@ func (d *DeadLetters) List(
 			for _, l := range piece.GetLetters() {
 				if last != nil && cmp.Or(cmp.Compare(l.GetPartition(), last.GetPartition()),
 					cmp.Compare(l.GetNumber(), last.GetNumber())) <= 0 {
-					continue // an earlier attempt got it
+					continue // an earlier attempt already yielded it
 				}
 				if last, n = l, n+1; !yield(l, nil) || n == limit {
 					return false
@@ -115,7 +117,7 @@ func (d *DeadLetters) List(
 	}
 }
 
-// Get returns the dead letter with a number in a partition.
+// Get returns the dead letter that s selects by partition and number.
 func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection) (*almanacv1.DeadLetter, error) {
 	response := new(almanacv1.DeadLettersGetResponse)
 	if err := d.c.unary(ctx, idempotent, almanacv1.DeadLetters_Get_FullMethodName,
@@ -125,9 +127,9 @@ func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection)
 	return response.GetLetter(), nil
 }
 
-// Redrive has the group get events again, at most rate in a second if that is above 0. It waits
-// while the group has too many events to try again. It calls progress with the number so far. After
-// an error it may be called again: it goes on with what is left.
+// Redrive delivers the selected dead letters to the group again, at most rate per second if rate is
+// positive. It waits while the group's retry list is full, and calls progress with the number
+// redriven so far. After an error, call it again to continue with the remaining dead letters.
 func (d *DeadLetters) Redrive(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64),
 ) error {
@@ -142,7 +144,7 @@ func (d *DeadLetters) Redrive(
 	})
 }
 
-// Purge forgets dead letters. It calls progress with the number so far.
+// Purge deletes the selected dead letters. It calls progress with the number deleted so far.
 func (d *DeadLetters) Purge(ctx context.Context, s *almanacv1.DeadLetterSelection, progress func(done uint64)) error {
 	r := &almanacv1.DeadLettersPurgeRequest{Select: s}
 	return d.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {

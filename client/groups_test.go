@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// morgue has dead letters 0 to 4 of two partitions, and loses the connection after each piece of an
-// answer.
+// morgue is a server with dead letters 0 to 4 in each of two partitions. It drops the connection
+// after each chunk of a response.
 type morgue struct {
 	almanacv1.UnimplementedDeadLettersServer
 	left uint64 // letters to redrive
@@ -45,8 +45,8 @@ func (m *morgue) Redrive(_ *almanacv1.DeadLettersRedriveRequest, stream almanacv
 	return errLost
 }
 
-// Lists and redrives of dead letters go on after failures, and neither repeat a letter nor count it
-// twice.
+// Lists and redrives of dead letters resume after failures, and neither return nor count a dead
+// letter twice.
 func TestDeadLetterCallsResumeAfterFailure(t *testing.T) {
 	m := &morgue{}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterDeadLettersServer(s, m) })

@@ -9,23 +9,29 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// These are how long a call waits for its reply before the client acts.
+// These constants determine how long a call waits for its reply before the client reacts.
 const (
-	hedgeDelay        = 250 * time.Millisecond // the client also asks another endpoint
-	writeStallTimeout = time.Second            // later calls go elsewhere if the endpoint is silent
-	// writeStallIntervals is for how many times writeStallTimeout a write stays with a silent endpoint, before
-	// the client repeats it elsewhere. It doubles with each attempt, so that a slow cluster does
-	// not get many writes twice.
+	hedgeDelay        = 250 * time.Millisecond // after this, a read is also sent to a second server
+	writeStallTimeout = time.Second            // after this, later calls avoid an unresponsive server
+	// writeStallIntervals is the number of writeStallTimeout intervals that a write waits for an
+	// unresponsive server before the client retries it on another one. The number doubles with each
+	// attempt, so that a slow cluster does not receive many duplicate writes.
 	writeStallIntervals = 2
 )
 
-// hedgeTimeout limits how long a read waits for a second server. After that it may ask another one.
+// hedgeTimeout limits how long a hedged read waits for the second server. After that, it may try a
+// different one.
 const hedgeTimeout = time.Second
 
-// streamAttempt makes one call on a stream of s. If the endpoint is silent for too long, for example because
-// its machine is frozen, later calls go elsewhere. ask repeats a read at another endpoint while it
-// waits, and gives it up once others found the endpoint silent too. It gives up a write, because
-// only one answer to it may count. It never gives up the last attempt.
+// streamAttempt makes one attempt of a call on the shared stream of s. It also handles a server
+// that stops responding, for example because its machine is frozen, and makes later calls avoid
+// that server:
+//   - A read is hedged: it is also sent to another server while the first request is in flight. The
+//     first request is abandoned once other calls have found s unresponsive too.
+//   - A write is never hedged, because only one response to it may count. It is abandoned after a
+//     while, so that the caller can retry it on another server.
+//
+// The last permitted attempt is never abandoned.
 func (a *attempts) streamAttempt(
 	ctx context.Context, s *server, m *mux, deadline time.Time, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, *Error) {
@@ -61,7 +67,7 @@ func (a *attempts) streamAttempt(
 				return m.outcome(f)
 			}
 			m.release(f)
-			return nil, &Error{Reason: ReasonUnavailable, Message: "no answer came from " + s.address, lost: true}
+			return nil, &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, lost: true}
 		case a.id == nil:
 			if reply, e, done := c.hedge(ctx, s, m, f, deadline, call, checks); done {
 				return reply, e
@@ -72,9 +78,9 @@ func (a *attempts) streamAttempt(
 	return reply, e
 }
 
-// hedge asks a second server and takes the answer that comes first. Only one read of a client
-// does this at a time, so that slow servers get little extra work. It returns false if the
-// first answer is still to come.
+// hedge sends the read to a second server and returns whichever response arrives first. A client
+// hedges only one read at a time, which limits the extra load on a slow cluster. The last result is
+// false if there is no usable response yet, and the first request is still in flight.
 func (c *Client) hedge(
 	ctx context.Context, s *server, m *mux, f *flight, deadline time.Time, call *almanacv1.StreamCall, round int,
 ) (*almanacv1.StreamReply, *Error, bool) {
@@ -105,7 +111,7 @@ func (c *Client) hedge(
 			return nil, nil, false
 		}
 		unresponsive := m.unresponsive(f)
-		// it does not matter if the first call was answered: the second answer is as good
+		// If the first server has also responded by now, its response can be ignored.
 		_ = m.abandon(f, context.Canceled)
 		m.release(f)
 		if unresponsive {
@@ -139,9 +145,11 @@ func (s *server) call(
 	return reply, e
 }
 
-// unaryReadAttempt makes one attempt of a unary read. The endpoint may be frozen, so as long as there is
-// another one, the first attempts are short: 250 ms, 1 s, 4 s.
-func (a *attempts) unaryReadAttempt(ctx context.Context, s *server, method string, request, response proto.Message) *Error {
+// unaryReadAttempt makes one attempt of a unary read. The server may be frozen, so if another
+// server is available, the first three attempts have short timeouts: 250 ms, 1 s and 4 s.
+func (a *attempts) unaryReadAttempt(
+	ctx context.Context, s *server, method string, request, response proto.Message,
+) *Error {
 	timeout := hedgeDelay << (2 * a.n)
 	if deadline, ok := ctx.Deadline(); a.n > 2 || a.last() ||
 		len(a.c.candidates(s)) == 1 || ok && time.Until(deadline) < timeout {
@@ -151,7 +159,7 @@ func (a *attempts) unaryReadAttempt(ctx context.Context, s *server, method strin
 	defer cancel()
 	e := s.unary(short, method, request, response)
 	if e != nil && e.Reason == ReasonDeadline {
-		return &Error{Reason: ReasonUnavailable, Message: "no answer came from " + s.address, lost: true}
+		return &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, lost: true}
 	}
 	return e
 }

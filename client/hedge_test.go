@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// pair returns a client of two servers. It uses the first, which stops answering when freeze is
-// closed. The connection stays alive, so pings do not show the problem.
+// pair returns a client of two servers. It uses the first, which stops responding when freeze is
+// closed. The connection stays open, so keepalive pings do not detect the problem.
 func pair(t *testing.T) (c *Client, first, second *clienttest.Server, freeze chan struct{}) {
 	t.Helper()
 	first, second, freeze = clienttest.Start(), clienttest.Start(), make(chan struct{})
@@ -36,8 +36,8 @@ func pair(t *testing.T) (c *Client, first, second *clienttest.Server, freeze cha
 	return c, first, second, freeze
 }
 
-// If an endpoint freezes, another one answers all reads under way, and later calls go there at
-// once.
+// If an endpoint freezes, another one serves all reads in flight, and later calls go directly to
+// that one.
 func TestHedgedReadsSurviveFrozenEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _, second, freeze := pair(t)
@@ -75,7 +75,7 @@ func TestHedgedReadsSurviveFrozenEndpoint(t *testing.T) {
 	})
 }
 
-// If an endpoint freezes, the client gives up its writes there and repeats them at another one.
+// If an endpoint freezes, the client abandons its writes there and retries them on another one.
 func TestWritesFailOverFromFrozenEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _, second, freeze := pair(t)
@@ -92,7 +92,7 @@ func TestWritesFailOverFromFrozenEndpoint(t *testing.T) {
 	})
 }
 
-// If all servers are slow, a write waits longer each time.
+// If all servers are slow, each attempt of a write waits longer than the previous one.
 func TestWriteWaitsLongerOnEachSlowAttempt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		network := clienttest.Network{"a:1": clienttest.Start(), "b:1": clienttest.Start()}
@@ -111,7 +111,8 @@ func TestWriteWaitsLongerOnEachSlowAttempt(t *testing.T) {
 	})
 }
 
-// If all servers are slow, the client sends hardly any read twice: only one at a time.
+// If all servers are slow, the client sends few duplicate reads, because it hedges only one read at
+// a time.
 func TestHedgingIsLimitedToOneRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const reads = 100
@@ -142,7 +143,7 @@ func TestHedgingIsLimitedToOneRead(t *testing.T) {
 	})
 }
 
-// The first answer wins, even if it is the first server's, or an error that will not pass.
+// The first response wins, even if it comes from the original server or is a permanent error.
 func TestHedgedReadUsesFirstResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()

@@ -9,20 +9,21 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// KeyVersion is what one write made of a key. If it deleted the key, only Key and ModRevision are
-// set.
+// KeyVersion is the version of a key that one write created. If the write deleted the key, only Key
+// and ModRevision of the KeyValue are set.
 type KeyVersion struct {
 	KeyValue
 	Deleted bool
 	Written time.Time
 }
 
-// History returns the versions of a key, the newest first, as long as its keyspace keeps them.
-// Deletes are versions too.
+// History iterates over the versions of a key that its keyspace still retains, newest first. A
+// delete is also a version.
 func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, error] {
 	key = bytes.Clone(key)
 	return func(yield func(KeyVersion, error) bool) {
-		r := &almanacv1.HistoryRequest{Keyspace: kv.keyspace, Key: key, Limit: 20} // most callers want a few
+		// most callers need only a few versions
+		r := &almanacv1.HistoryRequest{Keyspace: kv.keyspace, Key: key, Limit: 20}
 		for {
 			response := new(almanacv1.HistoryResponse)
 			if err := kv.c.unary(ctx, idempotent, almanacv1.KV_History_FullMethodName, r, response); err != nil {

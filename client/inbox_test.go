@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// inboxModel is a server that respects credits, and an application.
+// inboxModel models an application, and a server that respects credits.
 type inboxModel struct {
 	b         inbox
 	prefetch  int
@@ -17,8 +17,8 @@ type inboxModel struct {
 	credits   int                   // the server's
 	next      uint64                // sequence of the next new event
 	sent      []eventID             // by this stream, at least once
-	unsettled map[eventID]bool      // acked, not answered
-	acked     map[eventID]bool      // answered
+	unsettled map[eventID]bool      // acked, but not confirmed by the server
+	acked     map[eventID]bool      // acked and confirmed
 	handling  map[eventID]time.Time // by the application, since when
 }
 
@@ -50,7 +50,7 @@ func (m *inboxModel) New(t *rapid.T) {
 	m.deliver(eventID{ackKey{partition: uint32(m.next % 3)}, Position{DueMS: int64(m.next / 4), Sequence: m.next}})
 }
 
-// Copy delivers events again that the orderer believes to be lost, overdue or unacked.
+// Copy redelivers events that the leader considers lost, overdue or unacked.
 func (m *inboxModel) Copy(t *rapid.T) {
 	if m.credits == 0 || len(m.sent) == 0 {
 		t.Skip()
@@ -127,8 +127,8 @@ func (m *inboxModel) Check(t *rapid.T) {
 	}
 }
 
-// With any mix of copies, acks and new streams, the application never gets an event that it
-// works on or has acked, and no credit is lost or doubled.
+// With any mix of duplicates, acks and new streams, the application never receives an event that it
+// is processing or has acked, and no credit is lost or returned twice.
 func TestInboxModel(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		m := newInboxModel(rapid.IntRange(1, 8).Draw(t, "prefetch"))

@@ -15,10 +15,11 @@ func (c *Client) WithKeyspace(name string) *KV { return &KV{c: c, keyspace: name
 // Deprecated: Use [Client.WithKeyspace].
 func (kv *KV) In(keyspace string) *KV { return kv.c.WithKeyspace(keyspace) }
 
-// Keyspaces makes, changes and deletes keyspaces, in the messages of the API.
+// Keyspaces creates, changes and deletes keyspaces. Its methods use the protobuf messages of the
+// API.
 type Keyspaces struct{ c *Client }
 
-// Create makes a keyspace.
+// Create creates a keyspace.
 func (k *Keyspaces) Create(
 	ctx context.Context, r *almanacv1.KeyspacesCreateRequest,
 ) (*almanacv1.KeyspacesCreateResponse, error) {
@@ -51,7 +52,7 @@ func (k *Keyspaces) Describe(ctx context.Context, name string) (*almanacv1.Keysp
 	return response.GetKeyspace(), nil
 }
 
-// List returns all keyspaces, by name.
+// List returns all keyspaces, sorted by name.
 func (k *Keyspaces) List(ctx context.Context) ([]*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesListResponse)
 	if err := k.c.unary(ctx, idempotent, almanacv1.Keyspaces_List_FullMethodName, &almanacv1.KeyspacesListRequest{},
@@ -68,8 +69,8 @@ func (k *Keyspaces) Delete(ctx context.Context, name string) error {
 		new(almanacv1.KeyspacesDeleteResponse))
 }
 
-// Compact gives up the history of a keyspace below a revision, or all that is past if that is 0. It
-// returns the oldest revision at which reads still work.
+// Compact discards the MVCC history of a keyspace below a revision, or below the current revision
+// if revision is 0. It returns the oldest revision that is still readable.
 func (k *Keyspaces) Compact(ctx context.Context, name string, revision uint64) (uint64, error) {
 	response := new(almanacv1.KeyspacesCompactResponse)
 	request := &almanacv1.KeyspacesCompactRequest{Name: name, Revision: revision}

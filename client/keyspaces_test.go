@@ -9,7 +9,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// forgetful makes keyspaces, and loses the connection before it has told of the first one.
+// forgetful is a server that creates keyspaces, and drops the connection before it responds to the
+// first request.
 type forgetful struct {
 	almanacv1.UnimplementedKeyspacesServer
 	made int
@@ -24,8 +25,8 @@ func (f *forgetful) Create(
 	return &almanacv1.KeyspacesCreateResponse{}, nil
 }
 
-// Making a keyspace that may exist is tried again; else the second try would find that of the
-// first.
+// Creating a keyspace is retried only with if_not_exists. Otherwise the retry could fail on the
+// keyspace that the first attempt created.
 func TestCreateKeyspaceRetriesWithIfNotExists(t *testing.T) {
 	for _, mayExist := range []bool{true, false} {
 		c := openService(t, func(s *grpc.Server) { almanacv1.RegisterKeyspacesServer(s, &forgetful{}) })

@@ -22,7 +22,7 @@ type KeyValue struct {
 	CreateRevision uint64 // revision in which the key was created
 	ModRevision    uint64 // revision of this version
 	Version        int64  // number of writes since the key was created, starting at 1
-	Lease          int64  // 0 means none
+	Lease          int64  // the lease that the key is attached to; 0 means none
 }
 
 // Span selects keys. Create it with Key, Prefix, Between or From, which copy their arguments.
@@ -37,27 +37,27 @@ func Key(key []byte) Span { return Span{key: bytes.Clone(key)} }
 // Prefix selects all keys that start with prefix. An empty prefix selects all keys.
 func Prefix(prefix []byte) Span { return Span{key: bytes.Clone(prefix), prefix: true} }
 
-// Between selects the keys from start up to end, without end itself.
+// Between selects the keys from start (inclusive) to end (exclusive).
 func Between(start, end []byte) Span { return Span{key: bytes.Clone(start), end: bytes.Clone(end)} }
 
 // From selects start and all keys after it.
 func From(start []byte) Span { return Span{key: bytes.Clone(start), toEnd: true} }
 
-// RangeOptions refine a range read.
+// RangeOptions are the settings of a range read.
 type RangeOptions struct {
-	Limit     int64 // 0 means all
+	Limit     int64 // maximum number of keys to return; 0 means no limit
 	KeysOnly  bool
 	CountOnly bool
-	// Read says which state to read.
+	// Read selects the state to read.
 	//
-	// Deprecated: Give Range its options as arguments.
+	// Deprecated: Pass read options to Range as arguments.
 	Read ReadOption
 }
 
 // RangeResult is the result of a range read.
 type RangeResult struct {
 	KVs      []KeyValue // in key order
-	Count    int64      // number of keys in the span, without the limit
+	Count    int64      // number of keys in the span, ignoring the limit
 	More     bool       // the limit left out some keys
 	Revision uint64     // the revision of the state that was read
 }
@@ -127,7 +127,7 @@ func (kv *KV) Range(ctx context.Context, span Span, options RangeOptions, read .
 	r.FromNodeId, r.Explain = o.from.node(), o.info != nil
 	to := o.source()
 	if to == Auto && o.consistency == 0 {
-		to = Leader // which says at which revision to read
+		to = Leader // the leader determines the read revision
 	}
 	reply, err := kv.roundTrip(ctx, nil, to, span.key,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Range{Range: r}})
@@ -149,8 +149,9 @@ func (kv *KV) PutIfAbsent(ctx context.Context, key, value []byte) (revision uint
 	return kv.put(ctx, key, value, true, 0)
 }
 
-// CompareAndPut writes a key only if the revision of its last write is last. 0 means that the
-// key must not exist. Otherwise it fails with ReasonCompareFailed.
+// CompareAndPut is a compare-and-swap: it writes a key only if the key's ModRevision equals last. A
+// last of 0 means that the key must not exist. If the condition does not hold, it fails with
+// ReasonCompareFailed.
 func (kv *KV) CompareAndPut(ctx context.Context, key, value []byte, last uint64) (revision uint64, err error) {
 	return kv.put(ctx, key, value, last == 0, last)
 }
@@ -181,9 +182,10 @@ func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 	return DeleteResult{Revision: d.GetRevision(), Deleted: d.GetDeleted()}, nil
 }
 
-// roundTrip makes a KV call and repeats it. It names a write in id, which is part of the call; a
-// read has none. If it knows one, it asks the node that to names, for the range of key. Its error
-// is nil or an *Error.
+// roundTrip makes a KV call on the shared stream, with retries. For a write, id points to the
+// request ID inside call, which roundTrip assigns; for a read, id is nil. The call goes to the
+// replica that to selects in the range of key, if the client knows that node. The error is nil or
+// an *Error.
 func (kv *KV) roundTrip(
 	ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, error) {
@@ -204,8 +206,8 @@ func (kv *KV) roundTrip(
 				return reply, nil
 			}
 		}
-		// Connecting and repeating need a context with the deadline. A call that succeeds at
-		// once does not, and saves the cost.
+		// Connecting and retrying need a context with the deadline. It is created only here, so
+		// that a call that succeeds immediately does not pay for it.
 		if !bounded && !deadline.IsZero() {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithDeadline(ctx, deadline)

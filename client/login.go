@@ -13,8 +13,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// authenticator gives calls the proof of who makes them: Options.Token, or that of a login, which it
-// renews in time.
+// authenticator attaches credentials to calls. They are either Options.Token, or a login token that
+// it obtains with the user's password and renews before it expires.
 type authenticator struct {
 	token          string
 	user, password string
@@ -22,16 +22,18 @@ type authenticator struct {
 	mu         sync.Mutex
 	login      string
 	loggedInAt time.Time // when the client logged in
-	renewAt    time.Time // when it does so again: after four fifths of the time that the login counts
-	// loginErr is why the password was refused. Calls at the same time share it, because the node
-	// makes those that guess wait.
+	renewAt    time.Time // when it logs in again: after four fifths of the token's lifetime
+	// loginErr is the error with which a node rejected the password. Concurrent calls share it
+	// instead of logging in again, because nodes throttle password guessing.
 	loginErr   error
 	rejectedAt time.Time
 }
 
-// attachToken adds the proof to a call through conn.
-func (p *authenticator) attachToken(ctx context.Context, method string, conn *grpc.ClientConn) (context.Context, error) {
-	// earlier releases reject a login that carries an expired token
+// attachToken adds the bearer token to the context of a call. It logs in through conn if necessary.
+func (p *authenticator) attachToken(
+	ctx context.Context, method string, conn *grpc.ClientConn,
+) (context.Context, error) {
+	// Earlier releases reject a login that carries an expired token.
 	if method == almanacv1.Access_Login_FullMethodName {
 		return ctx, nil
 	}
@@ -48,8 +50,8 @@ func (p *authenticator) attachToken(ctx context.Context, method string, conn *gr
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), nil
 }
 
-// loginToken returns the proof of a login, and logs in if there is none that still counts for a
-// while.
+// loginToken returns the current login token. It logs in if there is no token, or if the token is
+// due for renewal.
 func (p *authenticator) loginToken(ctx context.Context, conn *grpc.ClientConn) (string, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -72,12 +74,13 @@ func (p *authenticator) loginToken(ctx context.Context, conn *grpc.ClientConn) (
 		return "", err
 	}
 	p.loginErr = nil
-	p.login, p.loggedInAt, p.renewAt = r.GetToken(), began, began.Add(time.Duration(r.GetLastsMs())*time.Millisecond*4/5)
+	p.login, p.loggedInAt, p.renewAt = r.GetToken(), began,
+		began.Add(time.Duration(r.GetLastsMs())*time.Millisecond*4/5)
 	return p.login, nil
 }
 
-// onRenewal calls f when the present login is to be renewed, with the time that it still counts
-// then.
+// onRenewal schedules f for the time at which the current login is due for renewal. f receives the
+// token's remaining lifetime.
 func (p *authenticator) onRenewal(f func(left time.Duration)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -87,9 +90,9 @@ func (p *authenticator) onRenewal(f func(left time.Duration)) {
 	}
 }
 
-// shouldRelogin reports whether a stream failed because its login has expired or was revoked, so that a new
-// login may be accepted. failures counts the streams that failed just before. If their new logins
-// were rejected too, another one will not help.
+// shouldRelogin reports whether a stream failed because its login has expired or was revoked, so
+// that a new login may be accepted. failures is the number of streams that failed just before. If
+// their new logins were rejected too, another one will not help.
 func (p *authenticator) shouldRelogin(e *Error, failures int) bool {
 	if e.Reason != ReasonUnauthenticated || p.user == "" {
 		return false
@@ -99,14 +102,15 @@ func (p *authenticator) shouldRelogin(e *Error, failures int) bool {
 	return p.loginErr == nil && (failures < 3 || time.Since(p.loggedInAt) > time.Minute)
 }
 
-// passwordRejected reports whether the last login failed because of the password.
+// passwordRejected reports whether the last login failed because of a wrong password.
 func (p *authenticator) passwordRejected() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.loginErr != nil
 }
 
-// observe forgets a login that a node no longer accepts, so that the next call logs in again.
+// observe inspects the error of a call and returns it unchanged. If the node rejected the login
+// token, observe discards the token, so that the next call logs in again.
 func (p *authenticator) observe(method string, err error) error {
 	if p.user != "" && method != almanacv1.Access_Login_FullMethodName && status.Code(err) == codes.Unauthenticated {
 		p.forget()
@@ -120,7 +124,7 @@ func (p *authenticator) forget() {
 	p.login = ""
 }
 
-// watch applies heard to the error that ends a stream.
+// watch wraps a stream so that observe sees the error that ends it.
 func (p *authenticator) watch(method string, s grpc.ClientStream) grpc.ClientStream {
 	if p.user == "" {
 		return s
@@ -145,6 +149,6 @@ func (s *loginStream) RecvMsg(m any) error {
 func (s *server) loginRejected(m *mux) {
 	if s.auth.user != "" && s.mux.CompareAndSwap(m, nil) {
 		s.auth.forget()
-		time.AfterFunc(time.Minute, func() { m.fail(errClosed("the stream of an earlier login")) })
+		time.AfterFunc(time.Minute, func() { m.fail(errClosed("the stream that used the previous login")) })
 	}
 }

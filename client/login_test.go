@@ -14,7 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// doorkeeper lets in who has logged in for the last time.
+// doorkeeper is a server that accepts only the token of the latest login.
 type doorkeeper struct {
 	almanacv1.UnimplementedAccessServer
 	mu     sync.Mutex
@@ -42,8 +42,8 @@ func (d *doorkeeper) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (*a
 	return &almanacv1.WhoAmIResponse{User: d.valid}, nil
 }
 
-// A client logs in once for all its calls, and again when a node no longer knows the login. It does
-// not insist on a wrong password.
+// A client logs in once for all its calls, and again when a node rejects the login token. It does
+// not keep retrying a wrong password.
 func TestLogins(t *testing.T) {
 	d := &doorkeeper{}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterAccessServer(s, d) })

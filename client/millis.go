@@ -5,10 +5,9 @@ import (
 	"time"
 )
 
-// dueMillis returns a due time in milliseconds since 1970. It rounds up, so that no event falls
-// due early. 0 would mean that there is no due time, so dueMillis returns 1 for all times in
-// the past. For a time that milliseconds cannot hold it returns the largest number, which
-// servers refuse.
+// dueMillis converts a due time to milliseconds since 1970. It rounds up, so that no event falls
+// due early. It returns 1 for times at or before 1970, because 0 would mean that there is no due
+// time. If the result would overflow, it returns the largest int64, which servers reject.
 func dueMillis(t time.Time) int64 {
 	const maxSeconds = math.MaxInt64 / 1000
 	s := t.Unix() // UnixMilli would overflow

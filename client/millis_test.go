@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// A time that milliseconds cannot hold stays far in the future and is never due at once.
+// A time that overflows the millisecond range stays in the far future, and never becomes due
+// immediately.
 func TestDueMillisDoesNotOverflow(t *testing.T) {
 	for name, c := range map[string]struct {
 		due  time.Time
@@ -76,8 +77,8 @@ func FuzzDueMillis(f *testing.F) {
 	})
 }
 
-// The client refuses a publish with an impossible due time, and never publishes such an event
-// as due now.
+// The client rejects a publish with an invalid due time, and never publishes such an event as due
+// immediately.
 func TestPublishRejectsInvalidTimes(t *testing.T) {
 	_, c := start(t)
 	must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{}))

@@ -17,38 +17,38 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// A frame takes calls until it has frameCalls calls or frameBytes bytes.
+// A frame accepts calls until it has frameCalls calls or frameBytes bytes.
 const (
 	frameCalls = 512
 	frameBytes = 1 << 20
 )
 
-// maxCallBytes is the documented limit of a request plus some space for the frame around it. A
-// server would end the stream, which other calls use too, if a call were larger.
+// maxCallBytes is the documented size limit of a request, plus room for framing. A larger call
+// would make the server end the stream, which other calls share.
 const maxCallBytes = 16<<20 + 64<<10
 
-// mux carries many calls on one stream. Each caller encodes its call into the frame that will
-// be sent next, so that calls that arrive while a frame is being sent share the next one. The
-// mux keeps no memory of the caller. It has two goroutines, a sender and a receiver, which live
-// as long as the stream.
+// mux multiplexes many calls over one gRPC stream. Each caller encodes its call into the next
+// outgoing frame, so the calls that arrive while a frame is being sent are batched into the
+// following one. The mux does not retain the caller's buffers. It has two goroutines, a sender and
+// a receiver, which live as long as the stream.
 type mux struct {
 	stream   grpc.ClientStream
 	cancel   context.CancelFunc
 	requests *requestIDs
 	server   *server
-	load     *readLoad     // of the server
-	wake     chan struct{} // has a token if frames wait
+	load     *readLoad     // the server's read statistics
+	wake     chan struct{} // signals the sender that frames are waiting
 	ended    chan struct{} // closed once err is set
-	flights  sync.Pool     // those between two calls
+	flights  sync.Pool     // idle flights, for reuse
 
 	mu       sync.Mutex
 	waiting  []*frame
-	inFlight map[uint64]*flight // by call id
+	inFlight map[uint64]*flight // by call ID
 	lastID   uint64
 	sent     uint64 // number of frames given to the stream; frames are numbered from 1
-	frames   uint64 // number of frames begun
+	frames   uint64 // number of frames created
 	received uint64 // number of responses received
-	err      *Error // why the stream ended; nil while it lives
+	err      *Error // why the stream ended; nil while it is open
 }
 
 // frame is an encoded StreamRequest.
@@ -57,13 +57,13 @@ type frame struct {
 	calls int
 }
 
-// flight is a call under way. Between calls it belongs to the pool of its mux.
+// flight is the state of one in-flight call. Between calls, it is kept in the pool of its mux.
 type flight struct {
 	id              uint64
 	frame           uint64
-	receivedAtStart uint64        // value of mux.heard when the call began
-	done            chan struct{} // gets a token when reply or err is set
-	timer           *time.Timer   // for the deadline or for patience; nil before its first use
+	receivedAtStart uint64        // value of mux.received when the call began
+	done            chan struct{} // signalled when reply or err is set
+	timer           *time.Timer   // for the deadline or the check interval; nil before its first use
 	reply           *almanacv1.StreamReply
 	err             *Error
 }
@@ -109,7 +109,7 @@ func openMux(s *server) (*mux, *Error) {
 	return m, nil
 }
 
-// overdue is the result of remaining for a deadline that has passed.
+// overdue is the value that remaining returns for a deadline that has passed.
 const overdue = time.Nanosecond
 
 // remaining returns the time until a deadline, which is at least overdue. It returns 0 if there is
@@ -121,9 +121,9 @@ func remaining(deadline time.Time) time.Duration {
 	return max(overdue, time.Until(deadline))
 }
 
-// begin sends a call. left is the time for the call; 0 means no limit. begin encodes the call
-// before it returns, and overwrites its id and timeout. The caller must then wait for the
-// flight or abandon it.
+// begin sends a call. left is the call's timeout; 0 means no limit. begin overwrites the call's ID
+// and timeout, and encodes the call before it returns. The caller must then wait for the flight or
+// abandon it.
 func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *Error) {
 	f, ok := m.flights.Get().(*flight)
 	if !ok {
@@ -140,9 +140,9 @@ func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *E
 	return f, nil
 }
 
-// wait waits for the reply and ends the flight. It also ends the flight when left (0: no limit)
-// has passed or ctx ends. If patience is above 0 and passes first, wait returns underWay =
-// true, and the flight continues.
+// wait waits for the reply and releases the flight. It abandons the call if ctx ends or if the
+// timeout left expires (0 means no limit). If checkInterval is positive and elapses first, wait
+// returns with inFlight set and the call remains in flight.
 func (m *mux) wait(
 	ctx context.Context, f *flight, left, checkInterval time.Duration,
 ) (reply *almanacv1.StreamReply, e *Error, inFlight bool) {
@@ -172,7 +172,7 @@ func (m *mux) wait(
 	return reply, e, false
 }
 
-// outcome returns the reply or error of the flight and ends it.
+// outcome returns the reply or the error of a completed flight, and releases the flight.
 func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 	reply, err := f.reply, f.err
 	m.release(f)
@@ -189,15 +189,15 @@ func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 	return reply, nil
 }
 
-// unresponsive says whether the server has sent no reply to any call since the flight began.
+// unresponsive reports whether the server has sent no reply to any call since the flight began.
 func (m *mux) unresponsive(f *flight) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.received == f.receivedAtStart
 }
 
-// abandon ends a call without waiting for its reply and returns the error for its caller. It
-// returns nil if the reply has arrived meanwhile.
+// abandon stops waiting for a call and returns cause. If the call has completed in the meantime, it
+// returns nil instead.
 func (m *mux) abandon(f *flight, cause error) error {
 	m.mu.Lock()
 	flying := m.inFlight[f.id] == f
@@ -225,8 +225,8 @@ func (m *mux) enqueue(f *flight, call *almanacv1.StreamCall) *Error {
 	if size > maxCallBytes {
 		return &Error{
 			Reason:  ReasonTooLarge,
-			Message: fmt.Sprintf("the request has %d bytes", size),
-			Remedy:  "a request has at most 16 MiB: split it",
+			Message: fmt.Sprintf("a request of %d bytes is too large", size),
+			Remedy:  "split it into requests of at most 16 MiB",
 		}
 	}
 
@@ -269,7 +269,8 @@ func (m *mux) send(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		for was := int64(-1); was != m.load.frame.Load(); { // callers that are about to call can join the frame
+		// Yield while the frame keeps growing, so that runnable callers can add their calls to it.
+		for was := int64(-1); was != m.load.frame.Load(); {
 			was = m.load.frame.Load()
 			runtime.Gosched()
 		}
@@ -292,7 +293,7 @@ func (m *mux) send(ctx context.Context) {
 				continue
 			}
 			if err := m.stream.SendMsg(f); err != nil {
-				if !errors.Is(err, io.EOF) { // the receiver gets the real error
+				if !errors.Is(err, io.EOF) { // after io.EOF, the receiver gets the real error
 					m.fail(fromStatus(err))
 				}
 				return
@@ -322,24 +323,28 @@ func (m *mux) receive() {
 		for _, reply := range response.GetReplies() {
 			f := m.inFlight[reply.GetId()]
 			if f == nil {
-				continue // its caller gave up
+				continue // the caller has abandoned the call
 			}
 			delete(m.inFlight, reply.GetId())
 			f.reply = reply
 			completed = append(completed, f)
 		}
 		m.mu.Unlock()
-		for i, f := range completed { // without mu, which they need for their next calls
+		// Wake the callers after unlocking, because they need mu for their next calls.
+		for i, f := range completed {
 			f.done <- struct{}{}
 			completed[i] = nil
 		}
 	}
 }
 
-// fail ends the stream and all its calls. A call that was never given to the stream fails as not
-// sent. So does an unanswered call if the server is stopping, because a stopping server answers
-// every call that it has accepted, and if the server had no room for the stream. The outcome of all
-// other calls is unknown.
+// fail ends the stream and fails all its calls. A call is marked as not sent, and so is safe to
+// retry, in three cases:
+//   - Its frame was never written to the stream.
+//   - The server is shutting down. Such a server replies to every call that it has accepted.
+//   - The server rejected the stream itself, because it is at capacity or not initialized.
+//
+// The outcome of all other calls is unknown.
 func (m *mux) fail(e *Error) {
 	m.cancel()
 	m.mu.Lock()
@@ -356,7 +361,7 @@ func (m *mux) fail(e *Error) {
 		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || rejected
 		c.lost = !c.notSent
 		if !rejected && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
-			c.Reason = ReasonUnavailable // the error of the stream says nothing about a single call
+			c.Reason = ReasonUnavailable // the stream's error does not apply to an individual call
 		}
 		f.err = &c
 		f.done <- struct{}{}
@@ -365,15 +370,15 @@ func (m *mux) fail(e *Error) {
 	m.load.frame.Store(0)
 }
 
-// failure returns the error for a call that cannot be sent because the stream has ended; nil while
-// the stream lives.
+// failure returns the error for a call that cannot be sent because the stream has ended, or nil
+// while the stream is open.
 func (m *mux) failure() *Error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.failureLocked()
 }
 
-// failureLocked is failure for those who hold mu.
+// failureLocked is like failure, but the caller must hold mu.
 func (m *mux) failureLocked() *Error {
 	if m.err == nil {
 		return nil
@@ -383,8 +388,8 @@ func (m *mux) failureLocked() *Error {
 	return &e
 }
 
-// live returns the shared stream, or nil if there is none now. Each call asks for it, so it takes
-// no lock.
+// live returns the shared stream, or nil if none is open. It is on the path of every call, so it
+// takes no lock.
 func (s *server) live() *mux {
 	m := s.mux.Load()
 	if m == nil {
@@ -398,8 +403,8 @@ func (s *server) live() *mux {
 	}
 }
 
-// openStream returns the shared stream and opens it if necessary. The caller has connected to the
-// server before.
+// openStream returns the shared stream, and opens it if necessary. The caller must already have
+// connected to the server.
 func (s *server) openStream() (*mux, *Error) {
 	s.opening.Lock()
 	defer s.opening.Unlock()
@@ -410,16 +415,16 @@ func (s *server) openStream() (*mux, *Error) {
 	if err == nil {
 		s.mux.Store(m)
 		s.auth.onRenewal(func(left time.Duration) {
-			if s.mux.CompareAndSwap(m, nil) { // later calls open another stream, which proves the new login
-				time.AfterFunc(left/2, func() { m.fail(errClosed("the stream of an earlier login")) })
+			if s.mux.CompareAndSwap(m, nil) { // later calls open a new stream with the renewed login
+				time.AfterFunc(left/2, func() { m.fail(errClosed("the stream that used the previous login")) })
 			}
 		})
 	}
 	return m, err
 }
 
-// frameCodec sends frames as they are, because they are encoded already, and decodes replies as
-// usual.
+// frameCodec sends frames unchanged, because they are already encoded, and decodes replies as
+// ordinary protobuf messages.
 type frameCodec struct{}
 
 // Name implements encoding.CodecV2. The bytes are protobuf.
@@ -438,10 +443,10 @@ func (frameCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	return proto.Unmarshal(buf.ReadOnlyData(), v.(proto.Message))
 }
 
-// framePool gets a frame back once the transport has sent it.
+// framePool returns a frame to the pool once the transport has sent it.
 type framePool struct{ f *frame }
 
-// Get implements mem.BufferPool. Nobody calls it.
+// Get implements mem.BufferPool. It is never called.
 func (framePool) Get(n int) *[]byte {
 	b := make([]byte, n)
 	return &b

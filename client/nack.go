@@ -7,22 +7,22 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// NackOptions say what is to become of events that the application could not handle.
+// NackOptions control how nacked events are retried.
 type NackOptions struct {
-	Delay  time.Duration // pause before the next delivery; 0: as the group's policy says
-	GiveUp bool          // nobody can handle the events: they go to the dead letters at once
-	Error  string        // why, for people who look at the dead letters; the cluster keeps the first 1,024 bytes
+	Delay  time.Duration // delay before the next delivery; 0 means the backoff of the group's policy
+	GiveUp bool          // the failure is permanent: dead-letter the events immediately
+	Error  string        // shown with the dead letter; the cluster keeps the first 1,024 bytes
 }
 
-// Nack tells the group that the application could not handle the events. The group gets them again
-// after a pause, or they go to its dead letters if they have failed too often. Nack does not wait
-// for that: Flush and Close do.
+// Nack reports that the application could not process the events. They are redelivered to the group
+// after a delay, or move to its dead-letter queue if they have failed too often. Nack is
+// asynchronous: [Subscription.Flush] and [Subscription.Close] wait until it is committed.
 func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if o.Delay < 0 {
 		return &Error{
 			Reason:  ReasonInvalid,
-			Message: "the delay of a nack is negative",
-			Remedy:  "leave it out, or wait for some time",
+			Message: "the delay of a nack must not be negative",
+			Remedy:  "use a positive delay, or 0 for the backoff of the group's policy",
 		}
 	}
 	if e := checkText(&almanacv1.Nack{Error: o.Error}); e != nil {
@@ -46,7 +46,7 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	return nil
 }
 
-// addNack adds an event to a nack with the same options. s.mu is held.
+// addNack adds an event to a queued nack with the same options, or queues a new one. s.mu is held.
 func (s *Subscription) addNack(id eventID, attempt uint32, o *NackOptions) {
 	i := slices.IndexFunc(s.nacks, func(b ackBatch) bool {
 		return b.ackKey == id.ackKey && *b.nack == *o && len(b.positions) < maxAckPositions
@@ -85,7 +85,8 @@ func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
 	return nacks
 }
 
-// protoAttempts returns attempts as a message names them: a single one if all are the same.
+// protoAttempts returns the attempt numbers in their wire form, which is a single value if all are
+// equal.
 func protoAttempts(from []uint32) []uint32 {
 	for _, n := range from {
 		if n != from[0] {
@@ -103,12 +104,13 @@ func protoPositions(from []Position) []*almanacv1.Position {
 	return to
 }
 
-// Extend gives the application more time to ack events: they must be acked within this time from
-// now, at most a day.
+// Extend sets the ack deadline of the events to the duration by from now. The maximum is one day.
 func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	if by <= 0 {
 		return &Error{
-			Reason: ReasonInvalid, Message: "the time to ack events is not above 0", Remedy: "name a time from now on",
+			Reason:  ReasonInvalid,
+			Message: "the ack deadline extension must be positive",
+			Remedy:  "pass a duration greater than 0",
 		}
 	}
 	s.mu.Lock()
@@ -119,7 +121,7 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	now := time.Now()
 	for _, e := range events {
 		id := e.id()
-		if d := s.inbox.held[id]; d != nil && !d.takenAt.IsZero() { // a copy that waits has no deadline yet
+		if d := s.inbox.held[id]; d != nil && !d.takenAt.IsZero() { // a queued delivery has no deadline yet
 			d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
 			s.extended = append(s.extended, extension{id, by})
 		}
@@ -136,8 +138,9 @@ func (s *Subscription) AckDeadline() time.Duration {
 	return s.inbox.timeout
 }
 
-// repeatExtension sends the extended deadline of an event again when a copy of it has arrived, for
-// example after a reconnect. The server gives the copy the group's own deadline. s.mu is held.
+// repeatExtension resends the extended deadline of an event after a duplicate delivery, for example
+// after a reconnect, because the server gives the duplicate the group's default deadline. s.mu is
+// held.
 func (s *Subscription) repeatExtension(id eventID, now time.Time) {
 	d := s.inbox.held[id]
 	if d == nil || d.extendedBy == 0 {
@@ -149,7 +152,7 @@ func (s *Subscription) repeatExtension(id eventID, now time.Time) {
 	}
 }
 
-// extension is a new deadline that the server does not know yet.
+// extension is a new ack deadline that has not been sent to the server yet.
 type extension struct {
 	eventID
 	by time.Duration
@@ -172,8 +175,8 @@ func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequ
 	return requests
 }
 
-// AckUpTo acks an event, and all events of its partition that the application has taken before it
-// from this subscription and has neither acked nor nacked.
+// AckUpTo is a cumulative ack. It acks e, and all events of the same partition that the application
+// took from this subscription before e and has neither acked nor nacked.
 func (s *Subscription) AckUpTo(e *Event) error {
 	events := []*Event{e}
 	s.mu.Lock()

@@ -17,7 +17,7 @@ func subscribed(t *testing.T, c *Client, n int) *Subscription {
 	return s
 }
 
-// A refused event comes again, with its failures. One that is given up does not.
+// A nacked event is redelivered with its failure count. An event that is nacked with GiveUp is not.
 func TestNack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, c := start(t)
@@ -47,8 +47,8 @@ func TestNack(t *testing.T) {
 	})
 }
 
-// AckUpTo acks what the application has taken before an event, and nothing behind it. An event that
-// failed and comes again is behind those that came meanwhile.
+// AckUpTo acks the events that the application took before the given one, and no later ones. A
+// redelivered event counts as later than the events that arrived before its redelivery.
 func TestAckUpTo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
@@ -79,7 +79,7 @@ func TestAckUpTo(t *testing.T) {
 	})
 }
 
-// An event whose deadline was moved does not come again before that.
+// An event with an extended ack deadline is not redelivered before that deadline.
 func TestExtend(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)

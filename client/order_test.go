@@ -8,7 +8,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// An ordered group gets the next event of a key when it is done with the earlier ones.
+// An ordered group receives the next event of an ordering key only after it has settled the earlier
+// ones.
 func TestOrderedGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, c := start(t)
@@ -51,8 +52,8 @@ func TestOrderedGroup(t *testing.T) {
 	})
 }
 
-// The cluster delivers an event again that the application has. Its ack is about the latest
-// delivery, or an ordered group would not take it.
+// If the cluster redelivers an event that the application holds, the ack must refer to the latest
+// delivery. Otherwise an ordered group would not accept it.
 func TestAckRefersToLatestDelivery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)

@@ -10,39 +10,41 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// PublisherOptions bound what a Publisher holds. For zero values it uses its defaults.
+// PublisherOptions control the batching and buffering of a Publisher. Zero values select the
+// defaults.
 type PublisherOptions struct {
-	Linger     time.Duration // how long an event waits for others; default 5 ms
-	BatchBytes int           // about the most bytes in a request; default 512 KiB
-	InFlight   int           // most requests at the same time; default 4
-	Buffer     int           // most bytes that wait or are in flight; then Publish waits; default 16 MiB
+	Linger     time.Duration // how long an event waits for a batch to fill; default 5 ms
+	BatchBytes int           // approximate maximum size of a request; default 512 KiB
+	InFlight   int           // maximum number of concurrent requests; default 4
+	Buffer     int           // queued and in-flight bytes above which Publish blocks; default 16 MiB
 }
 
-// Publisher publishes events in the background, many in one request. Events with the same ordering
-// key, or the same message id without one, are published in the order of the calls. It is safe for
-// concurrent use. It needs no Close, but events that are not flushed are lost when the process
-// ends.
+// Publisher publishes events asynchronously, in batches. Events with the same ordering key, or with
+// the same message ID and no ordering key, are published in the order of the calls. A Publisher is
+// safe for concurrent use. It does not need to be closed, but events that have not been flushed are
+// lost when the process exits.
 type Publisher struct {
 	events *Events
 	topic  string
 	o      PublisherOptions
 
 	mu               sync.Mutex
-	shards           []publisherShard // each has one request in flight
-	unkeyedShard     int              // the lane for events without a name
-	held             int              // bytes that wait or are in flight
-	pendingCallbacks int              // number of requests whose outcomes the callers do not know yet
+	shards           []publisherShard // each has at most one request in flight
+	unkeyedShard     int              // the shard for events without an ordering key or message ID
+	held             int              // bytes that are queued or in flight
+	pendingCallbacks int              // number of completed requests whose callbacks have not finished
 	failed           error            // the first failure since the last Flush
-	released         chan struct{}    // closed and replaced when held or untold falls
+	released         chan struct{}    // closed and replaced when held or pendingCallbacks decreases
 }
 
-// publisherShard holds events that wait. The lock of the Publisher guards it.
+// publisherShard is a queue of events that are published in order. The mutex of the Publisher
+// protects it.
 type publisherShard struct {
 	queue         []queuedEvent
 	bytes         int
-	running       bool          // run works for it
-	callbacksDone chan struct{} // closed once the callers know the outcomes of its last request; nil: there was none
-	full          chan struct{} // has a signal if there are enough events for a request
+	running       bool          // a goroutine is executing run for this shard
+	callbacksDone chan struct{} // closed when the callbacks of its last request are done; nil at first
+	full          chan struct{} // signalled when the queue holds a full batch
 }
 
 type queuedEvent struct {
@@ -56,7 +58,11 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 	o.Linger, o.BatchBytes = cmp.Or(o.Linger, 5*time.Millisecond), cmp.Or(o.BatchBytes, 512<<10)
 	o.InFlight, o.Buffer = cmp.Or(o.InFlight, 4), cmp.Or(o.Buffer, 16<<20)
 	p := &Publisher{
-		events: e, topic: topic, o: o, shards: make([]publisherShard, max(o.InFlight, 1)), released: make(chan struct{}),
+		events:   e,
+		topic:    topic,
+		o:        o,
+		shards:   make([]publisherShard, max(o.InFlight, 1)),
+		released: make(chan struct{}),
 	}
 	for i := range p.shards {
 		p.shards[i].full = make(chan struct{}, 1)
@@ -64,10 +70,10 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 	return p
 }
 
-// Publish accepts an event, and waits while the buffer is full. It returns an error if ctx ends
-// before, or if no server would take the event. When the event's outcome is known, it is passed to
-// done, which may be nil and should return soon. It may publish other events. The event's slices
-// belong to the Publisher until then.
+// Publish queues an event, and blocks while the buffer is full. It returns an error if ctx ends
+// first, or if the event is invalid. Once the outcome of the event is known, it is passed to done,
+// which may be nil. done should return quickly, and may publish other events. The event's slices
+// belong to the Publisher until its outcome is known.
 func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Published)) error {
 	proto := event.proto()
 	if e := checkEvents(&almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}); e != nil {
@@ -93,7 +99,7 @@ func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Publi
 	return nil
 }
 
-// waitUntil waits until a condition holds, and returns with p.mu held, unless it fails.
+// waitUntil blocks until the condition holds or ctx ends. On success, it returns with p.mu held.
 func (p *Publisher) waitUntil(ctx context.Context, holds func() bool) error {
 	for p.mu.Lock(); !holds(); p.mu.Lock() {
 		less := p.released
@@ -107,8 +113,8 @@ func (p *Publisher) waitUntil(ctx context.Context, holds func() bool) error {
 	return nil
 }
 
-// shardFor returns the lane for an event. Events without a name fill one lane after another. p.mu is
-// held.
+// shardFor returns the shard for an event, by a hash of its ordering key or message ID. Events that
+// have neither fill one shard after another. p.mu is held.
 func (p *Publisher) shardFor(e *NewEvent) *publisherShard {
 	if name := cmp.Or(string(e.OrderingKey), e.MessageID); name != "" {
 		h := fnv.New64a()
@@ -121,7 +127,7 @@ func (p *Publisher) shardFor(e *NewEvent) *publisherShard {
 	return &p.shards[p.unkeyedShard]
 }
 
-// run publishes the events of a lane until none wait.
+// run publishes the events of a shard until its queue is empty.
 func (p *Publisher) run(l *publisherShard) {
 	linger := time.NewTimer(p.o.Linger)
 	defer linger.Stop()
@@ -134,7 +140,7 @@ func (p *Publisher) run(l *publisherShard) {
 		for i := range batch {
 			list[i] = batch[i].event
 		}
-		results, err := p.events.Publish(context.Background(), p.topic, list...) // ends by the client's timeout
+		results, err := p.events.Publish(context.Background(), p.topic, list...) // Options.Timeout applies
 		size, outcomes := 0, make([]outcome, len(batch))
 		for i := range batch {
 			size += batch[i].bytes
@@ -147,7 +153,8 @@ func (p *Publisher) run(l *publisherShard) {
 		p.pendingCallbacks++
 		p.release(size)
 		p.mu.Unlock()
-		// A caller that publishes again may have to wait for room, which the next requests make.
+		// Run the callbacks in their own goroutine, in request order. A callback that publishes may
+		// block on a full buffer, and only the next requests of this loop can free it.
 		go func() {
 			if before != nil {
 				<-before
@@ -166,23 +173,24 @@ func (p *Publisher) run(l *publisherShard) {
 	}
 }
 
-// outcome is what a caller is to hear of an event.
+// outcome pairs the result of an event with its callback.
 type outcome struct {
 	done   func(Published)
 	result Published
 }
 
-// release gives room back, and wakes those that wait. p.mu is held.
+// release frees size bytes of the buffer, and wakes all waiters. p.mu is held.
 func (p *Publisher) release(size int) {
 	p.held -= size
 	close(p.released)
 	p.released = make(chan struct{})
 }
 
-// maxBatchEvents is the most events in a request.
+// maxBatchEvents is the maximum number of events in a request.
 const maxBatchEvents = 5000
 
-// take removes the events for the next request. If there are none, the lane's run ends.
+// take dequeues the events for the next request. If there are none, it marks the shard as not
+// running.
 func (p *Publisher) take(l *publisherShard) (batch []queuedEvent) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -199,7 +207,7 @@ func (p *Publisher) take(l *publisherShard) (batch []queuedEvent) {
 	return batch
 }
 
-// Flush waits until the outcome of each event so far is known, and returns the first failure since
+// Flush waits until the outcome of every queued event is known, and returns the first failure since
 // the last Flush. If ctx ends first, it fails with ReasonUnknownOutcome.
 func (p *Publisher) Flush(ctx context.Context) error {
 	if err := p.waitUntil(ctx, func() bool { return p.held == 0 && p.pendingCallbacks == 0 }); err != nil {

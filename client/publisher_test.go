@@ -15,7 +15,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// A Publisher keeps the order of each key, tells each outcome, and holds no more than its buffer.
+// A Publisher preserves the order of each ordering key, reports every outcome, and does not exceed
+// its buffer.
 func TestPublisher(t *testing.T) {
 	s, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 4}); err != nil {
@@ -64,7 +65,7 @@ func TestPublisher(t *testing.T) {
 	}
 }
 
-// A caller whose time ends does not wait for room.
+// Publish stops waiting for buffer space when the caller's context ends.
 func TestPublisherStopsBlockingWhenContextEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -92,7 +93,7 @@ func TestPublisherStopsBlockingWhenContextEnds(t *testing.T) {
 	})
 }
 
-// An outcome may lead to the next event, however full the buffer is.
+// A callback may publish the next event, even if the buffer is full.
 func TestPublisherCallbackCanPublish(t *testing.T) {
 	_, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {

@@ -22,9 +22,9 @@ type reached struct {
 	err    *Error
 }
 
-// reach returns a connected server. It starts with first. If first fails or takes too long,
-// reach tries the other endpoints too, and the one that connects soonest becomes the endpoint
-// in use.
+// reach returns a connected server, preferably first. If first fails or is slow to connect, reach
+// also tries the other servers, with staggered starts. The server that connects soonest becomes the
+// default server.
 func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if first.conn.GetState() == connectivity.Ready {
 		return first, nil
@@ -38,7 +38,7 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	}
 	within, cancel := context.WithDeadline(ctx, a.unreachableSince.Add(a.c.connectFor(ctx)))
 	defer cancel()
-	next := time.NewTimer(0) // rings when the next candidate may start
+	next := time.NewTimer(0) // fires when the next candidate may start
 	defer next.Stop()
 	quiet := time.NewTimer(time.Until(a.unreachableSince.Add(quietFor)))
 	defer quiet.Stop()
@@ -77,7 +77,7 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	return first, e
 }
 
-// notifyTrying calls Options.Trying, once, with the addresses that reach tries.
+// notifyTrying calls Options.Trying with the addresses of the candidates, once per outage.
 func (a *attempts) notifyTrying(candidates []*server) {
 	if a.notified || a.c.opts.Trying == nil {
 		return
@@ -90,8 +90,9 @@ func (a *attempts) notifyTrying(candidates []*server) {
 	a.c.opts.Trying(addresses)
 }
 
-// joinDialErrors joins the errors of all servers that reach tried. The call may be repeated, unless at
-// every address some other program listens.
+// joinDialErrors combines the connection errors of all servers that reach tried. The result is
+// retryable unless every address failed permanently, for example because another program listens
+// there.
 func joinDialErrors(failures []reached) *Error {
 	e := *failures[0].err
 	messages := make([]string, len(failures))
@@ -122,7 +123,7 @@ func (s *server) connected(ctx context.Context) *Error {
 		if !s.conn.WaitForStateChange(ctx, state) {
 			return &Error{
 				Reason:      ReasonUnavailable,
-				Message:     "no node answers at " + s.address + ": no answer in time",
+				Message:     "no node answers at " + s.address + ": connection timed out",
 				Remedy:      RemedyUnreachable,
 				notSent:     true,
 				unreachable: true,

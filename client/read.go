@@ -6,8 +6,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ReadOption says which state a read returns, from which node, or asks how it was served. Without
-// options a read is linearizable.
+// ReadOption selects the consistency level of a read or the node that serves it, or requests
+// details of how it was served. Without options, a read is linearizable.
 type ReadOption struct {
 	consistency almanacv1.Consistency
 	revision    uint64
@@ -23,49 +23,52 @@ func At(revision uint64) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_AT, revision: revision}
 }
 
-// atSnapshot reads at the snapshot of a transaction. The read conflicts if its keyspace is newer.
+// atSnapshot reads at the snapshot of a transaction. The read fails with a conflict if its keyspace
+// was created after the snapshot.
 func atSnapshot(revision uint64) ReadOption {
 	o := At(revision)
 	o.snapshot = true
 	return o
 }
 
-// Bounded reads a state that was the newest at most d before the read came; d is 1 ms to 1 h. Many
-// such reads cost less than linearizable ones.
+// Bounded reads with bounded staleness: it returns a state that was current at most d before the
+// read arrived. d must be between 1 ms and 1 h. Frequent reads of this kind are cheaper than
+// linearizable ones.
 func Bounded(d time.Duration) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_BOUNDED, staleness: d.Milliseconds()}
 }
 
-// Versions reads a state that may lack up to n writes of the keys that are still under way; n is 1
-// to 1,000. In a range that replicates by raft, the read is linearizable.
+// Versions reads a state that may miss up to n in-flight writes of the keys. n must be between 1
+// and 1,000. It applies only to chain replication; in a Raft range, the read is linearizable.
 func Versions(n uint32) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_VERSIONS, behind: n}
 }
 
-// Local reads the state that the nearest replica has applied, which may be old.
+// Local reads the state that the nearest replica has applied, which may be stale.
 func Local() ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_LOCAL}
 }
 
-// ReadSource is a node that serves a read: Auto, Leader or one of Node.
+// ReadSource selects the node that serves a read: Auto, Leader, or the result of [Node].
 type ReadSource uint64
 
 const (
-	// Auto spreads reads over the nodes that can serve them by themselves, if the range is a chain.
-	// It prefers near and idle ones. It is the default.
+	// Auto is the default. If the range is a chain, it balances reads over the nodes that can serve
+	// them without the leader, and prefers nodes with low latency and load.
 	Auto ReadSource = 0
 	// Leader is the node that leads the range, or the head of its chain, as far as the client
 	// knows.
 	Leader ReadSource = 1<<64 - 1
 )
 
-// Node is the node with an id. A read from it fails if it has no replica that serves reads.
+// Node selects the node with the given ID. The read fails if that node has no replica that serves
+// reads.
 func Node(id uint64) ReadSource { return ReadSource(id) }
 
-// ReadFrom says whose replica serves a read.
+// ReadFrom selects the node whose replica serves a read.
 func ReadFrom(s ReadSource) ReadOption { return ReadOption{from: s} }
 
-// node returns the id of the node that must serve the read; 0: any may.
+// node returns the ID of the node that must serve the read, or 0 if any node may.
 func (s ReadSource) node() uint64 {
 	if s == Leader {
 		return 0
@@ -73,24 +76,26 @@ func (s ReadSource) node() uint64 {
 	return uint64(s)
 }
 
-// ReadInfo says how a read was served.
+// ReadInfo describes how a read was served.
 type ReadInfo struct {
-	Node uint64 // whose replica served it; 0: several, because several ranges hold the keys
-	// Path says whom that replica asked: "clean" and "local" nobody, because it knew of all writes
-	// or an old state was allowed; "tail" the tail of its chain; "orderer" the leader of the range
-	// or the head of its chain.
+	Node uint64 // the node that served the read; 0 if the keys span several ranges
+	// Path identifies the other replica, if any, that the serving replica consulted:
+	//   - `clean`: none, because the replica knew of all writes.
+	//   - `local`: none, because a stale state was allowed.
+	//   - `tail`: the tail of its chain.
+	//   - `orderer`: the Raft leader, or the head of its chain.
 	Path string
-	// Staleness says that the state was the newest at most so long ago, in steps of 1 ms; negative:
-	// the node can't tell.
+	// Staleness is an upper bound on the staleness of the result, with a resolution of 1 ms. It is
+	// negative if the node cannot determine it.
 	Staleness time.Duration
-	Behind    uint32 // number of writes of the keys that the node knew of and that the answer lacks
-	Epoch     uint64 // of the range's replicas; 0: of several ranges
+	Behind    uint32 // number of writes of the keys that the node knew of, but the result misses
+	Epoch     uint64 // configuration epoch of the range; 0 if the keys span several ranges
 }
 
-// Explain fills in info once the read has succeeded.
+// Explain requests details of how a read was served. They are stored in info if the read succeeds.
 func Explain(info *ReadInfo) ReadOption { return ReadOption{info: info} }
 
-// mergeReadOptions joins options. Of several that say the same thing, the last one counts.
+// mergeReadOptions combines options. If several set the same property, the last one wins.
 func mergeReadOptions(options []ReadOption) (all ReadOption) {
 	for i := range options {
 		switch o := &options[i]; {
@@ -106,7 +111,8 @@ func mergeReadOptions(options []ReadOption) (all ReadOption) {
 	return all
 }
 
-// source returns where to send the read. One at a revision needs the leader's word in any case.
+// source returns where to send the read. A read at a revision goes to the leader by default,
+// because any other replica would have to consult the leader anyway.
 func (o *ReadOption) source() ReadSource {
 	if o.from == Auto && o.consistency == almanacv1.Consistency_CONSISTENCY_AT {
 		return Leader

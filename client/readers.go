@@ -7,17 +7,18 @@ import (
 	"time"
 )
 
-// readAvoidFor is how long reads go around a node that failed one. Others can serve them meanwhile.
+// readAvoidFor is how long load-balanced reads avoid a node after a failure. Other replicas serve
+// them meanwhile.
 const readAvoidFor = time.Second
 
-// readLoad is how busy a server is with reads that may go to several, and how long it takes.
+// readLoad tracks the load and the latency of a server, for balancing reads over replicas.
 type readLoad struct {
-	reads   atomic.Int64 // under way
-	latency atomic.Int64 // an average, in nanoseconds; 0: none has been answered
+	reads   atomic.Int64 // number of load-balanced reads in flight
+	latency atomic.Int64 // moving average, in nanoseconds; 0 before the first response
 	frame   atomic.Int64 // number of calls in the frame that will be sent next
 }
 
-// end notes that a read is over.
+// end records the completion of a read that started at began.
 func (p *readLoad) end(began time.Time) {
 	p.reads.Add(-1)
 	took := p.latency.Load()
@@ -46,13 +47,15 @@ func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	return r.leader(in, key)
 }
 
-// fewCalls is below how many calls a frame takes in reads that could also go to another server. A
-// frame costs the client and the server about as much as ten reads.
+// fewCalls is the number of calls below which a pending frame attracts reads that could also go to
+// another server. Batching them pays off, because each frame costs the client and the server about
+// as much as ten reads.
 const fewCalls = 32
 
-// pickReader returns the less busy of two random servers among the near ones: those that take at most
-// twice as long as the fastest. If a small frame is about to leave to a near one, the read joins
-// it.
+// pickReader chooses the server for a read, or returns nil if none is available. It considers only
+// the near servers: those whose latency is at most twice that of the fastest. If one of them has a
+// small frame pending, the read joins that frame. Otherwise pickReader returns the less loaded of
+// two random near servers (the power of two choices).
 func pickReader(all []*server) (best *server) {
 	var few [8]*server
 	list, fastest := few[:0], int64(math.MaxInt64/2)
@@ -71,7 +74,7 @@ func pickReader(all []*server) (best *server) {
 			}
 			near = append(near, s)
 		} else {
-			s.load.latency.Store(took - took/64) // so it gets another chance
+			s.load.latency.Store(took - took/64) // decay, so that the server is eventually tried again
 		}
 	}
 	if len(near) == 0 {
@@ -87,7 +90,7 @@ func pickReader(all []*server) (best *server) {
 	return best
 }
 
-// failedRecently says whether reads still go around the server.
+// failedRecently reports whether the server failed within the last readAvoidFor.
 func (s *server) failedRecently() bool {
 	until := s.avoidUntil.Load()
 	return until != 0 && time.Now().UnixNano() < until-int64(avoidFor-readAvoidFor)

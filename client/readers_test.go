@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// Reads of a chain's keys go to all nodes that can serve them, unless the caller wants one. Writes
-// go to the leader. If a node fails, the others serve its reads.
+// Reads of a chain's keys are balanced over all nodes that can serve them, unless the caller
+// selects a node. Writes go to the leader. If a node fails, the others serve its reads.
 func TestReadsGoToAllReaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()
@@ -88,7 +88,7 @@ func TestReadsGoToAllReaders(t *testing.T) {
 	})
 }
 
-// A read that a frozen node has is answered by another one, also if the client repeats nothing.
+// A read that was sent to a frozen node is served by another one, even if retries are disabled.
 func TestHedgedReadSurvivesFrozenChainReplica(t *testing.T) {
 	c, first, _, freeze := pair(t)
 	first.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}}

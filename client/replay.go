@@ -11,25 +11,27 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ReplayOptions say which events that are due come again, and how fast.
+// ReplayOptions select the due events to replay, and the pace of the replay.
 type ReplayOptions struct {
-	Filter    EventFilter // its Due and All are not used
-	Partition *uint32     // only this one; nil: all
-	From      Position    // of Partition: the first event
-	Count     int         // most events; 0: all
-	Speed     float64     // times as fast as the events fell due; 0: as fast as possible
-	// Follow goes on with what falls due until ctx ends. Without Token, From and Filter.From it
-	// begins with the present. It goes with neither Speed nor Filter.To.
+	Filter    EventFilter // its Due and All fields are ignored
+	Partition *uint32     // replay only this partition; nil means all
+	From      Position    // the position in Partition at which to start
+	Count     int         // maximum number of events; 0 means no limit
+	Speed     float64     // multiple of the original pace; 0 means as fast as possible
+	// Follow keeps streaming events as they fall due, until ctx ends. Without Token, From or
+	// Filter.From, the replay starts at the current time. Follow cannot be combined with Speed or
+	// Filter.To.
 	Follow bool
-	// Token is where the replay begins, if it is set and not empty. The replay keeps there where it
-	// is, so that another one can go on with the same options. It is empty after the last event.
+	// Token, if not nil, points to a continuation token. If the token is not empty, the replay
+	// starts there. The replay stores its progress in the token, so that a later replay with the
+	// same options can resume. The token is empty after the last event.
 	Token *[]byte
-	// Gone is called if the replay begins where the topic's retention has deleted events, before
-	// the first event comes, with the due time of the last that is gone; may be nil.
+	// Gone, if set, is called before the first event if the topic's retention has deleted events at
+	// the start of the replay. It receives the due time of the last deleted event.
 	Gone func(time.Time)
 }
 
-// notifyGone calls Gone, once.
+// notifyGone calls Gone, at most once.
 func (o *ReplayOptions) notifyGone(goneMS int64) {
 	if goneMS > 0 && o.Gone != nil {
 		o.Gone(time.UnixMilli(goneMS))
@@ -56,10 +58,10 @@ func (o *ReplayOptions) proto(topic string) *almanacv1.EventsReplayRequest {
 	return r
 }
 
-// Replay returns events of a topic that were due when it began, in the order of their due times.
-// Cancelled ones do not come again. It holds only a few events in memory. If a node fails, the
-// replay goes on at another one. If it ends early, its last pair has the error. Without a deadline
-// in ctx it may take any time.
+// Replay iterates over the events of a topic that were due when it started, in order of due time.
+// Cancelled events are omitted. It streams the events, so only a few are in memory at a time. If a
+// node fails, it resumes on another one. If the iteration fails, its last pair carries the error.
+// Options.Timeout does not apply: only ctx limits its duration.
 func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter.Seq2[StoredEvent, error] {
 	filter := proto.CloneOf(o.proto(topic).GetFilter())
 	return func(yield func(StoredEvent, error) bool) {
@@ -82,11 +84,13 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 	}
 }
 
-// replay makes one attempt, and changes r to what is left.
+// replay makes one attempt, and updates r so that the next attempt resumes where this one stopped.
 func (s *server) replay(
 	ctx context.Context, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
-	left := false // in the middle of a piece: another replay begins with the whole piece
+	// left is set if the caller stopped in the middle of a chunk. The token is then not advanced,
+	// so a later replay starts with that whole chunk.
+	left := false
 	take := func(e StoredEvent, err error) bool {
 		left = !yield(e, err)
 		return !left
@@ -101,10 +105,10 @@ func (s *server) replay(
 	})
 }
 
-// Replay has a group get events again that were due when it began, whatever became of them, and at
-// most rate in a second if that is above 0. It waits while the group has too many events to try
-// again. It calls progress with the number so far. If a node fails, it goes on at another one; then
-// the group may get some of the events once more.
+// Replay redelivers to a group the events that were due when the call started, regardless of their
+// state in that group. It delivers at most rate events per second if rate is positive, and waits
+// while the group's retry list is full. It calls progress with the number of events so far. If a
+// node fails, it resumes on another one, and the group may then receive some events twice.
 func (g *Groups) Replay(
 	ctx context.Context, topic, group string, o ReplayOptions, rate int, progress func(done uint64),
 ) error {

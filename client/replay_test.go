@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// A replay goes on at another node after a failure, and later with its token.
+// A replay resumes on another node after a failure, and can later be resumed from its token.
 func TestReplayResumes(t *testing.T) {
 	s, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {
@@ -52,8 +52,8 @@ func TestReplayResumes(t *testing.T) {
 	}
 }
 
-// Who follows a topic gets what falls due from then on, each event once although each breaks the
-// stream.
+// A replay with Follow receives each event that falls due from then on exactly once, even if the
+// stream breaks after every event.
 func TestFollowResumesAfterStreamLoss(t *testing.T) {
 	s, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {
@@ -82,7 +82,7 @@ func TestFollowResumesAfterStreamLoss(t *testing.T) {
 	}
 }
 
-// A subscription gives an event again that it has acked, if somebody replayed it for the group.
+// A subscription returns an event that it has already acked if the event is replayed to the group.
 func TestReplayRedeliversAckedEvent(t *testing.T) {
 	_, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {

@@ -9,16 +9,17 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// requestIDs names the client's writes. The names begin with the cluster's time, which servers
-// tell.
+// requestIDs generates the request IDs that make retries of writes idempotent. An ID consists of a
+// random client ID and a number. The upper bits of the number are the cluster's time, which servers
+// report on the KV stream.
 type requestIDs struct {
-	timeKnown   chan struct{} // closed once a server has told the time
-	unsupported chan struct{} // closed if the server is of a version that does not tell it
+	timeKnown   chan struct{} // closed once a server has reported the time
+	unsupported chan struct{} // closed if the server's version is too old to report it
 
 	mu     sync.Mutex
-	client uint64 // random
-	number uint64 // of the last write
-	ms     int64  // the time that a server told, since 1970
+	client uint64 // the random client ID
+	number uint64 // the number of the last request ID
+	ms     int64  // the last reported time, in milliseconds since 1970
 	at     time.Time
 }
 
@@ -26,12 +27,13 @@ func newRequestIDs() *requestIDs {
 	return &requestIDs{timeKnown: make(chan struct{}), unsupported: make(chan struct{})}
 }
 
-// counterBits is the size of the counter in a number.
+// counterBits is the width of the counter in the lower bits of a request number.
 const counterBits = 20
 
-// observeTime takes the time from a server. It may be behind what the client expected, because another
-// node tells the time now. Numbers that go on from there would have to wait for it, so they begin
-// anew under another name.
+// observeTime records the cluster's time as a server reported it. That time may be behind the last
+// request number, for example if a different node reports it. Further numbers would then be ahead
+// of the cluster's time and would have to wait for it, so the client restarts its numbering under a
+// new client ID.
 func (r *requestIDs) observeTime(ms int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -44,14 +46,14 @@ func (r *requestIDs) observeTime(ms int64) {
 	}
 }
 
-// now returns a time that the cluster has surely reached. mu is held.
+// now returns a lower bound on the cluster's current time, in milliseconds. mu is held.
 func (r *requestIDs) now() int64 {
 	age := time.Since(r.at)
-	return r.ms + (age - age/500).Milliseconds() // the clock here may be faster than the cluster's
+	return r.ms + (age - age/500).Milliseconds() // the local clock may run faster than the cluster's
 }
 
-// assign names a write that has no name yet. If no server has told the time, it waits for the one
-// at the other end of m.
+// assign fills in id, unless an earlier attempt has already done so. If no server has reported the
+// cluster's time yet, it waits for the server of m to report it.
 func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id *almanacv1.RequestId) *Error {
 	if id.Number != 0 {
 		return nil
@@ -71,14 +73,15 @@ func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id 
 		case <-r.unsupported:
 			return &Error{
 				Reason:  ReasonUnimplemented,
-				Message: "the node's version does not tell the time that writes of this client need",
+				Message: "the node's version does not report the cluster's time, which this client needs for writes",
 				Remedy:  remedyOf(ReasonUnimplemented),
 			}
 		case <-ctx.Done():
 			e := contextError(ctx.Err(), &Error{
-				Message: "the server does not know the cluster's time: since it started, range 1 has had no leader " +
-					"with a majority of its replicas",
-				Remedy: "see that a majority of the nodes runs: `almanac cluster status`",
+				Message: "the server does not know the cluster's time: since it started, the system range (range 1) " +
+					"has had no leader " +
+					"with a quorum",
+				Remedy: "check that a majority of the nodes is running: `almanac cluster status`",
 			})
 			e.notSent = true
 			return e

@@ -7,8 +7,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// The names of writes differ, and begin with the time that a server told last, even if that is
-// behind an earlier one.
+// Request IDs are unique, and start with the time that a server last reported, even if that time is
+// earlier than a previous report.
 func TestRequestIDsFollowClusterTime(t *testing.T) {
 	r := newRequestIDs()
 	seen := map[[2]uint64]bool{}

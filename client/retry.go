@@ -13,22 +13,23 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// retryClass says when the client may repeat a call.
+// retryClass determines after which errors the client may retry a call.
 type retryClass uint8
 
 const (
-	// idempotent calls are reads, and writes that have a name (request.go).
+	// idempotent calls are reads, and writes that have a request ID (see request.go).
 	idempotent retryClass = iota
-	// unhedged calls change nothing, but are too expensive to send again while an attempt is in
-	// flight.
+	// unhedged calls change nothing, but are too expensive to send a second time while an attempt
+	// is in flight.
 	unhedged
-	// rerunnable calls are writes without a name that may be done twice, one after the other.
+	// rerunnable calls are writes without a request ID that are safe to execute twice in sequence.
 	rerunnable
-	// nonIdempotent have no name. The client repeats them only if it is certain that nothing was done.
+	// nonIdempotent calls are writes without a request ID that must not be executed twice. The
+	// client retries them only if it is certain that the failed attempt had no effect.
 	nonIdempotent
 )
 
-// mayRetry says whether the client may repeat a call that failed with e.
+// mayRetry reports whether the client may retry a call of this class that failed with e.
 func (k retryClass) mayRetry(e *Error) bool {
 	if e.Reason == ReasonDeadline || e.Reason == ReasonCancelled || e.Reason == ReasonClosed ||
 		e.Reason == ReasonUnauthenticated || e.ended != nil {
@@ -46,7 +47,7 @@ func (k retryClass) mayRetry(e *Error) bool {
 	return false
 }
 
-// shouldFailOver says whether another endpoint might succeed.
+// shouldFailOver reports whether a call that failed with e might succeed on another server.
 func shouldFailOver(e *Error) bool {
 	switch e.Reason {
 	case ReasonUnavailable, ReasonUninitialized, ReasonUnknownOutcome, "range_not_found", reasonStopped:
@@ -55,24 +56,24 @@ func shouldFailOver(e *Error) bool {
 	return e.notSent
 }
 
-// attempts controls the attempts of one call.
+// attempts holds the retry state of one call.
 type attempts struct {
 	c                *Client
 	kind             retryClass
-	id               *almanacv1.RequestId // the name of a write; nil for other calls
-	ambiguous        *Error               // why it is unknown whether an earlier attempt of the write took effect
-	began            time.Time            // when the call began, or its last attempt
+	id               *almanacv1.RequestId // the request ID of a write; nil for other calls
+	ambiguous        *Error               // why an earlier attempt's outcome is unknown; nil if none is
+	began            time.Time            // when the call, or its last attempt, began
 	until            time.Time            // no attempt starts after this time
 	n                int
-	lastErr          *Error // of the last attempt's failure; nil for the first attempt
+	lastErr          *Error // the error of the previous attempt; nil during the first one
 	in               place
-	to               ReadSource // of the range that has the key
-	key              []byte     // nil: any node is asked
-	next             *server    // the server for the next attempt; nil means the endpoint in use
-	unreachableSince time.Time  // since when no server can be reached; zero if one can
-	notified         bool       // tell has been called
-	singleServer     bool       // use only one server
-	// reserves is set if id names a transaction's reservation, which writes nothing.
+	to               ReadSource // the replica to use in the range of key
+	key              []byte     // the routing key; nil means that any node will do
+	next             *server    // overrides routing for the next attempt; may be nil
+	unreachableSince time.Time  // since when no server has been reachable; zero if one is
+	notified         bool       // Options.Trying has been called for this outage
+	singleServer     bool       // never connect to another server
+	// reserves is set if id belongs to a transaction's key reservation, which writes nothing.
 	reserves bool
 }
 
@@ -81,9 +82,9 @@ func (a *attempts) writes() bool {
 	return a.id != nil && !a.reserves || a.kind == rerunnable || a.kind == nonIdempotent
 }
 
-// expired returns the error of a call that must not be sent because its context is done or its
-// deadline has passed, and otherwise nil. left is the result of remaining. The deadline counts by
-// itself because the timer of a context fires a little later.
+// expired returns the error for a call that must not be sent because its context is done or its
+// deadline has passed, and otherwise nil. left is the result of remaining. The deadline is checked
+// separately because a context's timer fires slightly after it.
 func expired(ctx context.Context, left time.Duration) *Error {
 	err := ctx.Err()
 	if err == nil && left == overdue {
@@ -93,7 +94,7 @@ func expired(ctx context.Context, left time.Duration) *Error {
 		return nil
 	}
 	e := fromContext(err)
-	e.notSent, e.ended, e.cause = true, err, nil // a cause would count against the server
+	e.notSent, e.ended, e.cause = true, err, nil // with a cause, backOff would blame the server
 	return e
 }
 
@@ -104,8 +105,9 @@ func neverStarted(err error) bool {
 	return errors.As(err, &e) && e != nil && e.notSent && e.ended != nil && e.before == nil && e.cause == nil
 }
 
-// resume makes attempts of a call that goes on where the last one failed, until one returns nil.
-// further says that an attempt got anywhere.
+// resume runs the retry loop of a resumable call, in which each attempt continues where the
+// previous one failed. attempt sets further if it made progress, which resets the backoff and the
+// retry time limit.
 func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server) (further bool, e *Error)) *Error {
 	a := attempts{c: c, kind: k}
 	for {
@@ -116,7 +118,7 @@ func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server)
 				return nil
 			}
 			if further {
-				a.n = 0 // so the next failure is a new one
+				a.n = 0 // treat this failure as the first one
 			}
 		}
 		if e = a.handleFailure(ctx, s, e); e != nil {
@@ -125,8 +127,8 @@ func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server)
 	}
 }
 
-// streamed makes one attempt of a call that answers with a stream. It calls take with each message,
-// until that wants no more. got says that a message came.
+// streamed makes one attempt of a server-streaming call. It passes each message to take, until take
+// returns false. got reports whether any message arrived.
 func streamed[Request, Response any](
 	ctx context.Context, call func(
 		context.Context, *Request, ...grpc.CallOption,
@@ -155,12 +157,13 @@ func streamed[Request, Response any](
 		}
 	}
 	e = fromStatus(err)
-	e.lost = e.cause != nil // errors of servers carry details, so this one is gRPC's
+	e.lost = e.cause != nil // an error with a cause comes from gRPC, not from a server
 	return got, e
 }
 
-// resumeWithProgress makes attempts of a call that goes on where the last one failed. attempt calls told with
-// the number of events that it has changed so far. progress gets their sum.
+// resumeWithProgress is like resume for a write that reports progress. Each attempt calls report
+// with the number of events that it has changed so far, and progress receives the total over all
+// attempts.
 func (c *Client) resumeWithProgress(
 	ctx context.Context, progress func(done uint64), attempt func(s *server, report func(done uint64)) *Error,
 ) error {
@@ -200,8 +203,9 @@ func (a *attempts) server() *server {
 	return a.c.current()
 }
 
-// handleFailure decides what happens after a failure. To repeat the call it waits for a while and
-// returns nil. Otherwise it returns the error for the caller.
+// handleFailure decides whether to retry after an attempt failed with e. To retry, it waits for the
+// backoff delay and returns nil. Otherwise it returns the error for the caller, which has
+// ReasonUnknownOutcome if any attempt of a write may have taken effect.
 func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *Error {
 	if a.id != nil || a.writes() {
 		e = markAmbiguous(e)
@@ -218,20 +222,23 @@ func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *E
 	return unknownOutcome(a.ambiguous, e)
 }
 
-// last says whether no attempt may follow this one.
+// last reports whether the current attempt is the last one permitted.
 func (a *attempts) last() bool { return a.c.opts.RetryFor < 0 || a.n > 0 && time.Now().After(a.until) }
 
-// backOff does what again says, without regard to earlier attempts.
+// backOff makes the retry decision for handleFailure, without considering whether an earlier
+// attempt may have taken effect. It also chooses the server for the next attempt.
 func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	if deadline, ok := ctx.Deadline(); ok {
 		e.attributeToDeadline(a.began, deadline)
 	}
-	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may hang, so later calls go elsewhere
+	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may be hung, so later calls avoid it
 		a.c.failOver(from)
 	}
 	outlasts := outlastsServer(ctx, e)
 	if e.Reason == ReasonDeadline && e.Remedy == "" && a.lastErr != nil && !outlasts {
-		return contextError(context.DeadlineExceeded, a.lastErr) // time ended during an attempt, and the one before knows more
+		// The deadline expired during this attempt. The previous attempt's error is more
+		// informative.
+		return contextError(context.DeadlineExceeded, a.lastErr)
 	}
 	if !a.kind.mayRetry(e) && !outlasts || a.c.opts.RetryFor < 0 {
 		return e
@@ -248,7 +255,9 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 		a.c.failOver(from)
 	}
 	if hint != nil && hint != from && a.n <= 3 {
-		pause = 0 // follow the first hints at once, but not if two nodes name each other
+		// Follow the first leader hints immediately. Later ones back off, in case two nodes point
+		// to each other.
+		pause = 0
 	}
 	a.next = hint
 	until := a.until
@@ -266,17 +275,17 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	return sleep(ctx, pause, e)
 }
 
-const remedyUnknownOutcome = "the write may or may not have been done: read before repeating it"
+const remedyUnknownOutcome = "the write may or may not have taken effect: read the data before you retry"
 
-// markAmbiguous changes the error of a write to ReasonUnknownOutcome if its connection was lost after
-// it was sent.
+// markAmbiguous converts the error of a write to ReasonUnknownOutcome if the connection was lost
+// after the write was sent.
 func markAmbiguous(e *Error) *Error {
 	if e.notSent || !e.lost || e.Reason != ReasonUnavailable && e.Reason != ReasonInternal && e.Reason != ReasonClosed {
 		return e
 	}
 	return &Error{
 		Reason:  ReasonUnknownOutcome,
-		Message: "the connection was lost before the answer came: " + e.Message,
+		Message: "the connection was lost before the response arrived: " + e.Message,
 		Remedy:  remedyUnknownOutcome,
 		cause:   e,
 	}
@@ -290,20 +299,21 @@ func (e *Error) ambiguous() bool {
 	return e.Reason == ReasonUnknownOutcome || stopped && !e.notSent
 }
 
-// final reports whether e also holds for the earlier attempts of a write. Most errors do not: a
-// token may have expired since, a keyspace may have been deleted, or another node may be busy.
+// final reports whether e proves that the earlier attempts of a write failed too. Most errors do
+// not: a token may have expired since, a keyspace may have been deleted, or another node may be
+// busy.
 func (e *Error) final() bool {
 	switch e.Reason {
 	case ReasonCompareFailed, ReasonConflict, ReasonItemRefused, ReasonCompacted, "future_revision":
-		return true // the range decided, after it had looked for the earlier attempts
+		return true // the range checked for an earlier attempt before it decided
 	case ReasonInvalid:
 		return !e.unreachable // all attempts carry the same request
 	}
 	return false
 }
 
-// unknownOutcome returns the error of a write that ended with last, after an attempt whose outcome
-// is unknown because of doubt. errors.Is finds the end of the context if last has it.
+// unknownOutcome returns the error for a write whose final attempt failed with last, after an
+// attempt failed ambiguously with earlier. If last is a context error, errors.Is still matches it.
 func unknownOutcome(earlier, last *Error) *Error {
 	if last.Reason == ReasonUnknownOutcome {
 		return last
@@ -339,8 +349,8 @@ func sleep(ctx context.Context, d time.Duration, last *Error) *Error {
 	}
 }
 
-// jitteredPause returns the pause before an attempt. The full pause grows from 10 ms to 1 s;
-// the result is a random time between half of it and all of it.
+// jitteredPause returns the delay before a retry: exponential backoff from 10 ms to 1 s, with
+// jitter. The result is a random duration between half and all of the nominal delay.
 func jitteredPause(attempt int) time.Duration {
 	const first, maxPause = 10 * time.Millisecond, time.Second
 	d := maxPause

@@ -14,35 +14,37 @@ import (
 )
 
 const (
-	// followDelay is how old a client gets before it follows the routes. A short program needs none.
+	// followDelay is how long after its first call a client starts to watch the routing table. A
+	// short-lived program does not need the table.
 	followDelay = 200 * time.Millisecond
-	// avoidFor is how long calls go around a node that was silent or failed them.
+	// avoidFor is how long calls avoid a node that was unresponsive or failed a call.
 	avoidFor = 30 * time.Second
 )
 
-// routes sends each call to the node that orders its keys. Any node answers any call, so a route
-// that is old or missing only costs the nodes a step.
+// routes is the client's cached routing table, which sends each call to the leader of its range.
+// Any node accepts any call, so a stale or missing route only costs an extra network hop.
 type routes struct {
-	table atomic.Pointer[table] // nil: none yet
+	table atomic.Pointer[table] // nil until the first table has arrived
 }
 
-// table has the ranges of each place, by their first keys, and the nodes.
+// table holds the nodes, and the ranges of each keyspace and topic sorted by start key.
 type table struct {
 	ranges map[place][]route
-	nodes  map[uint64]*server // by id
+	nodes  map[uint64]*server // by node ID
 }
 
-// place is a keyspace or a topic, by name. The keys of a topic are its partitions (partitionKey).
+// place identifies a keyspace or a topic by name. The routing keys of a topic are its partition
+// numbers (see partitionKey).
 type place struct{ keyspace, topic string }
 
 type route struct {
 	start, end []byte
-	partitions uint32    // of the topic
+	partitions uint32    // number of partitions, if the range belongs to a topic
 	leader     *server   // nil if it is unknown
-	readers    []*server // that serve reads without the leader
+	readers    []*server // the servers that can serve reads without the leader
 }
 
-// in returns the ranges of a place; none if the client does not know them.
+// in returns the ranges of a keyspace or topic, or nil if the client does not know them.
 func (r *routes) in(p place) []route {
 	t := r.table.Load()
 	if t == nil {
@@ -54,7 +56,7 @@ func (r *routes) in(p place) []route {
 	return t.ranges[p]
 }
 
-// find returns the range that has a key, or nil.
+// find returns the range that contains a key, or nil.
 func find(list []route, key []byte) *route {
 	i, found := slices.BinarySearchFunc(list, key, func(r route, key []byte) int { return bytes.Compare(r.start, key) })
 	if !found {
@@ -66,7 +68,8 @@ func find(list []route, key []byte) *route {
 	return &list[i]
 }
 
-// leader returns the node that orders a key, if the client knows it and is connected to it.
+// leader returns the leader of the range that contains a key, if the client knows that node and is
+// connected to it.
 func (r *routes) leader(in place, key []byte) *server {
 	to := find(r.in(in), key)
 	if !to.hasLeader() || !to.leader.ready() {
@@ -75,7 +78,8 @@ func (r *routes) leader(in place, key []byte) *server {
 	return to.leader
 }
 
-// ready says whether the client is connected to the server. If not, it connects for later calls.
+// ready reports whether the client is connected to the server. If not, it starts connecting in the
+// background for later calls.
 func (s *server) ready() bool {
 	if s.live() == nil && s.conn.GetState() != connectivity.Ready {
 		s.conn.Connect()
@@ -84,10 +88,10 @@ func (s *server) ready() bool {
 	return true
 }
 
-// hasLeader says whether the range has a leader that answers, as far as the client knows.
+// hasLeader reports whether the range has a known leader that the client is not avoiding.
 func (r *route) hasLeader() bool { return r != nil && r.leader != nil && !r.leader.avoided() }
 
-// avoid makes calls go around the server for a while.
+// avoid makes calls avoid the server for the duration avoidFor.
 func (s *server) avoid() { s.avoidUntil.Store(time.Now().Add(avoidFor).UnixNano()) }
 
 func (s *server) avoided() bool {
@@ -95,7 +99,8 @@ func (s *server) avoided() bool {
 	return until != 0 && time.Now().UnixNano() < until
 }
 
-// followSoon has the client follow the routes once it has settled.
+// followSoon starts watching the routing table after followDelay. Only its first call has an
+// effect.
 func (c *Client) followSoon() {
 	c.following.Do(func() { time.AfterFunc(followDelay, func() { c.follow(c.ctx) }) })
 }
@@ -114,23 +119,25 @@ func (c *Client) follow(ctx context.Context) {
 				c.learn(known, addresses)
 				return true
 			})
-			if e.Reason == ReasonUnimplemented { // as by versions before those that tell the time
+			// A node without the Routes call also predates reporting the cluster's time.
+			if e.Reason == ReasonUnimplemented {
 				close(c.requests.unsupported)
 				return
 			}
-			if e.Reason != ReasonUnauthenticated { // expired credentials are no failure of the node
+			if e.Reason != ReasonUnauthenticated { // expired credentials are not the node's fault
 				c.failOver(s)
 			}
 		}
 		if time.Since(began) > stableStreamAge {
 			n = 0
 		}
-		_ = sleep(ctx, c.opts.pause(n), nil) // its error is that of ctx
+		_ = sleep(ctx, c.opts.pause(n), nil) // the loop condition checks ctx
 	}
 }
 
-// followRoutes calls f with the routes of a keyspace (empty: all) and the addresses of all nodes,
-// by their ids, whenever they have changed. It returns nil if f wants no more.
+// followRoutes watches the routes of a keyspace, or of all ranges if keyspace is empty. After each
+// change, it calls f with the routes by range ID and the node addresses by node ID. It returns nil
+// once f returns false.
 func (s *server) followRoutes(
 	ctx context.Context, keyspace string, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool,
 ) *Error {
@@ -161,11 +168,12 @@ func (s *server) followRoutes(
 	}
 }
 
-// learn takes the routes, and the nodes, which calls may go to if no endpoint answers.
+// learn installs a new routing table. It also records the cluster's nodes as failover candidates
+// for the case that no endpoint responds.
 func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]string) {
 	nodes := make(map[uint64]*server)
 	for id, address := range addresses {
-		if s, err := c.server(address); err == nil { // else any other node will do
+		if s, err := c.server(address); err == nil { // otherwise calls use another node
 			nodes[id] = s
 		}
 	}

@@ -12,13 +12,13 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// follow has a client follow the routes now, and not once it has settled.
+// follow makes a client watch the routing table immediately, instead of after followDelay.
 func follow(t *testing.T, c *Client) {
 	c.following.Do(func() { go c.follow(t.Context()) })
 }
 
-// Once the client knows the routes, each call goes to the node that orders its key. If that one is
-// silent or gone, calls go around it.
+// Once the client has the routing table, each call goes to the leader of its key's range. If that
+// node is unresponsive or down, calls avoid it.
 func TestCallsFollowTheRoutes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()
@@ -65,8 +65,8 @@ func TestCallsFollowTheRoutes(t *testing.T) {
 	})
 }
 
-// A publish goes to the node that orders its partition, which the request names. Events go to all
-// partitions alike, but not to one whose leader is silent.
+// A publish goes to the leader of the partition that the request specifies. Events are spread
+// evenly over the partitions, except those whose leader is unresponsive.
 func TestPublishesFollowTheRoutes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const partitions, publishes = 8, 4000

@@ -13,21 +13,21 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ScanOptions refine a scan.
+// ScanOptions are the settings of a scan.
 type ScanOptions struct {
-	Revision uint64 // to read at; 0 means now
+	Revision uint64 // the revision to read at; 0 means the current one
 	KeysOnly bool
-	Reverse  bool // begin with the last key
+	Reverse  bool // scan in descending key order
 }
 
-// Scan returns all keys of a span, in order, as of one revision. It holds only a few of them in
-// memory, so the span may have any size. If a node fails, the scan goes on at another one. If it
-// ends early, its last pair has the error. Without a deadline in ctx it may take any time.
+// Scan iterates over all keys of a span in order, at one revision. It streams the keys, so the span
+// may have any size. If a node fails, the scan resumes on another one. If the iteration fails, its
+// last pair carries the error. Options.Timeout does not apply: only ctx limits its duration.
 func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return kv.scan(ctx, span, o, false)
 }
 
-// scan is Scan. With snapshot, o.Revision is the snapshot of a transaction.
+// scan implements Scan. If snapshot is set, o.Revision is the snapshot of a transaction.
 func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		r := &almanacv1.ScanRequest{
@@ -51,8 +51,8 @@ func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool)
 	}
 }
 
-// scan makes one attempt, and changes r to what is left. It returns nil if nothing is, or if yield
-// wants no more. found says that it got some keys.
+// scan makes one attempt, and narrows r to the keys that remain. It returns a nil error if the span
+// is exhausted or yield returns false. found reports whether any keys arrived.
 func (s *server) scan(
 	ctx context.Context, r *almanacv1.ScanRequest, yield func(KeyValue, error) bool,
 ) (found bool, e *Error) {
@@ -65,10 +65,10 @@ func (s *server) scan(
 			break
 		}
 		if r.Revision == 0 {
-			// A resumed scan must not continue in a keyspace that has taken over the name.
+			// A resumed scan must not continue in a different keyspace that has the same name.
 			r.Revision, r.SameKeyspace = c.revision, true
 		}
-		if n := len(c.kvs); n > 0 { // before yield, which may change the keys
+		if n := len(c.kvs); n > 0 { // must precede yield, which may modify the keys
 			found = true
 			if last := c.kvs[n-1].Key; r.Reverse {
 				r.End = bytes.Clone(last)
@@ -88,7 +88,7 @@ func (s *server) scan(
 	return found, fromStatus(err)
 }
 
-// bounds returns the first key of the span and the first one after it; none means no end.
+// bounds returns the first key of the span and its exclusive end. A nil end means no end.
 func (s Span) bounds() (start, end []byte) {
 	switch {
 	case s.toEnd:

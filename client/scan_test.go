@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// A scan goes on after lost connections, without missing or repeating a key, in both directions.
+// A scan resumes after lost connections, in both directions, without missing or repeating a key.
 func TestScan(t *testing.T) {
 	s, c := start(t)
 	const keys = 50

@@ -12,10 +12,10 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// maxAckPositions is the largest number of positions in one ack.
+// maxAckPositions is the maximum number of positions in one ack.
 const maxAckPositions = 5000
 
-// stableStreamAge is how long a stream must live before the next pause is short again.
+// stableStreamAge is how long a stream must stay open to reset the reconnect backoff.
 const stableStreamAge = 5 * time.Second
 
 // run keeps the subscription connected until the caller closes it or an error ends it.
@@ -55,7 +55,7 @@ func (s *Subscription) run(ctx context.Context) {
 	}
 }
 
-// finished says whether the caller closed the subscription and the server has confirmed all
+// finished reports whether the caller has closed the subscription and the server has confirmed all
 // acks.
 func (s *Subscription) finished() bool {
 	s.mu.Lock()
@@ -72,13 +72,14 @@ func (s *Subscription) joinedBefore() bool {
 	}
 }
 
-// resume waits before the next stream, or returns the error that ends the subscription.
+// resume waits for the backoff delay before the next stream, or returns the error that ends the
+// subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
 	broken := e.cause != nil && e.Reason == ReasonInternal // gRPC's own error for a lost stream
 	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
 		return e
 	}
-	a.unreachableSince = time.Time{} // each stream gets the full time to find a node
+	a.unreachableSince = time.Time{} // each stream gets the full connect timeout
 	a.next = s.c.hinted(e)
 	if a.next == nil && (shouldFailOver(e) || broken) {
 		s.c.failOver(from)
@@ -86,8 +87,8 @@ func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e 
 	return sleep(ctx, s.c.opts.pause(n), e)
 }
 
-// transient says whether the server's error may pass. That includes an exceeded deadline: without
-// a majority, a server stops trying to join or to ack after a while.
+// transient reports whether a server's error may be temporary. That includes an expired deadline,
+// because a server without a quorum eventually times out a join or an ack.
 func transient(e *Error) bool { return idempotent.mayRetry(e) || e.Reason == ReasonDeadline }
 
 func (s *Subscription) fail(e *Error) {
@@ -116,16 +117,19 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	}
 	opened := first.GetOpened()
 	if opened == nil {
-		return &Error{Reason: ReasonInternal, Message: "the server did not say that the group was joined"}
+		return &Error{
+			Reason: ReasonInternal, Message: "the server did not confirm that the subscription joined the group",
+		}
 	}
 	s.mu.Lock()
 	s.groupID = cmp.Or(s.groupID, opened.GetGroupId())
-	if id := opened.GetGroupId(); id != 0 && id != s.groupID { // the new group must not get the acks of the old one
+	// The group was deleted and recreated. The new group must not receive the old group's acks.
+	if id := opened.GetGroupId(); id != 0 && id != s.groupID {
 		s.mu.Unlock()
 		return &Error{
 			Reason:  ReasonNotFound,
 			Message: fmt.Sprintf("group %q was deleted", s.options.Group),
-			Remedy:  "subscribe again to join the new one",
+			Remedy:  "subscribe again to join the new group of that name",
 		}
 	}
 	s.streamErr = nil
@@ -148,9 +152,8 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	return e
 }
 
-// restart prepares the next stream and returns its first message. It queues unanswered acks to
-// be sent again and forgets deliveries that the application has not taken, because they will
-// come again.
+// restart prepares the next stream and returns its first message. It requeues unconfirmed acks, and
+// drops the deliveries that the application has not taken, because they will be redelivered.
 func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -169,14 +172,14 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 		open.Start = almanacv1.StartRule_START_RULE_LATEST
 	}
 	if s.closing || !s.started {
-		open.Credits = 0 // this stream only confirms acks, or nobody asks for events yet
+		open.Credits = 0 // the stream only confirms acks, or Next has not been called yet
 	}
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
 }
 
 type subscribeStream = almanacv1.Events_SubscribeClient
 
-// reportInterval is how often the client tells the server how many deliveries the application has
+// reportInterval is how often the client reports the number of deliveries that the application has
 // taken, if it has nothing else to send.
 const reportInterval = time.Second
 
@@ -194,7 +197,7 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 		case <-ctx.Done():
 			return
 		}
-		runtime.Gosched() // acks that are about to be made can join this one
+		runtime.Gosched() // lets runnable goroutines add their acks to this batch
 		requests, last := s.outgoing(ticked)
 		for _, request := range requests {
 			if stream.Send(request) != nil {
@@ -208,9 +211,9 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 	}
 }
 
-// outgoing returns the messages to send now. While an ack of a partition is in flight, later
-// acks of that partition wait, so slower commits make larger acks. tell says that it is time to
-// report how much the application has taken.
+// outgoing returns the messages to send now, and whether they are the last ones. While an ack of a
+// partition is in flight, later acks of that partition are queued, so the batches grow when commits
+// are slow. report is set when the periodic report of taken deliveries is due.
 func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -232,7 +235,7 @@ func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeReq
 				Positions:  protoPositions(positions[:n]),
 				Attempts:   protoAttempts(attempts),
 			}
-			// one message each, because an ack can be large
+			// Send each ack in its own message, because an ack can be large.
 			requests = append(requests, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{
 				Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{ack}},
 			}})
@@ -247,18 +250,18 @@ func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeReq
 		}
 	}
 	requests = append(requests, s.outgoingNacks()...)
-	if b := &s.inbox; s.closing { // what the application has not taken does not count as delivered
+	if b := &s.inbox; s.closing { // events that the application has not taken do not count as delivered
 		b.credit = 0
 		return append(requests, b.creditMessage()), true
 	} else if b.credit > 0 || (report || len(s.extended) > 0) && b.taken > b.reported {
-		// the server extends what it knows to be taken
+		// Report before extending, because the server extends only events known to be taken.
 		requests = append(requests, b.creditMessage())
 	}
 	return append(requests, s.outgoingExtensions()...), false
 }
 
-// receive handles events and answers until the stream ends. It returns nil if the server ended
-// the stream without an error. It never waits for the application.
+// receive handles deliveries and ack results until the stream ends. It returns nil if the server
+// ended the stream without an error. It never blocks on the application.
 func (s *Subscription) receive(stream subscribeStream) *Error {
 	for {
 		response, err := stream.Recv()
@@ -305,8 +308,8 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	s.signal()
 }
 
-// alreadySettled says whether the application has settled an event that arrives. Its ack is about the
-// latest delivery from now on. s.mu is held.
+// alreadySettled reports whether the application has already acked or nacked an arriving event. If
+// an unconfirmed ack exists, it is updated to refer to this latest delivery. s.mu is held.
 func (s *Subscription) alreadySettled(e *Event) bool {
 	was, ok := s.unsettled[e.id()]
 	if ok && !was.nack && e.Attempt > was.attempt {
@@ -329,8 +332,8 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 	return e
 }
 
-// settle handles the answer to an ack or a nack. Those that failed but may succeed later are sent
-// again after a pause. It returns an error that will not pass.
+// settle handles the result of an ack or a nack. After a transient failure, the ack or nack is
+// resent with backoff. settle returns only permanent errors.
 func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -354,7 +357,7 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 		s.holdAcks()
 		return nil
 	case len(outcomes) != 1 && len(outcomes) != len(batch.positions):
-		return &Error{Reason: ReasonInternal, Message: "the server answered an ack for another number of events"}
+		return &Error{Reason: ReasonInternal, Message: "the server returned the wrong number of outcomes for an ack"}
 	}
 	again := s.confirm(batch, outcomes)
 	if len(s.unsettled) == 0 {
@@ -370,10 +373,11 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	return nil
 }
 
-// confirm takes the outcomes of a batch and returns the events to ack once more: the ack found no
-// room, or an ordered group had delivered the event again meanwhile. s.mu is held.
+// confirm processes the outcomes of a batch, and returns the events whose acks must be resent. That
+// is necessary if the group's ack window was full, or if an ordered group has redelivered the event
+// in the meantime. s.mu is held.
 func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) (again []Position) {
-	// reuses the array: acks that are sent again are copied
+	// Reusing the array is safe, because the positions to resend are copied.
 	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]}
 	for i, p := range batch.positions {
 		id, sent := eventID{batch.ackKey, p}, settling{batch.attempts[i], batch.nack != nil}
@@ -382,13 +386,13 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 			if batch.nack == nil {
 				again = append(again, p)
 				continue
-			} // the group gets a nacked event again in any case
+			} // a nacked event is redelivered in any case
 		case almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED:
 			if now := s.unsettled[id]; !sent.nack && !now.nack && now.attempt > sent.attempt {
 				again = append(again, p)
 				continue
-			} // else it comes again
-		case almanacv1.AckOutcome_ACK_OUTCOME_RETRYING: // it comes again
+			} // otherwise the event will be redelivered
+		case almanacv1.AckOutcome_ACK_OUTCOME_RETRYING: // the event will be redelivered
 		default:
 			if batch.nack == nil {
 				done.positions = append(done.positions, p)
@@ -404,7 +408,7 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 	return again
 }
 
-// sendAgain queues events of a batch once more. s.mu is held.
+// sendAgain requeues events of a batch. s.mu is held.
 func (s *Subscription) sendAgain(batch ackBatch, positions []Position) {
 	if batch.nack != nil {
 		s.nacks = append(s.nacks, batch)
@@ -413,7 +417,7 @@ func (s *Subscription) sendAgain(batch ackBatch, positions []Position) {
 	s.waiting[batch.ackKey] = append(positions, s.waiting[batch.ackKey]...)
 }
 
-// holdAcks pauses the sending of acks. s.mu is held.
+// holdAcks pauses the sending of acks for one backoff delay. s.mu is held.
 func (s *Subscription) holdAcks() {
 	if s.ackPause {
 		return

@@ -12,26 +12,28 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// partitioner chooses partitions for events without ordering key and message id. Publishes that come
-// together get the same one, so that they share messages and commands.
+// partitioner is a sticky partitioner for events that have neither an ordering key nor a message
+// ID. Publishes that are close in time get the same partition, so that they are batched into the
+// same messages and commands.
 type partitioner struct {
 	mu     sync.Mutex
-	number uint32 // of the partition, modulo the number of partitions of any topic
+	number uint32 // the chosen partition, modulo the partition count of any topic
 	until  time.Time
-	bytes  int // that the partition may still get
+	bytes  int // bytes left before another partition is chosen
 }
 
 const (
-	// A choice expires after this time or this many bytes. With 64 KiB, batches of events cost the
-	// nodes about a tenth more CPU than with 1 MiB. The time matters less.
+	// A choice of partition expires after this time or this many bytes. With 64 KiB, batches of
+	// events cost the nodes about 10% more CPU than with 1 MiB. The time matters less.
 	stickyFor   = 200 * time.Millisecond
 	stickyBytes = 1 << 20
-	// maxPartitionProbes is how many partitions choose looks at to find one whose leader answers.
+	// maxPartitionProbes is how many random partitions choose tries in search of one with a
+	// responsive leader.
 	maxPartitionProbes = 16
 )
 
-// choose returns the partition for a publish of so many bytes to a topic with these ranges. The
-// client may not know them.
+// choose returns the partition for a publish of the given size. ranges holds the routes of the
+// topic, and is empty if the client does not know them.
 func (s *partitioner) choose(ranges []route, bytes int) uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -49,9 +51,9 @@ func (s *partitioner) choose(ranges []route, bytes int) uint32 {
 	return s.number
 }
 
-// routePublish names a partition for those events of a request that may go to any, so that each attempt
-// uses the same one. It returns the key of the first event's partition, whose leader should get the
-// request; nil if the client does not know the topic's ranges.
+// routePublish sets the partition for the events of a request that may go to any partition, so that
+// every attempt uses the same one. It returns the routing key of the first event's partition, whose
+// leader should receive the request, or nil if the client does not know the topic's ranges.
 func (c *Client) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
 	ranges := c.routes.in(place{topic: r.GetTopic()})
 	number := c.partitioner.choose(ranges, bytes)
@@ -68,13 +70,13 @@ func (c *Client) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
 	return partitionKey(ranges, number)
 }
 
-// partitionKey returns the key of a partition in the ranges of its topic.
+// partitionKey returns the routing key of a partition within the ranges of its topic.
 func partitionKey(ranges []route, number uint32) []byte {
 	return binary.BigEndian.AppendUint32(nil, number%ranges[0].partitions)
 }
 
-// partitionBound converts a bound of a topic's range, which is a number in decimal, to a key. No
-// bound stays none.
+// partitionBound converts a bound of a topic's range from a decimal partition number to a routing
+// key. An empty bound becomes nil.
 func partitionBound(decimal []byte) []byte {
 	n, err := strconv.ParseUint(string(decimal), 10, 32)
 	if err != nil {

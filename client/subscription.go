@@ -14,30 +14,30 @@ import (
 // defaultPrefetch is the default of SubscribeOptions.Prefetch.
 const defaultPrefetch = 1000
 
-// Start says where a new group starts. It has no effect on a group that exists.
+// Start specifies where a new group starts. It has no effect on an existing group.
 type Start uint8
 
-// These are the places where a group can start.
+// These are the positions at which a group can start.
 const (
-	Earliest Start = iota // the earliest event that is kept
-	Latest                // after all events that are due now
+	Earliest Start = iota // the earliest retained event
+	Latest                // after all events that are currently due
 )
 
-// SubscribeOptions say which events to receive.
+// SubscribeOptions select the topic and the consumer group of a subscription.
 type SubscribeOptions struct {
 	Topic, Group string
 	Start        Start
-	// Mode says whether the events of an ordering key come one after the other. A group that exists
-	// must have the mode. If it is not set, a new group is shared.
+	// Mode determines whether events with the same ordering key are delivered one at a time. If it
+	// is set, an existing group must have this mode. If it is not set, a new group is shared.
 	Mode almanacv1.GroupMode
-	// Policy is that of a new group. A group that exists must have it in all fields that are set.
-	// Nil: any.
+	// Policy is the policy for a new group. An existing group must match every field that is set.
+	// nil accepts any policy.
 	Policy *almanacv1.GroupPolicy
-	// Prefetch is the largest number of events that are delivered and not acked. 0 means 1,000.
+	// Prefetch is the maximum number of events that are delivered and not acked. 0 means 1,000.
 	Prefetch int
 }
 
-// Event is a delivery of an event.
+// Event is one delivery of an event to a subscription.
 type Event struct {
 	Topic       string
 	Partition   uint32
@@ -46,33 +46,33 @@ type Event struct {
 	OrderingKey []byte
 	Headers     []Header
 	Payload     []byte
-	// number of this delivery to the group, as far as the cluster knows: 1 does not prove that it
-	// is the first
+	// Attempt is the number of this delivery to the group, as far as the cluster knows. A value of
+	// 1 does not guarantee that the event was never delivered before.
 	Attempt    uint32
-	Replayed   bool      // the group had settled the event before, and somebody wants it handled again
-	Failures   uint32    // how often the event was nacked, or not acked in time, before
-	ReceivedAt time.Time // in the time of this machine's clock
+	Replayed   bool      // the group had settled the event, and a replay or redrive delivers it again
+	Failures   uint32    // number of earlier deliveries that were nacked or missed their deadline
+	ReceivedAt time.Time // arrival time, by this machine's clock
 
 	group      string
 	groupID    uint64 // 0 if the node did not report it
-	generation uint64 // of the group
-	taken      uint64 // number of the events that the application had taken before, since the subscription began
+	generation uint64 // the group's generation
+	taken      uint64 // number of events that the application took before this one
 }
 
-// Lateness returns the time between the due time and the arrival here. It is negative if this
-// machine's clock is behind the cluster's time.
+// Lateness returns the time between the event's due time and its arrival at the client. It is
+// negative if this machine's clock is behind the cluster's time.
 func (e *Event) Lateness() time.Duration {
 	return e.ReceivedAt.Sub(time.UnixMilli(e.Position.DueMS))
 }
 
-// ackKey says which events can share an ack.
+// ackKey identifies the events that can be batched into one ack.
 type ackKey struct {
 	partition  uint32
-	generation uint64 // of the group, which rises when somebody resets it
+	generation uint64 // the group's generation, which increases with each reset
 }
 
-// eventID identifies an event within a subscription. After a reset it is another one, to be handled
-// again.
+// eventID identifies an event within a subscription. It includes the group's generation, so after a
+// reset the event has a new ID and is processed again.
 type eventID struct {
 	ackKey
 	position Position
@@ -80,51 +80,51 @@ type eventID struct {
 
 func (e *Event) id() eventID { return eventID{ackKey{e.Partition, e.generation}, e.Position} }
 
-// Subscription receives the due events of a topic as a member of a group, each at least once.
-// If it loses its connection, it joins again by itself. It repeats acks that were not answered,
-// and the cluster delivers events again that were not acked, here or to another member.
+// Subscription receives the due events of a topic as a member of a consumer group, with
+// at-least-once delivery. If it loses its connection, it reconnects automatically and resends its
+// unconfirmed acks. The cluster redelivers unacked events, to this or another member.
 //
-// One goroutine owns the connection. It starts a sender for each stream.
+// One goroutine owns the connection, and starts a sender goroutine for each stream.
 type Subscription struct {
 	c       *Client
 	options SubscribeOptions
 	cancel  context.CancelFunc
 
-	arrived chan struct{} // has a token if the inbox has events
-	wake    chan struct{} // has a token if the sender has work
+	arrived chan struct{} // signalled when the inbox has events
+	wake    chan struct{} // signalled when the sender has work
 	opened  chan struct{} // closed once the subscription has joined the group
 	closed  chan struct{} // closed when the caller closes the subscription
 	done    chan struct{} // closed when the connection's goroutine has ended
 
 	mu        sync.Mutex
 	inbox     inbox
-	unsettled map[eventID]settling // events that the caller acked or nacked and the server has not confirmed
+	unsettled map[eventID]settling // acks and nacks that the server has not confirmed yet
 	waiting   map[ackKey][]Position
-	nacks     []ackBatch          // to be sent
-	groupID   uint64              // of the group that the subscription joined; 0 if no node has reported it
-	extended  []extension         // to be sent
-	inFlight  map[uint64]ackBatch // by ack id
+	nacks     []ackBatch          // nacks that are waiting to be sent
+	groupID   uint64              // ID of the joined group; 0 if no node has reported it
+	extended  []extension         // deadline extensions that are waiting to be sent
+	inFlight  map[uint64]ackBatch // acks and nacks that were sent, by ack ID
 	busy      map[ackKey]int      // number of acks in flight
 	lastAck   uint64
-	ackPause  bool // acks wait after one that failed
-	pauses    int  // number of such pauses in a row
+	ackPause  bool // acks are paused for backoff after a failure
+	pauses    int  // number of consecutive backoff pauses
 	settled   chan struct{}
-	started   bool // the application has asked for an event, so the server may send some
+	started   bool // the application has called Next, so the server may deliver
 	closing   bool
-	err       *Error // why the subscription ended; nil while it lives or if the caller closed it
-	streamErr *Error // why there is no stream now
-	notice    *Error // why the server delivers nothing, since the last delivery
+	err       *Error // why the subscription ended; nil while it runs or after Close
+	streamErr *Error // why there is currently no stream
+	notice    *Error // the server's latest notice; cleared by a delivery
 
 	unfinished [][]*Event // batches that Consume took and left behind when it returned or panicked
 }
 
 // settling is an ack or a nack of one event.
 type settling struct {
-	attempt uint32 // the delivery that it is about
+	attempt uint32 // the attempt number of the delivery that it settles
 	nack    bool
 }
 
-// ackBatch is an ack or a nack.
+// ackBatch is an ack or a nack of several events of one partition.
 type ackBatch struct {
 	ackKey
 	positions []Position
@@ -132,8 +132,8 @@ type ackBatch struct {
 	nack      *NackOptions
 }
 
-// Subscribe joins a group and creates it if it is new. ctx limits only the time for joining.
-// The subscription lives until you close it.
+// Subscribe joins a consumer group, and creates the group if it does not exist. ctx limits only the
+// time to join. The subscription runs until you close it.
 func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscription, error) {
 	if o.Prefetch <= 0 {
 		o.Prefetch = defaultPrefetch
@@ -173,10 +173,12 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	}
 }
 
-// Next waits for an event. Ack the event within 30 s, or the cluster delivers it again, here or to
-// another member. Until you ack it, it uses one place of Prefetch. With the first call, events
-// begin to come, and those that wait here for Next stay with this member as long as its connection
-// lives.
+// Next waits for the next event. Ack the event before the group's ack deadline, 30 s by default, or
+// the cluster redelivers it to this or another member. Until it is acked, the event counts against
+// Prefetch.
+//
+// Prefetching starts with the first call of Next. Prefetched events stay with this member as long
+// as its connection is open.
 func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 	for {
 		e, err := s.tryNext()
@@ -202,8 +204,8 @@ func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 	}
 }
 
-// Notice returns the last reason why the group got nothing, such as that somebody paused it; nil if
-// there was none since the last delivery.
+// Notice returns the server's latest reason for not delivering events, such as a paused group. It
+// returns nil if there has been no notice since the last delivery.
 func (s *Subscription) Notice() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -213,7 +215,7 @@ func (s *Subscription) Notice() error {
 	return s.notice
 }
 
-// tryNext returns an event that waits, or nil.
+// tryNext returns the next queued event without blocking, or nil if there is none.
 func (s *Subscription) tryNext() (*Event, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -243,7 +245,7 @@ func (s *Subscription) signal() {
 	}
 }
 
-// NextBatch waits for an event. It returns up to limit events that have arrived.
+// NextBatch waits for at least one event, and returns up to limit events that have already arrived.
 func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, error) {
 	first, err := s.Next(ctx)
 	if err != nil {
@@ -263,8 +265,9 @@ func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, erro
 	return batch, nil
 }
 
-// Ack tells the group that the events are done. It does not wait for that: Flush and Close do.
-// The client repeats lost acks.
+// Ack acknowledges that the application has processed the events. It is asynchronous:
+// [Subscription.Flush] and [Subscription.Close] wait until the acks are committed. The client
+// resends acks that are lost.
 func (s *Subscription) Ack(events ...*Event) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -283,7 +286,8 @@ func (s *Subscription) Ack(events ...*Event) error {
 	return nil
 }
 
-// endedErr returns an error if nothing can be acked any more. s.mu is held.
+// endedErr returns an error if the subscription is closed or has failed, so that events can no
+// longer be acked. s.mu is held.
 func (s *Subscription) endedErr() error {
 	switch {
 	case s.closing:
@@ -324,8 +328,8 @@ func (s *Subscription) Flush(ctx context.Context) error {
 // events to the group.
 const closeTimeout = 250 * time.Millisecond
 
-// Close leaves the group. Events that you have not acked return to the group at once. Close
-// waits until every ack is committed, and fails if ctx ends before.
+// Close leaves the group. Unacked events return to the group immediately. Close waits until every
+// ack is committed, and fails if ctx ends first.
 func (s *Subscription) Close(ctx context.Context) error {
 	s.mu.Lock()
 	if !s.closing {
@@ -334,7 +338,7 @@ func (s *Subscription) Close(ctx context.Context) error {
 	}
 	s.wakeSender()
 	s.mu.Unlock()
-	// Ignore the result: the code after done reports acks that are still open.
+	// Ignore the result, because unconfirmed acks are reported below.
 	_ = s.Flush(ctx)
 	s.mu.Lock()
 	connected := s.streamErr == nil
@@ -359,7 +363,7 @@ func (s *Subscription) Close(ctx context.Context) error {
 	return nil
 }
 
-// wakeSender wakes the sender.
+// wakeSender signals the sender goroutine without blocking.
 func (s *Subscription) wakeSender() {
 	select {
 	case s.wake <- struct{}{}:

@@ -10,8 +10,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// checkText refuses a request with a string that is not UTF-8, because it cannot be encoded. It
-// inspects every field, so use it only for rare requests.
+// checkText rejects a request with a string that is not valid UTF-8, which protobuf cannot encode.
+// It inspects every field by reflection, so use it only for infrequent requests.
 func checkText(request proto.Message) *Error {
 	field := badText(request.ProtoReflect())
 	if field == "" {
@@ -20,11 +20,11 @@ func checkText(request proto.Message) *Error {
 	return &Error{
 		Reason:  ReasonInvalid,
 		Message: field + " is not valid UTF-8",
-		Remedy:  "names and ids are text; keys, values, payloads and ordering keys may be any bytes",
+		Remedy:  "use UTF-8 for names and IDs; only keys, values, payloads and ordering keys may be any bytes",
 	}
 }
 
-// checkEventText does the same as checkText for requests that may have many events.
+// checkEventText is a faster checkText for publish requests, which may have many events.
 func checkEventText(r *almanacv1.PublishRequest) *Error {
 	valid := utf8.ValidString(r.GetTopic())
 	for _, e := range r.GetEvents() {

@@ -8,7 +8,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// The client refuses strings that cannot be encoded, in any field, before it sends anything.
+// The client rejects invalid UTF-8 in any string field before it sends anything.
 func TestInvalidTextIsAnInvalidArgument(t *testing.T) {
 	s, c := start(t)
 	ctx := t.Context()
@@ -62,7 +62,7 @@ func TestInvalidTextIsAnInvalidArgument(t *testing.T) {
 	}
 }
 
-// Maps have text as well, in their keys and in their values.
+// The keys and values of map fields are checked too.
 func TestInvalidTextInMaps(t *testing.T) {
 	for field, m := range map[string]proto.Message{
 		"now": &almanacv1.NodeOverview{Now: map[string]float64{"bad\xff": 1}},
@@ -79,7 +79,8 @@ func TestInvalidTextInMaps(t *testing.T) {
 	}
 }
 
-// Guards come from any server, and from programs in any language.
+// A guard may come from a server of any version or from a client in any language, so String must
+// handle every compare.
 func TestComparesAsText(t *testing.T) {
 	for want, c := range map[string]*almanacv1.Compare{
 		`a version = 3`: {Key: []byte("a"), Number: 3},

@@ -7,15 +7,17 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// reserveAfter is how many attempts of a transaction others may spoil before it asks to go first.
+// reserveAfter is the number of consecutive conflicts after which a transaction reserves its keys.
 const reserveAfter = 2
 
-// LockForUpdate waits until nobody else may write the keys of the spans, and moves the
-// transaction's revision to that moment. It fails if somebody has changed what the transaction had
-// read before; [Client.Update] then begins anew. The others wait until the transaction is over, for
-// 3 s at most, so do it before you read, and do nothing slow behind it.
+// LockForUpdate reserves the keys of the spans, so that no other writer can change them, and
+// advances the transaction's snapshot to the time at which the reservation was granted. It fails if
+// the transaction's read set has changed in the meantime; [Client.Update] then retries the
+// transaction. Other writers block until the transaction ends, for at most 3 s. Call it before you
+// read the keys, and avoid slow work afterwards.
 //
-// Few transactions need it: one that was spoiled twice goes first by itself.
+// Few transactions need it, because a transaction reserves its keys automatically after two
+// conflicts.
 func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 	if tx.ended {
 		return errClosed("the transaction")
@@ -32,7 +34,7 @@ func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 	return err
 }
 
-// reserve asks that the transaction may go first.
+// reserve acquires a key reservation on the spans, and advances the transaction's snapshot.
 func (t *transaction) reserve(ctx context.Context, spans []*almanacv1.RangeRequest) error {
 	if len(spans) == 0 {
 		return nil
@@ -50,7 +52,8 @@ func (t *transaction) reserve(ctx context.Context, spans []*almanacv1.RangeReque
 	return err
 }
 
-// releaseReservation lets the others go on. If the cluster does not hear of it, they do so after some seconds.
+// releaseReservation unblocks the other writers. It is best effort: if the request is lost, the
+// reservation expires after a few seconds.
 func (t *transaction) releaseReservation() {
 	if len(t.reserved) == 0 {
 		return
@@ -62,9 +65,9 @@ func (t *transaction) releaseReservation() {
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 }
 
-// touched returns what a transaction has read and written. wide adds the unread rest of its scans.
-// That delays more writers, but the next attempt may scan further, for example to the new head of a
-// queue.
+// touched returns the transaction's read set and write set as spans. If wide is set, it adds the
+// unread remainder of scans that stopped early. That blocks more writers, but the next attempt may
+// scan further, for example to the new head of a queue.
 func (t *transaction) touched(wide bool) []*almanacv1.RangeRequest {
 	all := t.reads
 	if wide {

@@ -14,47 +14,48 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Tx is a transaction of [Client.Update]. It reads keys as they were at one revision, with its own
-// writes, and notes what is to be done to keys and events. Use it in one goroutine, until the
-// function that got it returns.
+// Tx is a transaction of [Client.Update]. It reads keys from one snapshot, sees its own writes, and
+// buffers its changes to keys and events until the commit. A Tx is not safe for concurrent use, and
+// is valid only until the function that received it returns.
 type Tx struct {
 	*transaction
 	keyspace string
 }
 
-// transaction is what all Tx of a transaction share.
+// transaction is the state of one attempt. The Tx values for different keyspaces share it.
 type transaction struct {
 	c            *Client
-	snapshot     uint64 // 0: nothing was read yet
+	snapshot     uint64 // the read revision; 0 before the first read
 	reads        []*almanacv1.RangeRequest
-	partialScans []*almanacv1.RangeRequest // the whole spans of scans that were stopped early
-	known        map[txKey]bool            // keys among the reads
+	partialScans []*almanacv1.RangeRequest // the full spans of scans that were stopped early
+	known        map[txKey]bool            // single keys that are in the read set
 	writes       map[txKey]*almanacv1.TxnItem
-	eventOps     []txEventOp // what is to be done to events
-	holds        []func()    // end the extension of deadlines
-	invalid      *Error      // why it can't be committed; nil if it can
-	readErr      error       // of the last read that failed; see readFailed
+	eventOps     []txEventOp // buffered operations on events
+	holds        []func()    // functions that stop extending ack deadlines
+	invalid      *Error      // why it cannot be committed; nil if it can
+	readErr      error       // the error of the last failed read; see readFailed
 	ended        bool
 
-	request  *almanacv1.RequestId      // with which it commits
-	first    *almanacv1.RequestId      // of the first attempt; nil: this is it
-	reserved []*almanacv1.RangeRequest // that only it may write for now
+	request  *almanacv1.RequestId      // the request ID of its commit
+	first    *almanacv1.RequestId      // the request ID of the first attempt; nil in that attempt
+	reserved []*almanacv1.RangeRequest // the spans that it has reserved
 }
 
 type txKey struct{ keyspace, key string }
 
-// Update calls f to read keys, to decide, and to say what to do to keys and events. Then it does
-// all of that at once, and returns the revision. It is as if nobody else had done anything between
-// the first read and the last write.
+// Update runs f in a serializable transaction with optimistic concurrency control, and returns the
+// commit revision. f reads keys from a snapshot and buffers changes to keys and events. Update then
+// commits those changes atomically, provided that nothing in the read set has changed.
 //
-// If another writer changes what f has read, Update calls f again, until the context ends. So f may
-// run several times, and must have no effects but those of the Tx. If f returns an error, or the
-// context ends before f returns, Update writes nothing and returns that error.
+// If another writer has changed the read set, Update retries f until the context ends. f may
+// therefore run several times, and must have no side effects other than through the Tx. If f
+// returns an error, or the context ends before f returns, Update writes nothing and returns that
+// error.
 //
 // The reads and the commit are also retried until the context ends, unless [Options] sets RetryFor
 // or ConnectFor. Options.Timeout limits the whole Update if the context has no deadline.
 //
-// The keys may be in any keyspaces, see [Tx.WithKeyspace], and the events in any topics.
+// The keys may be in any keyspaces (see [Tx.WithKeyspace]), and the events in any topics.
 func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64, err error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
@@ -72,12 +73,13 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 			t.first = cmp.Or(last.first, last.request)
 		}
 		if n >= reserveAfter {
-			_ = t.reserve(ctx, last.touched(n > reserveAfter)) // if this fails, the transaction competes as before
+			// If the reservation fails, the attempt runs optimistically, like the earlier ones.
+			_ = t.reserve(ctx, last.touched(n > reserveAfter))
 		}
 		last = t
 		revision, err := t.run(ctx, f)
 		if err != nil && outdated(t.readErr) {
-			err = t.readErr // f may have hidden the reason
+			err = t.readErr // f may have replaced the read's error with its own
 		}
 		if !outdated(err) {
 			return revision, err
@@ -110,16 +112,17 @@ func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error
 	return t.commit(ctx)
 }
 
-// Revision returns a revision that includes every write acknowledged before the call. Reads with
-// [At] this revision agree, at whichever node.
+// Revision returns a revision that includes every write acknowledged before the call. All reads
+// [At] this revision see the same snapshot, on any node.
 func (c *Client) Revision(ctx context.Context) (uint64, error) {
 	reply, err := c.KV.roundTrip(ctx, nil, Auto, nil,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: &almanacv1.BeginRequest{}}})
 	return reply.GetBegin().GetSnapshot(), err
 }
 
-// WithKeyspace returns the same transaction for the keys of another keyspace, and for the guards of
-// the events that it publishes. An empty name means the default keyspace.
+// WithKeyspace returns a view of the same transaction that operates on another keyspace. That
+// keyspace also becomes the default for the guards of the events that the view publishes. An empty
+// name means the default keyspace.
 func (tx *Tx) WithKeyspace(name string) *Tx {
 	if name == "default" {
 		name = "" // the read and write sets must know each keyspace by one name
@@ -127,8 +130,8 @@ func (tx *Tx) WithKeyspace(name string) *Tx {
 	return &Tx{tx.transaction, name}
 }
 
-// Get returns a key as the transaction sees it; nil if it does not exist. What the transaction has
-// written itself has no revisions yet.
+// Get returns a key as the transaction sees it, or nil if the key does not exist. A key that the
+// transaction has written has no revisions yet.
 func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	if tx.ended {
 		return nil, errClosed("the transaction")
@@ -149,8 +152,8 @@ func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	return kv, nil
 }
 
-// read reads a key at the transaction's snapshot. The first read also chooses that, which spares a
-// question.
+// read reads a key at the transaction's snapshot. The first read also chooses the snapshot, which
+// saves a round trip.
 func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 	ctx, kv := transactional(ctx), tx.c.WithKeyspace(tx.keyspace)
 	if tx.snapshot != 0 {
@@ -167,8 +170,8 @@ func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 	return nil, nil
 }
 
-// Scan returns all keys of a span as the transaction sees them, in order. o.Revision must be 0. If
-// it ends early, its last pair has the error.
+// Scan iterates over all keys of a span in order, as the transaction sees them. o.Revision must be
+// 0. If the iteration fails, its last pair carries the error.
 //
 // The loop may write keys. The scan returns a key with the value that it has when the scan reaches
 // it, and skips deleted keys. It does not return keys that the loop creates, so it always ends. A
@@ -178,8 +181,8 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 		if o.Revision != 0 {
 			yield(KeyValue{}, &Error{
 				Reason:  ReasonInvalid,
-				Message: "a scan of a transaction names a revision",
-				Remedy:  "leave it 0: a transaction has one of its own",
+				Message: "a scan in a transaction must not specify a revision",
+				Remedy:  "leave ScanOptions.Revision at 0: the transaction reads at its own snapshot",
 			})
 			return
 		}
@@ -210,7 +213,8 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 				return true
 			}
 			tx.partialScans = append(tx.partialScans, proto.CloneOf(read))
-			if o.Reverse { // the rest was not read
+			// Narrow the read set to the part of the span that was actually read.
+			if o.Reverse {
 				read.Key = []byte(key)
 			} else {
 				read.End, read.ToEnd = append([]byte(key), 0), false
@@ -241,14 +245,15 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 	}
 }
 
-// Put writes a key. The transaction keeps copies. It fails only after the transaction has ended.
+// Put buffers a write of a key, and copies key and value. It fails only if the transaction has
+// ended.
 func (tx *Tx) Put(key, value []byte) error {
 	return tx.write(key, &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Put{Put: &almanacv1.PutRequest{
 		Keyspace: tx.keyspace, Key: bytes.Clone(key), Value: bytes.Clone(value),
 	}}})
 }
 
-// Delete deletes the keys of a span, as the transaction sees it.
+// Delete deletes the keys of a span that the transaction sees.
 func (tx *Tx) Delete(ctx context.Context, span Span) error {
 	if !span.prefix && !span.toEnd && len(span.end) == 0 {
 		return tx.delete(span.key)
@@ -293,7 +298,7 @@ func (tx *Tx) within(start, end []byte) (own []string) {
 	return own
 }
 
-// written returns a copy of what a transaction writes to a key; nil if it deletes it.
+// written returns a copy of the key and value of a buffered write, or nil if the write is a delete.
 func written(w *almanacv1.TxnItem) *KeyValue {
 	if put := w.GetPut(); put != nil {
 		return &KeyValue{Key: bytes.Clone(put.GetKey()), Value: bytes.Clone(put.GetValue())}
@@ -301,8 +306,8 @@ func written(w *almanacv1.TxnItem) *KeyValue {
 	return nil
 }
 
-// readFailed records the error of a read. A read that was not even started does not replace an
-// earlier error, which may say where the time went.
+// readFailed records the error of a read. A read that never started, because the context had ended,
+// does not replace an earlier error, which may explain the timeout.
 func (t *transaction) readFailed(err error) {
 	if t.readErr == nil || !neverStarted(err) {
 		t.readErr = err
@@ -322,8 +327,8 @@ func (t *transaction) begin(ctx context.Context) (err error) {
 	return err
 }
 
-// commit does what the transaction has noted. One that changes nothing needs no commit: what it
-// read was true at its snapshot.
+// commit sends the read set and the buffered changes to the cluster. A read-only transaction needs
+// no commit, because its reads were consistent at its snapshot.
 func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if t.invalid != nil {
 		return 0, t.invalid
@@ -344,7 +349,8 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if len(t.reads) > 0 {
 		r.Snapshot = t.snapshot
 	}
-	for i := range t.eventOps { // first, so that a refusal has their numbers
+	// Event operations come first, so that an item index in a Refusal equals the index of the call.
+	for i := range t.eventOps {
 		r.Items = append(r.Items, t.eventOps[i].item)
 	}
 	for _, k := range order {

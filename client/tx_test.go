@@ -11,7 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Clients that add to counters at the same time lose nothing, although answers get lost.
+// Concurrent increments of counters lose no update, even if responses are lost.
 func TestUpdateIsSerializable(t *testing.T) {
 	s, c := start(t)
 	var mu sync.Mutex
@@ -58,8 +58,7 @@ func TestUpdateIsSerializable(t *testing.T) {
 	}
 }
 
-// A transaction sees its own writes among what was there when it began, and nothing that came
-// later.
+// A transaction sees its snapshot and its own writes, but no later writes of other clients.
 func TestTxSeesItsWrites(t *testing.T) {
 	_, c := start(t)
 	for _, k := range []string{"a", "c", "e"} {

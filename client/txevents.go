@@ -12,17 +12,17 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Refusal says which event made a transaction impossible.
+// Refusal identifies the event operation that caused a transaction to be rejected.
 type Refusal struct {
-	// of Publish, Cancel, CancelIfPending, Reschedule or Ack, from 0; calls without events don't
-	// count
+	// Call is the zero-based index of the operation among the transaction's calls of Publish,
+	// Cancel, CancelIfPending, Reschedule and Ack. Calls without events are not counted.
 	Call  int
-	Event int // of the call, from 0
-	// of the plain call: a PublishOutcome, an EventAnswer, or for an ack "already", "not_found" or
-	// "expired"
+	Event int // zero-based index of the event within that call
+	// Answer is the result that the operation would have had outside a transaction: a
+	// PublishOutcome, an EventAnswer or, for an ack, "already", "not_found" or "expired".
 	Answer       string
-	Reason       Reason // why the topic does not take a published or moved event; else empty
-	LastSequence int64  // of the ordering key, if a published event expected another; -1 if the key has no event
+	Reason       Reason // why the topic rejected a published or rescheduled event; otherwise empty
+	LastSequence int64  // if ExpectLast did not match: the ordering key's last sequence, or -1
 }
 
 func refusalFromProto(r *almanacv1.RefusedItem) *Refusal {
@@ -42,19 +42,19 @@ func refusalFromProto(r *almanacv1.RefusedItem) *Refusal {
 	}
 }
 
-// txEventOp is one call of Publish, Cancel, Reschedule or Ack.
+// txEventOp is one buffered call of Publish, Cancel, Reschedule or Ack.
 type txEventOp struct {
 	item  *almanacv1.TxnItem
-	from  *Subscription // of acked
+	from  *Subscription // for an ack: the subscription that delivered the events
 	acked []*Event
 }
 
-// Publish publishes events with the transaction. To cancel one later, give it a MessageID. If the
-// id is taken, the event counts as published. The transaction keeps copies. A guard that names no
-// keyspace is evaluated in the keyspace of tx.
+// Publish publishes events when the transaction commits, and copies them. To cancel an event later,
+// give it a MessageID. An event whose message ID is a duplicate counts as published. A guard that
+// names no keyspace is evaluated in the keyspace of tx.
 //
-// As of all methods that change events, you need not look at the error: Update returns it too,
-// except after the transaction has ended.
+// As with all methods of Tx that change events, you need not check the error: Update returns it
+// too, unless the transaction has already ended.
 func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 	r := &almanacv1.PublishRequest{Topic: topic, Events: make([]*almanacv1.NewEvent, len(events))}
 	for i := range events {
@@ -67,8 +67,8 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 
-// Cancel cancels events with the transaction. If one is not pending, Update fails with
-// ReasonItemRefused. Use it if the transaction must not commit once the event is due.
+// Cancel cancels events when the transaction commits. If one of them is not pending, Update fails
+// with ReasonItemRefused. Use it if the transaction must not commit once the event is due.
 func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(topic, refs, false) }
 
 // CancelIfPending cancels those of the events that are pending when the transaction commits. The
@@ -89,16 +89,17 @@ func (tx *Tx) cancel(topic string, refs []EventRef, ifPending bool) error {
 	return tx.addEventOp(len(refs), checkText(r), txEventOp{item: item})
 }
 
-// Reschedule moves a pending event with the transaction, as [Events.Reschedule] does. If the event
-// is not pending any more, Update fails with ReasonItemRefused.
+// Reschedule reschedules a pending event when the transaction commits, as [Events.Reschedule] does.
+// If the event is no longer pending, Update fails with ReasonItemRefused.
 func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 	r := rescheduling(topic, &ref, &to)
-	return tx.addEventOp(1, checkText(r), txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Reschedule{Reschedule: r}}})
+	return tx.addEventOp(1, checkText(r),
+		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Reschedule{Reschedule: r}}})
 }
 
-// Ack acks events of a subscription with the transaction, and extends their deadlines until it
-// ends. If somebody else has settled one, Update fails with ReasonItemRefused. [Events.Consume]
-// does all that by itself.
+// Ack acks events of a subscription when the transaction commits, and extends their ack deadlines
+// until the transaction ends. If one of them has already been settled, for example by another
+// member, Update fails with ReasonItemRefused. [Events.Consume] handles all of this automatically.
 func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	events = slices.Clone(events)
 	r := &almanacv1.TxnAck{Topic: s.options.Topic, Group: s.options.Group}
@@ -111,7 +112,8 @@ func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	return err
 }
 
-// addEventOp notes a call that is about so many events. wrong says why it can't be done; nil if it can.
+// addEventOp buffers an operation on the given number of events. If invalid is not nil, it is the
+// operation's validation error, and the transaction cannot commit.
 func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error {
 	switch {
 	case t.ended:
@@ -128,7 +130,7 @@ func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error 
 	return nil
 }
 
-// toAck adds acks of events, in their order.
+// toAck appends acks of the events to r, preserving their order.
 func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -142,7 +144,7 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 			e.groupID != 0 && s.groupID != 0 && e.groupID != s.groupID {
 			return &Error{
 				Reason: ReasonInvalid,
-				Message: fmt.Sprintf("event %d is not one of the subscription of %s to %s",
+				Message: fmt.Sprintf("event %d does not belong to the subscription of group %s to topic %s",
 					i, s.options.Group, s.options.Topic),
 				Remedy: "ack events with the subscription that returned them",
 			}
@@ -160,7 +162,7 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	return nil
 }
 
-// keepExtending extends the deadlines of events again and again, until the caller calls stop.
+// keepExtending periodically extends the ack deadlines of events, until the caller calls stop.
 func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	s.mu.Lock()
 	timeout, now, late := s.inbox.timeout, time.Now(), false
@@ -170,7 +172,7 @@ func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	}
 	s.mu.Unlock()
 	if late {
-		_ = s.Extend(timeout, events...) // the subscription may be over: then the ack tells
+		_ = s.Extend(timeout, events...) // if the subscription has ended, the ack reports that
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	go func() {
@@ -188,8 +190,8 @@ func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	return stop
 }
 
-// release forgets events that the application is done with, without an ack by this subscription.
-// settled says that a transaction has acked them: then copies that are on their way don't count.
+// release removes events from the inbox without sending an ack on this subscription. If settled is
+// set, a transaction has acked them, so duplicates that are still in flight will be dropped.
 func (s *Subscription) release(settled bool, events ...*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

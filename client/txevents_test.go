@@ -14,7 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// topicWith makes a topic whose events have ids and are due after a delay.
+// topicWith creates a topic whose events have the given message IDs and are due after a delay.
 func topicWith(t *testing.T, c *Client, topic string, delay time.Duration, ids ...string) {
 	t.Helper()
 	if _, err := c.Events.CreateTopic(t.Context(), topic, TopicOptions{IfNotExists: true}); err != nil {
@@ -28,7 +28,7 @@ func topicWith(t *testing.T, c *Client, topic string, delay time.Duration, ids .
 	}
 }
 
-// ids returns the ids of a topic's pending events.
+// ids returns the message IDs of a topic's pending events.
 func ids(t *testing.T, c *Client, topic string) string {
 	t.Helper()
 	var list []string
@@ -42,7 +42,7 @@ func ids(t *testing.T, c *Client, topic string) string {
 	return strings.Join(list, " ")
 }
 
-// A transaction changes keys and events, or nothing at all.
+// A transaction applies its changes to keys and events atomically.
 func TestUpdateChangesKeysAndEventsAtomically(t *testing.T) {
 	_, c := start(t)
 	topicWith(t, c, "reminders", time.Hour, "pay", "ship", "call")
@@ -132,8 +132,8 @@ func TestUpdateRejectsInvalidEventOperations(t *testing.T) {
 	}
 }
 
-// Each event has one effect, although members of the group die with events, answers of commits get
-// lost, and functions fail.
+// The transactional effects of each event happen exactly once, even if group members crash while
+// they hold events, commit responses are lost, and functions fail.
 func TestConsumeCommitsEachEventExactlyOnce(t *testing.T) {
 	s, c := start(t)
 	const number = 200
@@ -215,8 +215,8 @@ func value(kv *KeyValue) []byte {
 	return kv.Value
 }
 
-// Events that somebody else has settled are left out the next time, and those of a function that
-// fails come again.
+// A retry omits the events that another member has settled. The events of a function that fails are
+// redelivered.
 func TestConsumeOmitsSettledEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -259,8 +259,7 @@ func TestConsumeOmitsSettledEvents(t *testing.T) {
 	})
 }
 
-// While a function works, its events stay with the member. Afterwards their places are free for
-// others.
+// The events stay with the member while the function runs. Afterwards their credits are freed.
 func TestTransactionExtendsAckDeadlines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)

@@ -9,7 +9,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Relation says how a Compare compares the stored value with its operand.
+// Relation is the comparison operator of a Compare.
 type Relation uint8
 
 // These are the relations.
@@ -50,10 +50,10 @@ func CompareValue(key []byte, r Relation, value []byte) Compare {
 	}}
 }
 
-// String returns the compare as scripts of almanac txn have it, such as orders/17 value = "paid".
-// One of a span names its end too.
+// String formats the compare in the script syntax of "almanac txn", such as orders/17 value =
+// "paid". For a span, it also includes the end key.
 func (c Compare) String() string {
-	is := c.p.GetRelation().String() // of a later version
+	is := c.p.GetRelation().String() // fallback for a relation from a later version
 	if known := [...]string{"=", ">", "<", "!="}; int(c.p.GetRelation()) < len(known) {
 		is = known[c.p.GetRelation()]
 	}
@@ -74,7 +74,7 @@ func (c Compare) String() string {
 	return strings.TrimRight(keys+" "+what+" "+is+" "+operand, " ")
 }
 
-// word returns a key as a word of a script, in quotes if it needs them.
+// word formats a key as a token of a script, and quotes it if necessary.
 func word(key []byte) string {
 	text := string(key)
 	quoted := strconv.Quote(text)
@@ -84,13 +84,13 @@ func word(key []byte) string {
 	return text
 }
 
-// Guard is a condition on keys that an event carries. It holds if all its compares do.
+// Guard is a condition on keys that is attached to an event. It holds if all its compares hold.
 type Guard struct {
 	Keyspace string // empty means the default keyspace, or in [Tx.Publish] the keyspace of the Tx
 	Compares []Compare
 }
 
-// String returns the compares as scripts of almanac txn have them. It does not name the keyspace.
+// String formats the compares in the script syntax of "almanac txn". It omits the keyspace.
 func (g Guard) String() string {
 	texts := make([]string, len(g.Compares))
 	for i, c := range g.Compares {
@@ -148,8 +148,8 @@ func OpTxn(t Txn) Op {
 	return Op{&almanacv1.Op{Op: &almanacv1.Op_Txn{Txn: t.request()}}}
 }
 
-// Txn runs Then if all conditions in If hold, and Else otherwise. All its operations take
-// effect, or none.
+// Txn is an etcd-style conditional transaction. It runs Then if all conditions in If hold, and Else
+// otherwise. Its operations take effect atomically.
 type Txn struct {
 	If   []Compare
 	Then []Op
@@ -163,11 +163,11 @@ type TxnResult struct {
 	Results   []OpResult // in the order of the operations
 }
 
-// OpResult is the result of an Op. The field for its kind is set; OpPut has none.
+// OpResult is the result of an Op. Only the field for the Op's kind is set, and none for OpPut.
 type OpResult struct {
-	Range   *RangeResult // OpRange
-	Deleted int64        // OpDelete
-	Txn     *TxnResult   // OpTxn
+	Range   *RangeResult // the result of OpRange
+	Deleted int64        // the number of keys that OpDelete deleted
+	Txn     *TxnResult   // the result of OpTxn
 }
 
 // Txn runs a transaction.
@@ -185,7 +185,7 @@ func (kv *KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 	return txnResult(reply.GetTxn()), nil
 }
 
-// firstKey returns a key that the transaction names; nil if there is none.
+// firstKey returns a key of the transaction to use for routing, or nil if there is none.
 func (t Txn) firstKey() []byte {
 	for _, c := range t.If {
 		return c.p.GetKey()
@@ -205,7 +205,7 @@ func (t Txn) firstKey() []byte {
 	return nil
 }
 
-// reads says whether the transaction certainly writes nothing.
+// reads reports whether the transaction consists only of range reads, and so cannot write.
 func (t Txn) reads() bool {
 	for _, ops := range [][]Op{t.Then, t.Else} {
 		for _, op := range ops {

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// retryLimits are the values of Options.RetryFor and Options.ConnectFor that the program chose.
-// Zero means that it left the default.
+// retryLimits are the values of Options.RetryFor and Options.ConnectFor as the program set them,
+// before defaults are applied. Zero means that the program did not set the option.
 type retryLimits struct{ retryFor, connectFor time.Duration }
 
 type transactionalKey struct{}
@@ -22,7 +22,7 @@ func (c *Client) retryFor(ctx context.Context) time.Duration {
 	return c.retryLimit(ctx, c.opts.RetryFor, c.explicit.retryFor != 0)
 }
 
-// connectFor returns how long a call with this context looks for a reachable node.
+// connectFor returns how long a call with this context tries to connect to a node.
 func (c *Client) connectFor(ctx context.Context) time.Duration {
 	return c.retryLimit(ctx, c.opts.ConnectFor, c.explicit.connectFor > 0 || c.explicit.retryFor != 0)
 }
@@ -38,9 +38,9 @@ func (c *Client) retryLimit(ctx context.Context, limit time.Duration, chosen boo
 	return c.opts.Timeout // a scan has no default timeout that would end its retries
 }
 
-// minRetryTime is the time that must be left to retry a call that the server gave up on. A server
-// also gives up just before the caller's deadline, and a commit that is retried then would end with
-// an unknown outcome instead of a definite one.
+// minRetryTime is the time that must remain to retry a call that timed out on the server. A server
+// also times out just before the caller's deadline, and a commit that is retried at that point
+// would end with an unknown outcome instead of a definite one.
 const minRetryTime = time.Second
 
 // outlastsServer reports whether a call of a transaction has time left after the server's own

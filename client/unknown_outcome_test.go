@@ -102,7 +102,7 @@ func TestWriteInFlightHasUnknownOutcome(t *testing.T) {
 	}
 }
 
-// The rejection of a retry proves nothing about the attempt before it.
+// The rejection of a retry does not show whether the previous attempt took effect.
 func TestRejectedRetryKeepsUnknownOutcome(t *testing.T) {
 	for _, reason := range []string{
 		"unauthenticated", "permission_denied", "disk_full", "not_found", "deadline_exceeded",

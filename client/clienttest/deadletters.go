@@ -22,7 +22,7 @@ func (x deadLettersServer) selected(r *almanacv1.DeadLetterSelection) (*group, [
 	case r.GetPartition() >= g.t.info.GetPartitions():
 		return nil, nil, invalid("the topic has no such partition")
 	case r != nil && r.Number != nil && r.Partition == nil:
-		return nil, nil, invalid("a dead letter's number is one of a partition, and none is named")
+		return nil, nil, invalid("a dead letter number requires a partition")
 	}
 	return g, slices.DeleteFunc(slices.Clone(g.letters), func(l *almanacv1.DeadLetter) bool {
 		return r.Partition != nil && l.GetPartition() != r.GetPartition() ||
@@ -31,7 +31,7 @@ func (x deadLettersServer) selected(r *almanacv1.DeadLetterSelection) (*group, [
 	}), nil
 }
 
-// List implements DeadLetters. It sends one letter a piece.
+// List implements DeadLetters. It sends one dead letter per response.
 func (x deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream almanacv1.DeadLetters_ListServer) error {
 	x.s.mu.Lock()
 	_, letters, err := x.selected(r.GetSelect())
@@ -58,14 +58,14 @@ func (x deadLettersServer) Get(
 	case err != nil:
 		return nil, err
 	case r.GetSelect().Number == nil:
-		return nil, invalid("no dead letter is named")
+		return nil, invalid("a dead letter number is required")
 	case len(letters) == 0:
 		return nil, notFound("there is no such dead letter")
 	}
 	return &almanacv1.DeadLettersGetResponse{Letter: letters[0]}, nil
 }
 
-// Redrive implements DeadLetters. It does all at once, whatever the rate.
+// Redrive implements DeadLetters. It ignores the rate and redrives all dead letters at once.
 func (x deadLettersServer) Redrive(
 	r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer,
 ) error {
@@ -85,8 +85,8 @@ func (x deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream al
 	return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done})
 }
 
-// take removes dead letters, and has their group get the events again if redrive is set. With dry
-// it only counts them.
+// take removes the selected dead letters, and redelivers their events if redrive is set. If dry is
+// set, it only counts them.
 func (x deadLettersServer) take(r *almanacv1.DeadLetterSelection, dry, redrive bool) (done uint64, err error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()

@@ -15,14 +15,14 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// eventsServer is the Events service. Some of its methods have the names of others in the KV
-// service.
+// eventsServer is the Events service. It is a separate type because some of its methods have the
+// same names as methods of the KV service.
 type eventsServer struct {
 	*Server
 	unimplemented
 }
 
-// unimplemented answers what eventsServer and Server do not.
+// unimplemented provides the methods that neither eventsServer nor Server implements.
 type unimplemented struct {
 	almanacv1.UnimplementedEventsServer
 }
@@ -47,7 +47,7 @@ func (s eventsServer) Get(_ context.Context, r *almanacv1.EventsGetRequest) (*al
 	return out, nil
 }
 
-// message says what became of an event in the group with a name.
+// message returns the event's delivery state in the named group as an API message.
 func (p *progress) message(group string) *almanacv1.EventGroup {
 	out := &almanacv1.EventGroup{
 		Group: group, Standing: max(p.standing, almanacv1.EventStanding_EVENT_STANDING_UNSETTLED),
@@ -101,7 +101,7 @@ func (e *event) stored() *almanacv1.StoredEvent {
 	}
 }
 
-// List implements Events. It sends one event a piece.
+// List implements Events. It sends one event per response.
 func (s eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Events_ListServer) error {
 	list, err := s.list(r)
 	if err != nil {
@@ -117,7 +117,7 @@ func (s eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Even
 	return nil
 }
 
-// sendListed sends a piece of a list, which has one event.
+// sendListed sends one event of a list with its continuation token, and then calls Faults.Listed.
 func (s *Server) sendListed(e *almanacv1.StoredEvent, last bool, send func(token []byte) error) error {
 	var token []byte
 	if !last {
@@ -140,7 +140,8 @@ func (s *Server) list(r *almanacv1.EventsListRequest) ([]*almanacv1.StoredEvent,
 	from := new(almanacv1.Position)
 	if _, err := fmt.Sscanf(string(r.GetToken()), "%d-%d", &from.DueMs, &from.Sequence); err != nil &&
 		len(r.GetToken()) > 0 {
-		return nil, StatusError(codes.InvalidArgument, "invalid_argument", "the token is none that a list has returned")
+		return nil, StatusError(codes.InvalidArgument, "invalid_argument",
+			"the token was not returned by a previous list call")
 	}
 	var list []*almanacv1.StoredEvent
 	for _, listed := range t.events {
@@ -155,7 +156,7 @@ func (s *Server) list(r *almanacv1.EventsListRequest) ([]*almanacv1.StoredEvent,
 	return list, nil
 }
 
-// Replay implements Events. It sends one event a piece, at once whatever the speed.
+// Replay implements Events. It sends one event per response, and ignores the speed.
 func (s eventsServer) Replay(r *almanacv1.EventsReplayRequest, stream almanacv1.Events_ReplayServer) error {
 	if r.GetFollow() {
 		return s.follow(r, stream)
@@ -180,7 +181,7 @@ func (s eventsServer) Replay(r *almanacv1.EventsReplayRequest, stream almanacv1.
 	return nil
 }
 
-// due returns the events that a replay gives.
+// due returns the events that a replay request selects.
 func (s *Server) due(r *almanacv1.EventsReplayRequest) ([]*almanacv1.StoredEvent, error) {
 	filter := proto.CloneOf(r.GetFilter())
 	if filter == nil {
@@ -201,7 +202,8 @@ func (s *Server) due(r *almanacv1.EventsReplayRequest) ([]*almanacv1.StoredEvent
 	return list, nil
 }
 
-// follow sends what falls due, until the caller ends the call or has as many events as it wants.
+// follow sends events as they fall due, until the caller ends the call or the requested count is
+// reached.
 func (s *Server) follow(r *almanacv1.EventsReplayRequest, stream almanacv1.Events_ReplayServer) error {
 	r = proto.CloneOf(r)
 	if len(r.GetToken()) == 0 && r.GetPosition() == nil && r.GetFilter().GetFromMs() == 0 {
@@ -234,7 +236,7 @@ func (s *Server) follow(r *almanacv1.EventsReplayRequest, stream almanacv1.Event
 	}
 }
 
-// replay has a group get events again.
+// replay redelivers events to a group.
 func (s *Server) replay(r *almanacv1.EventsReplayRequest, list []*almanacv1.StoredEvent) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -356,7 +358,7 @@ func (t *topic) reschedule(r *almanacv1.EventsRescheduleRequest) (*almanacv1.Eve
 	return &almanacv1.EventChange{Answer: answer, Partition: e.GetPartition(), Position: e.GetPosition()}, nil
 }
 
-// move gives a pending event another due time and payload.
+// move changes the due time and the payload of a pending event.
 func (t *topic) move(e *event, to *almanacv1.NewEvent) almanacv1.EventAnswer {
 	now := time.Now().UnixMilli()
 	switch {
@@ -373,7 +375,7 @@ func (t *topic) move(e *event, to *almanacv1.NewEvent) almanacv1.EventAnswer {
 	return almanacv1.EventAnswer_EVENT_ANSWER_MOVED
 }
 
-// Count implements Events. Steps begin at whole minutes, hours or days of UTC.
+// Count implements Events. Buckets start at whole minutes, hours or days in UTC.
 func (s eventsServer) Count(
 	_ context.Context, r *almanacv1.EventsCountRequest,
 ) (*almanacv1.EventsCountResponse, error) {
@@ -390,7 +392,7 @@ func (s eventsServer) Count(
 	if length == 0 {
 		out.Counts = append(out.Counts, &almanacv1.EventCount{})
 	}
-	for _, e := range list { // by due time
+	for _, e := range list { // sorted by due time
 		start := int64(0)
 		if length > 0 {
 			start = e.GetPosition().GetDueMs() / length * length
@@ -411,10 +413,10 @@ func (s eventsServer) CancelWhere(
 ) error {
 	switch f := r.GetFilter(); {
 	case f.GetStates() > almanacv1.EventStates_EVENT_STATES_PENDING:
-		return invalid("only pending events are cancelled by a filter")
+		return invalid("the filter must select only pending events")
 	case !r.GetAll() && f.GetFromMs() == 0 && f.GetToMs() == 0 && f.GetIdPrefix() == "" &&
 		len(f.GetOrderingKey())+len(f.GetHeaders()) == 0:
-		return invalid("the filter selects all pending events, and all is not set")
+		return invalid("the filter selects all pending events, which requires the field all")
 	}
 	list, err := s.list(&almanacv1.EventsListRequest{Topic: r.GetTopic(), Filter: r.GetFilter()})
 	if err != nil {

@@ -17,31 +17,31 @@ import (
 // group is a consumer group.
 type group struct {
 	t           *topic
-	info        *almanacv1.Group // replaced when it changes, because answers share it
-	generations []uint64         // of each partition; deliveries of an earlier one count no more
+	info        *almanacv1.Group // copy-on-write, because responses share it
+	generations []uint64         // per partition; deliveries of an earlier generation are obsolete
 	events      map[*event]*progress
-	letters     []*almanacv1.DeadLetter // by partition and number
-	numbers     []uint64                // of each partition's next dead letter
+	letters     []*almanacv1.DeadLetter // sorted by partition and number
+	numbers     []uint64                // the next dead letter number of each partition
 	members     int
 	deleted     bool
 }
 
-// progress is what became of an event in a group.
+// progress is the delivery state of an event in a group.
 type progress struct {
-	standing almanacv1.EventStanding // acked, retrying or dead; else zero, also if a member has the event
-	holder   *session                // the member that has it; nil if none has
-	sinceMS  int64                   // the holder has it since then
-	untilMS  int64                   // and must ack it by then; 0 while its application has not taken it
+	standing almanacv1.EventStanding // acked, retrying or dead; otherwise zero, even while in flight
+	holder   *session                // the member that holds the event; nil if none does
+	sinceMS  int64                   // when the event was delivered to holder
+	untilMS  int64                   // the ack deadline; 0 until the application takes the event
 	attempts uint32                  // number of deliveries
-	untaken  uint32                  // those of them that count for nothing, because no application took them
-	failed   uint32                  // the last of them that failed
+	untaken  uint32                  // deliveries that do not count, because no application took them
+	failed   uint32                  // attempt number of the last failed delivery
 	failures uint32
-	nextMS   int64 // it is not delivered before
+	nextMS   int64 // earliest time of the next delivery
 	error    string
 	replayed bool
 }
 
-// settled says whether the group is done with the event.
+// settled reports whether the group has acked or dead-lettered the event.
 func (p *progress) settled() bool {
 	return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED ||
 		p.standing == almanacv1.EventStanding_EVENT_STANDING_DEAD
@@ -54,8 +54,8 @@ func (g *group) at(e *event) *progress {
 	return g.events[e]
 }
 
-// fail records that the last delivery of an event failed. The group gets the event again after a
-// pause, or gives it up.
+// fail records that the last delivery of an event failed. The event is retried after a backoff
+// delay, or dead-lettered.
 func (g *group) fail(e *event, cause *almanacv1.Nack) almanacv1.AckOutcome {
 	p, policy, now := g.at(e), g.info.GetPolicy(), time.Now().UnixMilli()
 	p.holder, p.failed = nil, p.attempts
@@ -82,7 +82,7 @@ func (g *group) fail(e *event, cause *almanacv1.Nack) almanacv1.AckOutcome {
 	return almanacv1.AckOutcome_ACK_OUTCOME_RETRYING
 }
 
-// deadLetter makes an event a dead letter.
+// deadLetter moves an event to the group's dead-letter queue.
 func (g *group) deadLetter(e *event, cause almanacv1.DeadReason) almanacv1.AckOutcome {
 	p, partition := g.at(e), e.GetPartition()
 	p.holder, p.standing = nil, almanacv1.EventStanding_EVENT_STANDING_DEAD
@@ -103,22 +103,23 @@ func (g *group) deadLetter(e *event, cause almanacv1.DeadReason) almanacv1.AckOu
 	return almanacv1.AckOutcome_ACK_OUTCOME_DEAD
 }
 
-// redeliver has the group get an event once more, unless it gets it anyway.
+// redeliver schedules a settled event for another delivery. It ignores an event that is cancelled
+// or not settled.
 func (g *group) redeliver(e *event) {
 	if p := g.at(e); p.settled() && !e.cancelled {
 		*p = progress{standing: almanacv1.EventStanding_EVENT_STANDING_RETRYING, replayed: true}
 	}
 }
 
-// startCursor returns the position behind which a group begins.
+// startCursor returns the cursor for a group that starts at m. Delivery begins after that position.
 func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error) {
 	now, at := time.Now().UnixMilli(), m.GetPosition()
 	out := &almanacv1.Position{}
 	switch {
 	case at != nil && m.GetAtMs() != 0 || m.GetRule() != 0 && (at != nil || m.GetAtMs() != 0):
-		return nil, invalid("a group begins at a rule, at a time or at a position, and several are set")
+		return nil, invalid("only one of a start rule, a time and a position may be set")
 	case m.GetAtMs() < 0 || at.GetDueMs() < 0 || m.GetRule() > almanacv1.StartRule_START_RULE_LATEST:
-		return nil, invalid("a group cannot begin before 1970, or by an unknown rule")
+		return nil, invalid("a group must not start before 1970 or by an unknown rule")
 	case m.GetRule() == almanacv1.StartRule_START_RULE_LATEST:
 		if t.next > 0 {
 			out.DueMs, out.Sequence = now, t.next-1
@@ -129,13 +130,13 @@ func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error
 		out.DueMs, out.Sequence = max(at.GetDueMs()+m.GetAtMs(), 1)-1, math.MaxUint64
 	}
 	if out.DueMs > now {
-		return nil, invalid("a group cannot start at a time or a position that is still to come")
+		return nil, invalid("a group must not start at a time or position in the future")
 	}
 	return out, nil
 }
 
-// begin has the group begin anew behind a position of a partition, unless dry is set, and says what
-// that does.
+// begin resets the group's cursor in a partition to behind, and returns the effect of the reset. If
+// dry is set, it changes nothing.
 func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *almanacv1.GroupReset {
 	out := &almanacv1.GroupReset{Partition: partition, Cursor: behind}
 	for _, e := range g.t.due() {
@@ -160,7 +161,7 @@ func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *a
 	return out
 }
 
-// policy returns the policy of a group with a change.
+// policy returns a copy of p with the change applied, or an error if the result is invalid.
 func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 	p = proto.CloneOf(p)
 	proto.Merge(p, change)
@@ -183,7 +184,7 @@ func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 	return p, nil
 }
 
-// newGroup makes a group.
+// newGroup creates a group.
 func (s *Server) newGroup(
 	t *topic, name string, start *almanacv1.GroupStart, as *almanacv1.GroupPolicy,
 ) (*group, error) {
@@ -258,7 +259,7 @@ func (x groupsServer) Create(
 	}
 	if t.groups[r.GetGroup()] != nil {
 		return nil, StatusError(codes.AlreadyExists, "already_exists",
-			"topic "+r.GetTopic()+" has a group "+r.GetGroup())
+			"topic "+r.GetTopic()+" already has a group "+r.GetGroup())
 	}
 	g, err := x.s.newGroup(t, r.GetGroup(), r.GetStart(), r.GetPolicy())
 	if err != nil {
@@ -281,7 +282,7 @@ func (x groupsServer) Alter(
 	if err != nil {
 		return nil, err
 	}
-	if p.GetMode() != g.info.GetPolicy().GetMode() { // members get all that they have once more
+	if p.GetMode() != g.info.GetPolicy().GetMode() { // held events are redelivered
 		for _, e := range g.events {
 			e.holder = nil
 		}
@@ -337,7 +338,7 @@ func (g *group) describe(partition uint32) *almanacv1.GroupPartition {
 	case g.members == 0:
 		out.State = almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
 	}
-	passes := true // all events so far are settled or retrying
+	passes := true // whether all events so far are settled or retrying, so the cursor advances
 	for _, e := range g.t.due() {
 		if e.GetPartition() != partition {
 			continue
@@ -381,7 +382,7 @@ func (x groupsServer) Reset(
 	case err != nil:
 		return nil, err
 	case r.GetTo().GetPosition() != nil && r.Partition == nil:
-		return nil, invalid("a position is one of a partition, and none is named")
+		return nil, invalid("a position requires a partition")
 	case r.GetPartition() >= g.t.info.GetPartitions():
 		return nil, invalid("the topic has no such partition")
 	}

@@ -9,8 +9,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// evaluateGuards evaluates the guards of events that are due. Whatever writes keys or looks at events calls
-// it before. mu is held.
+// evaluateGuards evaluates the guards of due events. It must be called before every write of keys
+// and every read of events. mu is held.
 func (s *Server) evaluateGuards() {
 	now := time.Now().UnixMilli()
 	for _, t := range s.topics {
@@ -34,16 +34,16 @@ func (s *Server) evaluateGuards() {
 	}
 }
 
-// maxGuardCompares is the most compares of a guard.
+// maxGuardCompares is the maximum number of compares in a guard.
 const maxGuardCompares = 16
 
-// checkGuard says why nobody takes an event with this guard; nil if there is none, or a sound one.
+// checkGuard returns an error if the guard is invalid. A nil guard is valid.
 func checkGuard(g *almanacv1.Guard) *almanacv1.Error {
 	switch n := len(g.GetCompares()); {
 	case g == nil:
 		return nil
 	case n == 0:
-		return Error(codes.InvalidArgument, "invalid_argument", "the guard compares nothing")
+		return Error(codes.InvalidArgument, "invalid_argument", "a guard must have at least one compare")
 	case n > maxGuardCompares:
 		return Error(codes.ResourceExhausted, "too_large", "the guard has more than 16 compares")
 	}

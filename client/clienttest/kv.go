@@ -70,7 +70,7 @@ func (s *Server) Stream(stream almanacv1.KV_StreamServer) error {
 					reply.Id = call.GetId()
 					sending.Lock()
 					defer sending.Unlock()
-					// The receiver notices a broken stream.
+					// The error can be ignored, because the receiver notices a broken stream.
 					_ = stream.Send(&almanacv1.StreamResponse{Replies: []*almanacv1.StreamReply{reply}})
 				})
 			}
@@ -100,7 +100,7 @@ func (s *Server) handleCall(call *almanacv1.StreamCall) *almanacv1.StreamReply {
 	return reply
 }
 
-// keyCall answers a call about keys. mu is held.
+// keyCall handles a call that reads or writes keys. mu is held.
 func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, error) {
 	switch r := call.GetRequest().(type) {
 	case *almanacv1.StreamCall_Get:
@@ -141,7 +141,7 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 		return &almanacv1.StreamReply{
 			Response: &almanacv1.StreamReply_Begin{Begin: &almanacv1.BeginResponse{Snapshot: s.revision}},
 		}, nil
-	case *almanacv1.StreamCall_Turn: // it is at once everybody's
+	case *almanacv1.StreamCall_Turn: // the reservation is granted immediately and blocks no one
 		if changed := s.changed(r.Turn.GetReads(), r.Turn.GetSnapshot()); changed != nil {
 			return changed, nil
 		}
@@ -164,8 +164,8 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 	return nil, invalid("the call has no request")
 }
 
-// write returns the reply to a write, which takes effect once, unless something is wrong with it.
-// mu is held.
+// write executes a write with do and returns its reply, deduplicating retries by request ID. If
+// invalidErr is not nil, it returns that error instead. mu is held.
 func (s *Server) write(
 	id *almanacv1.RequestId, invalidErr error, do func(*almanacv1.StreamReply),
 ) (*almanacv1.StreamReply, error) {
@@ -179,10 +179,10 @@ func (s *Server) write(
 		do(reply)
 		return reply
 	})
-	return &almanacv1.StreamReply{Response: first.Response}, nil // the caller sets its id
+	return &almanacv1.StreamReply{Response: first.Response}, nil // a copy, because the caller sets its ID
 }
 
-// stateOf returns the revision that a read asks for. All reads that may miss something get the
+// stateOf returns the revision at which to serve a read. Reads that allow a stale result get the
 // newest state.
 func (s *Server) stateOf(r interface {
 	GetConsistency() almanacv1.Consistency
@@ -196,9 +196,10 @@ func (s *Server) stateOf(r interface {
 		c == almanacv1.Consistency_CONSISTENCY_BOUNDED && (r.GetMaxStalenessMs() < 1 || r.GetMaxStalenessMs() > hour),
 		c == almanacv1.Consistency_CONSISTENCY_VERSIONS &&
 			(r.GetMaxVersionsBehind() < 1 || r.GetMaxVersionsBehind() > 1000):
-		return 0, invalid("the read does not say how old its answer may be")
+		return 0, invalid("the consistency level requires a valid revision, staleness or version limit")
 	case at > s.revision:
-		return 0, StatusError(codes.OutOfRange, "future_revision", "the revision is above the newest issued")
+		return 0, StatusError(codes.OutOfRange, "future_revision",
+			"the revision is newer than the latest issued revision")
 	case at != 0:
 		return at, nil
 	}
@@ -210,7 +211,7 @@ func ErrorReply(code codes.Code, reason, message string) *almanacv1.StreamReply 
 	return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Error{Error: Error(code, reason, message)}}
 }
 
-// statusReply turns the error of a unary call into a reply.
+// statusReply converts the error of a unary call to a stream reply.
 func statusReply(err error) *almanacv1.StreamReply {
 	st := status.Convert(err)
 	e := &almanacv1.Error{Code: int32(st.Code()), Message: st.Message()}
@@ -252,7 +253,7 @@ func (s *Server) Txn(_ context.Context, r *almanacv1.TxnRequest) (*almanacv1.Txn
 	return reply.GetTxn(), err
 }
 
-// unaryCall answers a call that did not come through the stream.
+// unaryCall handles a call that arrived as a unary RPC rather than on the stream.
 func (s *Server) unaryCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -283,7 +284,7 @@ func (s *Server) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer) 
 	if r.GetReverse() {
 		slices.Reverse(found.Kvs)
 	}
-	for _, kv := range found.GetKvs() { // in the smallest chunks
+	for _, kv := range found.GetKvs() { // one key per chunk
 		select {
 		case <-broken:
 			return errBroken
@@ -296,7 +297,7 @@ func (s *Server) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer) 
 	return nil
 }
 
-// space returns a keyspace. In memory, every name is that of one. mu is held.
+// space returns the named keyspace, and creates it on first use. mu is held.
 func (s *Server) space(name string) keyspace {
 	name = cmp.Or(name, "default")
 	if s.spaces[name] == nil {
@@ -305,7 +306,7 @@ func (s *Server) space(name string) keyspace {
 	return s.spaces[name]
 }
 
-// keyspace has all versions of each key, the oldest first. A deletion is one whose Version is 0.
+// keyspace holds all versions of each key, oldest first. A deletion has Version 0.
 type keyspace map[string][]*almanacv1.KeyValue
 
 // at returns the version that a key had at a revision; nil if there was none.
@@ -339,7 +340,7 @@ type spanned interface {
 	GetToEnd() bool
 }
 
-// in says whether a request selects a key.
+// in reports whether a request selects a key.
 func in(key string, r spanned) bool {
 	start, end := string(r.GetKey()), string(r.GetEnd())
 	switch {
@@ -353,10 +354,10 @@ func in(key string, r spanned) bool {
 	return key >= start && key < end
 }
 
-// maxKey is the default of a node's limit on keys.
+// maxKey is a node's default limit on the size of a key, in bytes.
 const maxKey = 4 << 10
 
-// checkSpan refuses a request that selects no keys, or several spans.
+// checkSpan rejects a request whose span is empty, too large or specified in more than one way.
 func checkSpan(r spanned) error {
 	ways := 0
 	for _, set := range []bool{len(r.GetEnd()) > 0, r.GetPrefix(), r.GetToEnd()} {
@@ -368,11 +369,11 @@ func checkSpan(r spanned) error {
 	case max(boundSize(r.GetKey()), boundSize(r.GetEnd())) > maxKey, ways == 0 && len(r.GetKey()) > maxKey:
 		return StatusError(codes.ResourceExhausted, "too_large", "a key is above the limit of 4096 bytes")
 	case ways > 1:
-		return invalid("of end, prefix and to_end more than one is set")
+		return invalid("at most one of end, prefix and to_end may be set")
 	case ways == 0 && len(r.GetKey()) == 0:
-		return invalid("the key is empty")
+		return invalid("the key must not be empty")
 	case len(r.GetEnd()) > 0 && bytes.Compare(r.GetEnd(), r.GetKey()) <= 0:
-		return invalid("the span's end is not above its first key")
+		return invalid("the end of the span must be greater than its first key")
 	}
 	return nil
 }

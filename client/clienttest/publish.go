@@ -17,17 +17,17 @@ import (
 
 // event is an event of a topic.
 type event struct {
-	*almanacv1.Delivery                     // without what is of one delivery
-	handle              *almanacv1.Position // its first position
-	freeMS              int64               // until then its message id is taken, and also until it is due
+	*almanacv1.Delivery                     // the fields that are specific to one delivery are unset
+	handle              *almanacv1.Position // its original position
+	freeMS              int64               // its message ID is in use until this time, and until it is due
 	cancelled           bool
 	gone                bool // it was cancelled or replaced before it was due
 	onlyIf              *almanacv1.Guard
 	decided             uint64 // the revision at which onlyIf was evaluated
-	skipped             bool   // it did not hold
+	skipped             bool   // onlyIf did not hold
 }
 
-// messageID names an event as long as the id is taken.
+// messageID identifies an event for as long as its message ID is in use.
 type messageID struct {
 	partition uint32
 	id        string
@@ -38,7 +38,7 @@ func inOrder(a, b *almanacv1.Position) int {
 	return cmp.Or(cmp.Compare(a.GetDueMs(), b.GetDueMs()), cmp.Compare(a.GetSequence(), b.GetSequence()))
 }
 
-// search returns where an event with a position is or would be.
+// search returns the index at which an event with this position is, or would be inserted.
 func (t *topic) search(p *almanacv1.Position) (int, bool) {
 	return slices.BinarySearchFunc(t.events, p, func(e *event, p *almanacv1.Position) int {
 		return inOrder(e.GetPosition(), p)
@@ -73,7 +73,7 @@ func (s *Server) Publish(_ context.Context, r *almanacv1.PublishRequest) (*alman
 		if err := t.checkSinglePartition(r); err != nil {
 			return nil, err
 		}
-		// A repeated request is not judged anew: it finds its own events.
+		// A retry must not be validated again, because it would conflict with its own events.
 		out.Results = once(s, r.GetRequestId(), len(r.GetEvents()), func() []*almanacv1.Published {
 			return t.checkAtomic(r)
 		})
@@ -97,18 +97,18 @@ func (s *Server) Publish(_ context.Context, r *almanacv1.PublishRequest) (*alman
 	return out, nil
 }
 
-// checkSinglePartition refuses an atomic request whose events belong to several partitions.
+// checkSinglePartition rejects an atomic request whose events belong to several partitions.
 func (t *topic) checkSinglePartition(r *almanacv1.PublishRequest) error {
 	for _, e := range r.GetEvents() {
 		if t.partitionOf(e, r.GetPartition()) != t.partitionOf(r.GetEvents()[0], r.GetPartition()) {
-			return invalid("the request is atomic, and its events belong to several partitions")
+			return invalid("the events of an atomic request must belong to one partition")
 		}
 	}
 	return nil
 }
 
-// checkAtomic returns the answers to an atomic request if one of its events cannot be published, else
-// nil.
+// checkAtomic returns the results of an atomic request if one of its events cannot be published,
+// and otherwise nil.
 func (t *topic) checkAtomic(r *almanacv1.PublishRequest) (results []*almanacv1.Published) {
 	for i, e := range r.GetEvents() {
 		bad := t.check(e, t.partitionOf(e, r.GetPartition()), true)
@@ -116,7 +116,7 @@ func (t *topic) checkAtomic(r *almanacv1.PublishRequest) (results []*almanacv1.P
 			continue
 		}
 		cause := Error(codes.Code(bad.GetError().GetCode()), bad.GetError().GetDetail().GetReason(),
-			"another event of the request, which is atomic, could not be published")
+			"another event of the atomic request could not be published")
 		for range r.GetEvents() {
 			results = append(results, rejected(cause))
 		}
@@ -130,8 +130,8 @@ func rejected(cause *almanacv1.Error) *almanacv1.Published {
 	return &almanacv1.Published{Outcome: almanacv1.PublishOutcome_PUBLISH_OUTCOME_REFUSED, Error: cause}
 }
 
-// check returns the answer to an event that is not published; nil if it can be. expects says
-// whether to look at its expect_last.
+// check returns the result for an event that cannot be published, or nil if it can be. If expects
+// is set, it also checks expect_last.
 func (t *topic) check(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
 	if cause := t.validate(e); cause != nil {
 		return rejected(cause)
@@ -145,7 +145,8 @@ func (t *topic) check(e *almanacv1.NewEvent, partition uint32, expects bool) *al
 	if last := t.lastOf(partition, e.GetOrderingKey()); expects && e.ExpectLast != nil && e.GetExpectLast() != last {
 		return &almanacv1.Published{
 			Outcome: almanacv1.PublishOutcome_PUBLISH_OUTCOME_CONFLICT, LastSequence: last,
-			Error: Error(codes.FailedPrecondition, "conflict", "the last event of the ordering key is another"),
+			Error: Error(codes.FailedPrecondition, "conflict",
+				"the last event of the ordering key does not match expect_last"),
 		}
 	}
 	return nil
@@ -154,7 +155,7 @@ func (t *topic) check(e *almanacv1.NewEvent, partition uint32, expects bool) *al
 func (t *topic) publish(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
 	partition = t.partitionOf(e, partition)
 	no := t.check(e, partition, expects)
-	if no.GetOutcome() != almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE { // which costs nothing
+	if no.GetOutcome() != almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE { // duplicates are not rate-limited
 		if cause := t.checkRate(e); cause != nil {
 			return rejected(cause)
 		}
@@ -175,7 +176,8 @@ func (t *topic) publish(e *almanacv1.NewEvent, partition uint32, expects bool) *
 			Payload:     e.GetPayload(),
 		}}
 	outcome := almanacv1.PublishOutcome_PUBLISH_OUTCOME_PUBLISHED
-	if old := t.byMessageID(partition, e.GetMessageId()); old != nil && !old.gone && old.GetPosition().GetDueMs() > now {
+	if old := t.byMessageID(partition, e.GetMessageId()); old != nil &&
+		!old.gone && old.GetPosition().GetDueMs() > now {
 		outcome, published.handle, old.gone = almanacv1.PublishOutcome_PUBLISH_OUTCOME_REPLACED, old.handle, true
 		t.remove(old)
 	}
@@ -188,7 +190,7 @@ func (t *topic) publish(e *almanacv1.NewEvent, partition uint32, expects bool) *
 	return publishResult(published, outcome)
 }
 
-// byMessageID returns the event that has a message id; nil if the id is free.
+// byMessageID returns the event with a message ID, or nil if the ID is not in use.
 func (t *topic) byMessageID(partition uint32, id string) *event {
 	e := t.ids[messageID{partition, id}]
 	if e == nil || max(e.freeMS, e.GetPosition().GetDueMs()) <= time.Now().UnixMilli() {
@@ -197,8 +199,8 @@ func (t *topic) byMessageID(partition uint32, id string) *event {
 	return e
 }
 
-// partitionOf returns the partition of an event, or of its name, with an ordering key or a message
-// id; else the one that the client chose.
+// partitionOf returns the partition of an event or of an event reference. It hashes the ordering
+// key or the message ID, and uses the partition that the client chose if there is neither.
 func (t *topic) partitionOf(e interface {
 	GetOrderingKey() []byte
 	GetMessageId() string
@@ -234,14 +236,14 @@ func publishResult(e *event, outcome almanacv1.PublishOutcome) *almanacv1.Publis
 	}
 }
 
-// maxDueAhead is the default of a node's limit on due times.
+// maxDueAhead is a node's default limit on the scheduling delay.
 const maxDueAhead = 100 * 366 * 24 * time.Hour
 
-// checkRate refuses an event if the topic gets more than its rates allow.
+// checkRate rejects an event that would exceed the topic's rate limits.
 func (t *topic) checkRate(e *almanacv1.NewEvent) *almanacv1.Error {
 	wait := max(t.passedEvents.wait(t.info.GetRateEvents()), t.passedBytes.wait(t.info.GetRateBytes()))
 	if wait > 0 {
-		cause := Error(codes.ResourceExhausted, "rate_limited", "the topic gets more events than its limit allows")
+		cause := Error(codes.ResourceExhausted, "rate_limited", "the topic's rate limit is exceeded")
 		cause.Detail.RetryAfterMs = wait
 		return cause
 	}
@@ -250,7 +252,8 @@ func (t *topic) checkRate(e *almanacv1.NewEvent) *almanacv1.Error {
 	return nil
 }
 
-// validate says why the topic does not take an event, whatever events it has; nil if it does.
+// validate checks an event against the topic's policy, without considering the topic's other
+// events. It returns nil if the event is valid.
 func (t *topic) validate(e *almanacv1.NewEvent) *almanacv1.Error {
 	size, ahead := contents(e), max(e.GetDueMs()-time.Now().UnixMilli(), e.GetDelayMs())
 	problem := ""
@@ -259,22 +262,22 @@ func (t *topic) validate(e *almanacv1.NewEvent) *almanacv1.Error {
 		return Error(codes.ResourceExhausted, "too_large",
 			fmt.Sprintf("an event of %d bytes is above the topic's limit", size))
 	case e.GetDueMs() < 0 || e.GetDelayMs() < 0 || e.GetDelayMs() > 0 && e.GetDueMs() > 0:
-		problem = "a due time or a delay is negative, or both are set"
+		problem = "the due time and the delay must not be negative, and must not both be set"
 	case ahead > maxDueAhead.Milliseconds():
 		problem = "the due time is more than 100 years ahead"
 	case t.info.GetMaxHorizonMs() > 0 && ahead > t.info.GetMaxHorizonMs():
 		problem = "the due time is further ahead than the topic's limit"
 	case e.GetReplace() && (e.GetMessageId() == "" || e.ExpectLast != nil):
-		problem = "replace needs a message id, and excludes expect_last"
+		problem = "replace requires a message ID and cannot be combined with expect_last"
 	case e.ExpectLast != nil && (len(e.GetOrderingKey()) == 0 || !t.info.GetKeyIndex()):
-		problem = "expect_last needs an ordering key, and a topic with a key index"
+		problem = "expect_last requires an ordering key and a topic with a key index"
 	default:
 		return checkGuard(e.GetOnlyIf())
 	}
 	return Error(codes.InvalidArgument, "invalid_argument", problem)
 }
 
-// overQuota says why a partition has no room for an event; nil if it has.
+// overQuota returns an error if the event would exceed its partition's share of the topic's quota.
 func (t *topic) overQuota(e *almanacv1.NewEvent, partition uint32) *almanacv1.Error {
 	quota := t.info.GetQuotaBytes()
 	if quota == 0 {
@@ -297,10 +300,10 @@ func (t *topic) overQuota(e *almanacv1.NewEvent, partition uint32) *almanacv1.Er
 		return nil
 	}
 	return Error(codes.ResourceExhausted, "quota_exceeded",
-		"the partition has no room left of its share of the topic's quota")
+		"the partition has used up its share of the topic's quota")
 }
 
-// contents returns the bytes of an event that limits count.
+// contents returns the size of an event in bytes, as the topic's limits count it.
 func contents(e interface {
 	GetMessageId() string
 	GetOrderingKey() []byte
@@ -314,14 +317,15 @@ func contents(e interface {
 	return uint64(n)
 }
 
-// bucket is what may still be published in this second. The last event may be larger than that.
+// bucket is a token bucket for a rate limit. The balance may become negative, so the last admitted
+// event may be larger than the remaining tokens.
 type bucket struct {
 	left float64
 	at   time.Time
 }
 
-// wait returns for how many ms nothing may be published. rate is the limit for a second; 0 means
-// none.
+// wait refills the bucket, and returns how many milliseconds the next publish must wait. rate is
+// the limit per second; 0 means no limit.
 func (b *bucket) wait(rate uint64) int64 {
 	if rate == 0 {
 		return 0

@@ -1,8 +1,10 @@
-// Package clienttest is a server in memory, for tests of programs that use the client. It is a
-// small model of keys and events, and you can make it fail. It answers like a cluster, but does not
-// imitate its nodes. Every keyspace exists, and reads that may miss something miss nothing. The
-// server keeps all events and dead letters, whatever their retention says, and groups may have any
-// number of events to try again or acked out of order.
+// Package clienttest provides an in-memory fake server for testing programs that use the client. It
+// is a small model of keys and events, and supports fault injection. It responds like a cluster,
+// but does not simulate individual nodes.
+//
+// It differs from a real cluster in these ways: every keyspace exists, reads that allow a stale
+// result return the newest state, retention never deletes events or dead letters, and a group's
+// retry list and ack window are unbounded.
 package clienttest
 
 import (
@@ -21,48 +23,48 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Faults change the server's answers. The server calls each function, if it is set, before it
-// acts. If the function returns nil, the server goes on as usual. A function may block. Set
-// them before you use the server.
+// Faults are hooks that inject failures into the server's responses. The server calls each hook
+// that is set before it acts. If the hook returns nil, the server proceeds as usual. A hook may
+// block. Set the hooks before you use the server.
 type Faults struct {
-	// Call may answer a call on the KV stream.
+	// Call may return a reply that replaces the handling of a call on the KV stream.
 	Call func(*almanacv1.StreamCall) *almanacv1.StreamReply
-	// Lose may lose the answer to a call on the KV stream: the server has done the call, and then
-	// the connection breaks.
+	// Lose may return true to drop the reply to a call on the KV stream. The call has then taken
+	// effect, and the connection breaks.
 	Lose func(*almanacv1.StreamCall) bool
-	// Unary may fail a unary call. method is its full name.
+	// Unary may return an error to fail a unary call. method is the full gRPC method name.
 	Unary func(method string, request any) error
-	// Publish may answer for one event.
+	// Publish may return a result that replaces the publishing of one event.
 	Publish func(*almanacv1.NewEvent) *almanacv1.Published
-	// Ack may answer an ack.
+	// Ack may return a result that replaces the handling of an ack.
 	Ack func(*almanacv1.Ack) *almanacv1.AckResult
-	// Notice may tell a new subscriber why the server delivers nothing.
+	// Notice returns a notice that is sent to each new subscriber.
 	Notice func() *almanacv1.Error
-	// Open may fail a subscription.
+	// Open may return an error to reject a subscription.
 	Open func(*almanacv1.SubscribeOpen) error
-	// Listed may break a list of events after it has sent one.
+	// Listed is called after each event of a list has been sent, and may return an error to break
+	// the stream.
 	Listed func(*almanacv1.StoredEvent) error
-	// Leave is called when a subscriber half-closes its stream. The server answers only after
-	// it returns.
+	// Leave is called when a subscriber half-closes its stream. The server ends the stream only
+	// after Leave returns.
 	Leave func()
 }
 
-// Server is a node in memory.
+// Server is an in-memory fake of a node.
 type Server struct {
 	almanacv1.UnimplementedKVServer
 
 	Faults Faults
 
-	// AckTimeout is the time to ack an event after the application has taken it, in groups whose
-	// policy does not say. 0 means 30 s.
+	// AckTimeout is the ack deadline of groups whose policy does not set one. 0 means 30 s.
 	AckTimeout time.Duration
 
-	// These are the answers of the Cluster service.
+	// These fields are the responses of the Cluster service.
 	StatusAnswer *almanacv1.StatusResponse
 	NodeList     []*almanacv1.Node
 	RangeList    []*almanacv1.RangeInfo
 	ChainList    []*almanacv1.Chain
-	RouteList    []*almanacv1.Route // the routes, with NodeList; none if it is nil
+	RouteList    []*almanacv1.Route // sent with NodeList by Routes, which is unimplemented if this is nil
 
 	listener *bufconn.Listener
 	grpc     *grpc.Server
@@ -71,18 +73,19 @@ type Server struct {
 	mu        sync.Mutex
 	cut       chan struct{} // closed to break all streams
 	frames    int           // number of KV frames received
-	calls     int           // number of calls in them
+	calls     int           // number of calls in those frames
 	revision  uint64
 	spaces    map[string]keyspace
 	topics    map[string]*topic
-	lastID    uint64          // of topics and groups
-	responses map[request]any // to writes that their client may try again
+	lastID    uint64          // the last ID given to a topic or a group
+	responses map[request]any // results of writes by request ID, to deduplicate retries
 }
 
-// request names a write, or an event of a publish.
+// request identifies a write, or one event of a publish, for deduplication.
 type request struct{ client, number, event uint64 }
 
-// once answers a request like the first time, or by f if this is the first time. mu is held.
+// once makes a request idempotent. It calls f for the first attempt, and returns the stored result
+// for a retry. mu is held.
 func once[T any](s *Server, id *almanacv1.RequestId, event int, f func() T) T {
 	if id == nil {
 		return f()
@@ -140,7 +143,8 @@ func (s *Server) BreakStreams() {
 	s.cut = make(chan struct{})
 }
 
-// Received returns the number of KV frames and of calls in them.
+// Received returns the number of KV frames that the server has received, and the number of calls in
+// them.
 func (s *Server) Received() (frames, calls int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -168,7 +172,7 @@ func (s *Server) intercept(
 	return do(ctx, request)
 }
 
-// Network connects clients with servers. The keys are addresses.
+// Network is an in-memory network that maps addresses to servers.
 type Network map[string]*Server
 
 // DialOption makes a client connect through the network.
@@ -187,7 +191,7 @@ func (n Network) DialOption() grpc.DialOption {
 	})
 }
 
-// Error returns an error as a server sends it within a message.
+// Error returns an error in the form that a server embeds in a response message.
 func Error(code codes.Code, reason, message string) *almanacv1.Error {
 	return &almanacv1.Error{
 		Code: int32(code), Message: message,
@@ -195,7 +199,7 @@ func Error(code codes.Code, reason, message string) *almanacv1.Error {
 	}
 }
 
-// StatusError returns an error as a server returns it from a call.
+// StatusError returns an error in the form that a server returns as the status of a call.
 func StatusError(code codes.Code, reason, message string) error {
 	return withStatus(Error(code, reason, message))
 }
@@ -208,7 +212,7 @@ func withStatus(e *almanacv1.Error) error {
 	return st.Err()
 }
 
-// clusterServer returns the answers that the test has set.
+// clusterServer is the Cluster service. It returns the responses that the test has set.
 type clusterServer struct {
 	almanacv1.UnimplementedClusterServer
 	s *Server
@@ -264,6 +268,6 @@ func (c clusterServer) Routes(_ *almanacv1.RoutesRequest, stream almanacv1.Clust
 	return nil
 }
 
-// Stopped returns a channel that is closed when the server stops. A fault that blocks forever
-// should wait for it.
+// Stopped returns a channel that is closed when the server stops. A hook that simulates a hang
+// should block on it.
 func (s *Server) Stopped() <-chan struct{} { return s.done }

@@ -14,7 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// count returns how many events of a group fit.
+// count returns the number of a group's events whose state satisfies fits.
 func (s *Server) count(topic, group string, fits func(*progress) bool) (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -30,7 +30,7 @@ func (s *Server) count(topic, group string, fits func(*progress) bool) (n int) {
 	return n
 }
 
-// Acked returns how many events a group has acked, or passed over where it began.
+// Acked returns how many events a group has acked, including those before its start position.
 func (s *Server) Acked(topic, group string) int {
 	return s.count(topic, group, func(p *progress) bool {
 		return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED
@@ -42,8 +42,8 @@ func (s *Server) HandedOut(topic, group string) int {
 	return s.count(topic, group, func(p *progress) bool { return p.holder != nil })
 }
 
-// Redeliver makes a group deliver all unacked events again, as a new orderer does. Its members
-// keep their streams.
+// Redeliver redelivers all unacked events of a group, as happens after a leader change. The streams
+// of the group's members stay open.
 func (s *Server) Redeliver(topic, group string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -60,13 +60,13 @@ type session struct {
 	t             *topic
 	g             *group
 	credits       uint32
-	reportsTaken  bool                  // the client reports what the application has taken
+	reportsTaken  bool                  // the client reports how many deliveries its application has taken
 	claimed       []*event              // deliveries that were sent and not taken, in order
-	taken         uint64                // number of deliveries before claimed
-	movedMS       int64                 // the application took something then, or the first of claimed came
-	stalled       bool                  // others got what waited for it, and it gets nothing until it takes something
-	held          []*almanacv1.Delivery // those that the client neither acked nor refused, in order
-	pauseNotified bool                  // the client knows that the group is paused
+	taken         uint64                // number of deliveries that precede those in claimed
+	movedMS       int64                 // time of the last progress: a take, an extension, or a delivery when idle
+	stalled       bool                  // its events were reclaimed; it gets no more until it makes progress
+	held          []*almanacv1.Delivery // deliveries that the client has neither acked nor nacked, in order
+	pauseNotified bool                  // the client has been notified that the group is paused
 
 	sending sync.Mutex
 	stream  almanacv1.Events_SubscribeServer
@@ -136,7 +136,7 @@ func (s *Server) join(stream almanacv1.Events_SubscribeServer, open *almanacv1.S
 	requested := &almanacv1.GroupPolicy{Mode: open.GetMode()}
 	proto.Merge(requested, open.GetPolicy())
 	if open.GetMode() != 0 && requested.GetMode() != open.GetMode() {
-		return nil, invalid("the mode is another than that of the policy")
+		return nil, invalid("the mode must match the mode of the policy")
 	}
 	g := t.groups[open.GetGroup()]
 	if g == nil {
@@ -147,10 +147,12 @@ func (s *Server) join(stream almanacv1.Events_SubscribeServer, open *almanacv1.S
 	}
 	requested.Paused = nil
 	if p, err := policy(g.info.GetPolicy(), requested); err != nil || !proto.Equal(p, g.info.GetPolicy()) {
-		return nil, invalid("the group has another policy")
+		return nil, invalid("the group already exists with a different policy")
 	}
 	g.members++
-	return &session{s: s, t: t, g: g, credits: open.GetCredits(), reportsTaken: open.GetTellsTaken(), stream: stream}, nil
+	return &session{
+		s: s, t: t, g: g, credits: open.GetCredits(), reportsTaken: open.GetTellsTaken(), stream: stream,
+	}, nil
 }
 
 func (x *session) send(r *almanacv1.SubscribeResponse) error {
@@ -178,18 +180,18 @@ func (x *session) release() {
 	x.t.wake()
 }
 
-// uncount takes back a delivery that no application took.
+// uncount removes a delivery that no application took from the event's delivery count.
 func (g *group) uncount(p *progress) {
 	if g.info.GetPolicy().GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED {
-		p.untaken++ // the next delivery has another number all the same
+		p.untaken++ // the next delivery still needs a new attempt number
 	} else {
 		p.attempts--
 	}
 }
 
-// reclaimStalled takes an event from a member whose application has, for as long as it has to ack an event,
-// neither taken one nor asked for more time, because x can have it. It returns when to look again,
-// or 0.
+// reclaimStalled takes a prefetched event away from a stalled member if x can receive it instead. A
+// member is stalled if its application has neither taken an event nor extended a deadline for the
+// length of the ack deadline. The result is the time at which to check again, or 0.
 func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	h := p.holder
 	if h == nil || h == x || p.untilMS > 0 {
@@ -200,13 +202,13 @@ func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	}
 	if x.credits > 0 && !x.stalled {
 		h.stalled, p.holder = true, nil
-		p.untaken++ // h may take it yet, so the next delivery has another number
+		p.untaken++ // h may still take it, so the next delivery needs a new attempt number
 	}
 	return 0
 }
 
-// take returns events to deliver or a notice, if there is any, and channels that signal when to
-// look again. It fails if the group is gone.
+// take returns the deliveries or the notice to send, if any, and channels that signal when to call
+// take again. It fails if the group was deleted.
 func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{}, next <-chan time.Time, err error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
@@ -232,7 +234,7 @@ func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{
 	return r, x.t.changed, next, nil
 }
 
-// deliveries returns events to deliver, and when there may be more.
+// deliveries returns the events to deliver now, and the earliest time at which there may be more.
 func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int64) {
 	soonest = math.MaxInt64
 	x.s.evaluateGuards()
@@ -241,11 +243,11 @@ func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int6
 		soonest = x.t.events[len(due)].GetPosition().GetDueMs()
 	}
 	policy := x.g.info.GetPolicy()
-	earlier := map[string]bool{} // ordering keys with an event that the group is not done with
+	earlier := map[string]bool{} // ordering keys that have an earlier unsettled event
 	for _, e := range due {
 		p, key := x.g.at(e), string(e.GetOrderingKey())
 		if p.holder != nil && p.untilMS > 0 && p.untilMS <= now {
-			x.g.fail(e, &almanacv1.Nack{Error: "no ack came before the deadline"})
+			x.g.fail(e, &almanacv1.Nack{Error: "the ack deadline expired"})
 		}
 		if until := x.reclaimStalled(p, now); until > 0 {
 			soonest = min(soonest, until)
@@ -285,8 +287,8 @@ func (x *session) deliver(e *event, p *progress, now int64) *almanacv1.Delivery 
 	return d
 }
 
-// took handles the client's report that the application has taken n deliveries. Their deadlines
-// start. The lock is held.
+// took handles the client's report that the application has taken n deliveries in total, and starts
+// their ack deadlines. mu is held.
 func (x *session) took(n uint64) {
 	for x.taken < n && len(x.claimed) > 0 {
 		if p := x.g.at(x.claimed[0]); p.holder == x {
@@ -298,8 +300,8 @@ func (x *session) took(n uint64) {
 	}
 }
 
-// listen handles credits and acks until the client half-closes the stream. By then every ack is
-// answered.
+// listen handles credits and acks until the client half-closes the stream. It responds to every ack
+// before it returns.
 func (x *session) listen() error {
 	var working sync.WaitGroup
 	for {
@@ -333,7 +335,7 @@ func (x *session) listen() error {
 		for _, ack := range r.GetAcks().GetAcks() {
 			working.Go(func() {
 				results := &almanacv1.AckResults{Results: []*almanacv1.AckResult{x.ack(ack)}}
-				// The receiver notices a broken stream.
+				// The error can be ignored, because the receiver notices a broken stream.
 				_ = x.send(&almanacv1.SubscribeResponse{
 					Response: &almanacv1.SubscribeResponse_AckResults{AckResults: results},
 				})
@@ -356,7 +358,7 @@ func (x *session) ack(ack *almanacv1.Ack) *almanacv1.AckResult {
 	}
 	result := x.settle(ack, x.acked)
 	if x.ordered() {
-		x.t.wake() // for the next events of the same keys
+		x.t.wake() // the next events of the same ordering keys can now be delivered
 	}
 	return result
 }
@@ -365,7 +367,7 @@ func (x *session) ordered() bool {
 	return x.g.info.GetPolicy().GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED
 }
 
-// mayAck returns the outcome of an ack, and changes nothing.
+// mayAck returns the outcome that an ack would have, without applying it.
 func (x *session) mayAck(_ *event, p *progress, attempt uint32) almanacv1.AckOutcome {
 	if x.ordered() && attempt != p.attempts {
 		return almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED
@@ -373,7 +375,7 @@ func (x *session) mayAck(_ *event, p *progress, attempt uint32) almanacv1.AckOut
 	return almanacv1.AckOutcome_ACK_OUTCOME_DONE
 }
 
-// acked does an ack.
+// acked applies an ack.
 func (x *session) acked(e *event, p *progress, attempt uint32) almanacv1.AckOutcome {
 	outcome := x.mayAck(e, p, attempt)
 	if outcome == almanacv1.AckOutcome_ACK_OUTCOME_DONE {
@@ -382,7 +384,7 @@ func (x *session) acked(e *event, p *progress, attempt uint32) almanacv1.AckOutc
 	return outcome
 }
 
-// nack refuses events.
+// nack applies a nack.
 func (x *session) nack(nack *almanacv1.Nack) *almanacv1.AckResult {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
@@ -404,8 +406,7 @@ type settling interface {
 	GetAttempts() []uint32
 }
 
-// settle calls one for each event that an ack or a nack is about and that the group is not done
-// with.
+// settle calls one for each event of an ack or a nack that the group has not settled yet.
 func (x *session) settle(
 	m settling, one func(e *event, p *progress, attempt uint32) almanacv1.AckOutcome,
 ) *almanacv1.AckResult {
@@ -440,7 +441,7 @@ func is(d *almanacv1.Delivery, partition uint32, at *almanacv1.Position) bool {
 	return d.GetPartition() == partition && inOrder(d.GetPosition(), at) == 0
 }
 
-// upTo returns the ack that names all deliveries that an ack with up_to is about.
+// upTo expands a cumulative ack (up_to) into an ack that lists each delivery.
 func (x *session) upTo(ack *almanacv1.Ack) *almanacv1.Ack {
 	out := &almanacv1.Ack{AckId: ack.GetAckId(), Partition: ack.GetPartition(), Generation: ack.GetGeneration()}
 	last := slices.IndexFunc(x.held, func(d *almanacv1.Delivery) bool {

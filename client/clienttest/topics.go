@@ -17,10 +17,10 @@ import (
 
 // topic is a model of a topic with all its events and groups.
 type topic struct {
-	info    *almanacv1.Topic // replaced when it changes, because answers share it
-	events  []*event         // by position
+	info    *almanacv1.Topic // copy-on-write, because responses share it
+	events  []*event         // sorted by position
 	ids     map[messageID]*event
-	open    []*event // their guards are not decided
+	open    []*event // events whose guards have not been evaluated
 	next    uint64   // sequence of the next event
 	groups  map[string]*group
 	changed chan struct{} // closed and replaced when there may be an event to deliver
@@ -39,16 +39,16 @@ func invalid(cause string) error {
 
 func notFound(cause string) error { return StatusError(codes.NotFound, "not_found", cause) }
 
-// checkName refuses names of topics and groups that the cluster does not take.
+// checkName rejects the topic and group names that a cluster would reject.
 func checkName(name string) error {
 	strange := func(r rune) bool { return r == '/' || !unicode.IsPrint(r) }
 	if name == "" || len(name) > 255 || !utf8.ValidString(name) || strings.ContainsFunc(name, strange) {
-		return invalid("a name is not 1 to 255 bytes of printable characters without slashes")
+		return invalid("a name must be 1 to 255 bytes of printable characters without slashes")
 	}
 	return nil
 }
 
-// with returns a topic with the fields that a request sets.
+// with returns a copy of the topic with the fields that the request sets.
 func with(t *almanacv1.Topic, request proto.Message) (*almanacv1.Topic, error) {
 	t = proto.CloneOf(t)
 	to := t.ProtoReflect()
@@ -61,11 +61,11 @@ func with(t *almanacv1.Topic, request proto.Message) (*almanacv1.Topic, error) {
 	const year = 365 * 24 * time.Hour
 	switch {
 	case min(t.MaxHorizonMs, t.RetentionMs, t.DedupWindowMs) < 0 || t.DedupWindowMs > year.Milliseconds():
-		return nil, invalid("a time is negative, or the dedup window is above 365 days")
+		return nil, invalid("durations must not be negative, and the dedup window must not exceed 365 days")
 	case t.Protocol != "raft" && t.Protocol != "chain":
-		return nil, invalid("there is no protocol " + t.Protocol)
+		return nil, invalid("unknown protocol " + t.Protocol)
 	case t.RetentionHard && t.RetentionMs == 0 && t.RetentionBytes == 0:
-		return nil, invalid("retention_hard is set, but events are kept for ever")
+		return nil, invalid("retention_hard requires retention_ms or retention_bytes")
 	}
 	return t, nil
 }
@@ -83,7 +83,7 @@ func (s *Server) CreateTopic(
 		if r.GetIfNotExists() {
 			return &almanacv1.CreateTopicResponse{Topic: t.info}, nil
 		}
-		return nil, StatusError(codes.AlreadyExists, "already_exists", "topic "+r.GetName()+" exists already")
+		return nil, StatusError(codes.AlreadyExists, "already_exists", "topic "+r.GetName()+" already exists")
 	}
 	week := 7 * 24 * time.Hour
 	info, err := with(&almanacv1.Topic{
@@ -98,7 +98,7 @@ func (s *Server) CreateTopic(
 	return &almanacv1.CreateTopicResponse{Topic: info, Created: true}, nil
 }
 
-// newID returns an id for a topic or a group. mu is held.
+// newID returns an ID for a topic or a group. mu is held.
 func (s *Server) newID() uint64 {
 	s.lastID++
 	return s.lastID

@@ -33,15 +33,15 @@ func (t transactionsServer) Turn(_ context.Context, r *almanacv1.TurnRequest) (*
 	return reply.GetTurn(), err
 }
 
-// checkCommit refuses a transaction that a node would not try.
+// checkCommit validates a commit request as a node would.
 func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 	switch {
 	case len(r.GetItems()) == 0:
-		return invalid("the transaction changes nothing")
+		return invalid("a commit must have at least one item")
 	case max(len(r.GetItems()), len(r.GetReads())) > 8192:
 		return StatusError(codes.ResourceExhausted, "too_large", "the transaction has more than 8192 reads or writes")
 	case len(r.GetReads()) > 0 && r.GetSnapshot() == 0:
-		return invalid("the transaction has read keys and names no snapshot")
+		return invalid("a commit with reads must specify a snapshot")
 	case r.GetSnapshot() > newest:
 		return StatusError(codes.OutOfRange, "future_revision", "the snapshot is above the newest revision")
 	}
@@ -53,12 +53,12 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 	seen := map[string]bool{}
 	for _, item := range r.GetItems() {
 		if item.GetIfPending() && item.GetCancel() == nil {
-			return invalid("an item of a transaction sets if_pending and is not a cancel")
+			return invalid("if_pending is valid only for a cancel")
 		}
 		put, del := item.GetPut(), item.GetDelete()
 		if put == nil && del == nil {
 			if item.GetPublish().GetRequestId() != nil {
-				return invalid("an item of a transaction has a request id")
+				return invalid("an item of a transaction must not have a request ID")
 			}
 			continue
 		}
@@ -67,11 +67,11 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 		switch {
 		case put.GetIfAbsent() || put.GetIfRevision() != 0 || put.GetPrevKv() || del.GetPrevKv() ||
 			put.GetRequestId() != nil || del.GetRequestId() != nil:
-			return invalid("a condition, a request id or the previous version is asked for in an item of a transaction")
+			return invalid("an item of a transaction must not set a condition, a request ID or prev_kv")
 		case len(del.GetEnd()) > 0 || del.GetPrefix() || del.GetToEnd():
-			return invalid("an item of a transaction deletes a span of keys")
+			return invalid("an item of a transaction must not delete a span of keys")
 		case seen[keyspace+"/"+key]:
-			return invalid("the transaction writes a key twice")
+			return invalid("a transaction must not write a key twice")
 		}
 		if err := checkPut(&almanacv1.PutRequest{Key: []byte(key), Lease: put.GetLease()}); err != nil {
 			return err
@@ -81,7 +81,8 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 	return nil
 }
 
-// changed returns a conflict if something that was read at a snapshot has changed. mu is held.
+// changed returns a conflict reply if a key in the read set has changed since the snapshot, and
+// otherwise nil. mu is held.
 func (s *Server) changed(reads []*almanacv1.RangeRequest, snapshot uint64) *almanacv1.StreamReply {
 	for _, read := range reads {
 		for key, versions := range s.space(read.GetKeyspace()) {
@@ -95,8 +96,7 @@ func (s *Server) changed(reads []*almanacv1.RangeRequest, snapshot uint64) *alma
 	return nil
 }
 
-// commit does a transaction at the newest revision, unless something that it read has changed. mu
-// is held.
+// commit applies a transaction at the newest revision, unless its read set has changed. mu is held.
 func (s *Server) commit(r *almanacv1.CommitRequest) *almanacv1.StreamReply {
 	if changed := s.changed(r.GetReads(), r.GetSnapshot()); changed != nil {
 		return changed

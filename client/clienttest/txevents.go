@@ -8,14 +8,14 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// eventOp is what an item of a transaction does to one event. judge returns what the plain call answers
-// if it can't be done, else "".
+// eventOp is the operation of a transaction item on one event. check returns "" if the operation
+// can be applied, and otherwise the outcome that it would have outside a transaction.
 type eventOp struct {
 	check func() string
 	do    func()
 }
 
-// eventOps returns what an item does to events.
+// eventOps returns the operations of one transaction item.
 func (s *Server) eventOps(item *almanacv1.TxnItem) (list []eventOp, err error) {
 	publish, cancel, move, ack := item.GetPublish(), item.GetCancel(), item.GetReschedule(), item.GetAck()
 	t, err := s.topic(publish.GetTopic() + cancel.GetTopic() + move.GetTopic() + ack.GetTopic())
@@ -68,7 +68,8 @@ func (s *Server) eventOps(item *almanacv1.TxnItem) (list []eventOp, err error) {
 	return list, nil
 }
 
-// pending says why an event can't be cancelled or moved by a transaction; "" if it can.
+// pending returns "" if a transaction can cancel or reschedule the event, and otherwise the outcome
+// that prevents it.
 func (t *topic) pending(ref *almanacv1.EventRef) string {
 	e := t.find(ref)
 	switch {
@@ -82,7 +83,8 @@ func (t *topic) pending(ref *almanacv1.EventRef) string {
 	return ""
 }
 
-// allEventOps returns what a transaction does to events, or an error if that can't be done.
+// allEventOps returns all event operations of a transaction, or an error if one of them cannot be
+// applied.
 func (s *Server) allEventOps(r *almanacv1.CommitRequest) (all []eventOp, err error) {
 	for i, item := range r.GetItems() {
 		if item.GetPut() != nil || item.GetDelete() != nil {
@@ -94,7 +96,7 @@ func (s *Server) allEventOps(r *almanacv1.CommitRequest) (all []eventOp, err err
 		}
 		for j, a := range list {
 			if answer := a.check(); answer != "" {
-				cause := Error(codes.FailedPrecondition, "item_refused", "an event can't be changed: "+answer)
+				cause := Error(codes.FailedPrecondition, "item_refused", "an event operation was rejected: "+answer)
 				cause.Detail.Refused = &almanacv1.RefusedItem{Item: uint32(i), Event: uint32(j), Answer: answer}
 				return nil, withStatus(cause)
 			}

@@ -10,7 +10,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// maxDepth is how deep transactions may be nested.
+// maxDepth is the maximum nesting depth of transactions.
 const maxDepth = 16
 
 // writes are the keys that operations write.
@@ -23,7 +23,8 @@ func (w *writes) deletesKey(key string) bool {
 	return slices.ContainsFunc(w.deletes, func(r spanned) bool { return in(key, r) })
 }
 
-// add adds further writes. It refuses those that put a key which others write too.
+// add merges further writes. It rejects them if one side puts a key that the other side also
+// writes.
 func (w *writes) add(more writes) error {
 	again := func(key string) bool { return slices.Contains(w.puts, key) || w.deletesKey(key) }
 	if slices.ContainsFunc(more.puts, again) || slices.ContainsFunc(w.puts, more.deletesKey) {
@@ -33,8 +34,8 @@ func (w *writes) add(more writes) error {
 	return nil
 }
 
-// checkTxn refuses a transaction that a node would not try, and returns the keys that either branch
-// may write.
+// checkTxn validates a transaction as a node would, and returns the keys that either branch may
+// write.
 func checkTxn(r *almanacv1.TxnRequest, depth int) (all writes, err error) {
 	if depth > maxDepth {
 		return all, invalid("transactions are nested more than 16 deep")
@@ -45,7 +46,7 @@ func checkTxn(r *almanacv1.TxnRequest, depth int) (all writes, err error) {
 		}
 		if c.GetTarget() > almanacv1.Compare_TARGET_LEASE || c.GetRelation() > almanacv1.Compare_RELATION_NOT_EQUAL ||
 			min(int32(c.GetTarget()), int32(c.GetRelation())) < 0 {
-			return all, invalid("a compare has a target or a relation that the API does not name")
+			return all, invalid("a compare has an unknown target or relation")
 		}
 	}
 	for _, ops := range [][]*almanacv1.Op{r.GetThen(), r.GetElse()} {
@@ -64,9 +65,9 @@ func checkTxn(r *almanacv1.TxnRequest, depth int) (all writes, err error) {
 	return all, nil
 }
 
-// checkOp refuses an operation that a node would not try, and returns the keys that it may write.
+// checkOp validates an operation as a node would, and returns the keys that it may write.
 func checkOp(op *almanacv1.Op, depth int) (writes, error) {
-	misplaced := invalid("something is set inside a transaction that belongs outside")
+	misplaced := invalid("an operation sets a field that is not allowed inside a transaction")
 	switch o := op.GetOp().(type) {
 	case *almanacv1.Op_Range:
 		if r := o.Range; r.GetKeyspace() != "" || r.GetConsistency() != 0 || r.GetRevision() != 0 ||
@@ -95,7 +96,7 @@ func checkOp(op *almanacv1.Op, depth int) (writes, error) {
 
 func checkRange(r *almanacv1.RangeRequest) error {
 	if r.GetLimit() < 0 {
-		return invalid("the limit is negative")
+		return invalid("the limit must not be negative")
 	}
 	return checkSpan(r)
 }
@@ -107,7 +108,7 @@ func checkPut(r *almanacv1.PutRequest) error {
 	case r.GetLease() != 0:
 		return StatusError(codes.NotFound, "not_found", "the lease does not exist")
 	case r.GetIfAbsent() && r.GetIfRevision() != 0:
-		return invalid("if_absent and if_revision are both set")
+		return invalid("if_absent and if_revision must not both be set")
 	}
 	return nil
 }
@@ -118,8 +119,8 @@ type compared struct{ *almanacv1.Compare }
 func (compared) GetPrefix() bool { return false }
 func (compared) GetToEnd() bool  { return false }
 
-// branches says for each transaction, also a nested one, whether its compares hold. All of them see
-// the state before the first write.
+// branches records whether the compares of each transaction hold, including nested transactions.
+// All compares see the state before the first write.
 type branches map[*almanacv1.TxnRequest]bool
 
 func (b branches) decide(k keyspace, r *almanacv1.TxnRequest, revision uint64) {
@@ -139,8 +140,8 @@ func (b branches) ops(r *almanacv1.TxnRequest) []*almanacv1.Op {
 	return r.GetElse()
 }
 
-// holds says whether all keys of a compare relate to its operand. No key counts as one without a
-// value.
+// holds reports whether the compare holds for all keys in its span. A span without keys is treated
+// as one key without a value.
 func (k keyspace) holds(c *almanacv1.Compare, revision uint64) bool {
 	kvs := k.span(compared{c}, revision)
 	if len(kvs) == 0 {
@@ -174,7 +175,8 @@ func relates(c *almanacv1.Compare, kv *almanacv1.KeyValue) bool {
 	return order == 0
 }
 
-// run carries out a transaction whose branches are decided. Each operation sees those before it.
+// run executes a transaction whose branches have been decided. Each operation sees the effects of
+// those before it.
 func (k keyspace) run(r *almanacv1.TxnRequest, b branches, revision uint64) *almanacv1.TxnResponse {
 	out := &almanacv1.TxnResponse{Revision: revision, Succeeded: b[r]}
 	for _, op := range b.ops(r) {
