@@ -8,19 +8,20 @@ import (
 	"github.com/almanacdb/almanac/internal/server/logging"
 )
 
-// auditor has the node's audit. Nobody waits for its disk.
+// auditor owns the node's audit log. It writes asynchronously, so no request waits for the disk.
 type auditor struct {
-	log   *audit.Log // nil: there is none
+	log   *audit.Log // nil if auditing is disabled
 	lines *logging.Writer
 }
 
-// open begins the audit, if it has a file. The first line shows whether the file can be written.
+// open starts the audit log if a path is configured. It writes a first entry immediately, which
+// reveals whether the file is writable.
 func (a *auditor) open(path string, log *slog.Logger) {
 	if path == "" {
 		return
 	}
 	a.lines = logging.New(&audit.File{Path: path, Failed: func(err error) {
-		log.Warn("the audit cannot be written, and loses lines until it can", "err", err)
+		log.Warn("cannot write the audit log; entries are lost until it is writable again", "err", err)
 	}})
 	a.log = audit.New(a.lines, time.Now)
 	a.lines.Tell(a.log.Lost)
@@ -35,7 +36,7 @@ func (a *auditor) lost() uint64 {
 	return a.lines.Dropped()
 }
 
-// close writes what is left, if the disk lets it.
+// close flushes the remaining entries, waiting at most a second for the disk.
 func (a *auditor) close() {
 	if a.log != nil {
 		a.log.Repeat()

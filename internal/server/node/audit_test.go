@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// The audit names refusals, logins and changes, whichever way they came in, and nothing that is
-// secret or allowed to read and write.
+// The audit log records denied requests, logins and administrative changes from every API. It
+// records no secrets, and no permitted reads or writes.
 func TestAudit(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A founding node that is away when the cluster is formed keeps its place. When it comes, it gets
-// new replicas instead of those that never began.
+// A founder that is down when the cluster is formed keeps its node ID. When it starts, it gets new
+// replicas in place of those that were never created.
 func TestAbsentFounderKeepsItsNodeID(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)

@@ -6,8 +6,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sinceBoot returns mach_continuous_time, which goes on while the machine sleeps;
-// CLOCK_UPTIME_RAW, Go's own, does not. It returns nil if the system has none.
+// sinceBoot returns a function that reads mach_continuous_time. That clock keeps running while the
+// machine is suspended, unlike CLOCK_UPTIME_RAW, which Go uses. sinceBoot returns nil if the clock
+// is unavailable.
 func sinceBoot() func() time.Duration {
 	var now unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_MONOTONIC_RAW, &now) != nil {
@@ -15,7 +16,7 @@ func sinceBoot() func() time.Duration {
 	}
 	return func() time.Duration {
 		var now unix.Timespec
-		_ = unix.ClockGettime(unix.CLOCK_MONOTONIC_RAW, &now) // it was there at the start
+		_ = unix.ClockGettime(unix.CLOCK_MONOTONIC_RAW, &now) // cannot fail, because the same call succeeded above
 		return time.Duration(now.Nano())
 	}
 }

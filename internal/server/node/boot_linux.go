@@ -7,10 +7,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sinceBoot returns CLOCK_BOOTTIME, which goes on while the machine sleeps; CLOCK_MONOTONIC,
-// Go's own, does not. It returns nil if the system has none, as under a filter of system
-// calls that does not know it. The call never blocks, so the scheduler is not told of it:
-// that would cost a loaded node a tenth of its reads.
+// sinceBoot returns a function that reads CLOCK_BOOTTIME. That clock keeps running while the
+// machine is suspended, unlike CLOCK_MONOTONIC, which Go uses. sinceBoot returns nil if the clock
+// is unavailable, for example because a system call filter blocks it.
+//
+// The call never blocks, so it uses a raw syscall. An ordinary syscall notifies the Go scheduler,
+// which would cost a loaded node 10% of its read throughput.
 func sinceBoot() func() time.Duration {
 	read := func(now *unix.Timespec) unix.Errno {
 		_, _, errno := unix.RawSyscall(unix.SYS_CLOCK_GETTIME, unix.CLOCK_BOOTTIME, uintptr(unsafe.Pointer(now)), 0)
@@ -21,7 +23,7 @@ func sinceBoot() func() time.Duration {
 	}
 	return func() time.Duration {
 		var now unix.Timespec
-		_ = read(&now) // it was there at the start
+		_ = read(&now) // cannot fail, because the same call succeeded above
 		return time.Duration(now.Nano())
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// The kernel's uptime counts the time that the machine slept.
+// The kernel's uptime includes the time that the machine was suspended.
 func TestClockMatchesKernelUptime(t *testing.T) {
 	now := sinceBoot()
 	if now == nil {

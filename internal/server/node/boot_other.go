@@ -4,5 +4,6 @@ package node
 
 import "time"
 
-// sinceBoot returns nil: Almanac knows no clock here that goes on while the machine sleeps.
+// sinceBoot returns nil, because Almanac supports no clock on this platform that keeps running
+// while the machine is suspended.
 func sinceBoot() func() time.Duration { return nil }

@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// encrypts says whether the node encrypts its connections: if its operator gives it certificates,
-// and if other machines reach it. With Insecure alone it does not.
+// encrypts reports whether the node uses TLS. It does if Certs is set, or if it listens on an
+// address that other machines can reach and Insecure is not set.
 func (o *Options) encrypts() bool {
 	return o.Certs != "" || !o.Insecure && !(ports.Local(o.Listen) && ports.Local(o.Peer) && ports.Local(o.HTTP))
 }
@@ -29,14 +29,15 @@ func (o *Options) certs() certs.Dir {
 	return certs.Dir{Path: cmp.Or(o.Certs, datadir.Certs(o.DataDir)), Now: o.Now}
 }
 
-// certs is that of the node's options, which goes by the node's time.
+// certs returns the certificate directory, set up to check validity against n.now.
 func (n *Node) certs() certs.Dir {
 	dir := n.opts.certs()
 	dir.Now = n.now
 	return dir
 }
 
-// now returns the oracle's time once the node knows it. The clock of this machine may be wrong.
+// now returns oracle time once the node knows it, because the local clock may be wrong. Until then,
+// it returns local time.
 func (n *Node) now() time.Time {
 	n.mu.Lock()
 	m := n.member
@@ -49,7 +50,7 @@ func (n *Node) now() time.Time {
 	return n.opts.Now()
 }
 
-// checkCerts refuses a node that needs certificates of its cluster and has none.
+// checkCerts returns an error if the node needs its cluster's certificates and has none.
 func (o *Options) checkCerts() error {
 	if !o.encrypts() || !o.certs().Empty() || o.Certs == "" && len(o.Join) == 0 {
 		return nil
@@ -58,14 +59,15 @@ func (o *Options) checkCerts() error {
 }
 
 func noCerts(dir certs.Dir) error {
-	return fault.New(fault.Invalid, "other machines reach this node, and it has no certificates in %s", dir.Path).
-		WithRemedy("copy ca.crt and ca.key of the cluster there, or make them with `almanac cert ca`; or pass " +
-			"--insecure if everything that reaches the node is trusted")
+	return fault.New(fault.Invalid, "this node is reachable from other machines, but has no certificates in %s",
+		dir.Path).
+		WithRemedy("copy the cluster's ca.crt and ca.key there, or create them with `almanac cert ca`; or pass " +
+			"--insecure if the whole network is trusted")
 }
 
-// encrypt makes the node's connections encrypted, if they should be. A node alone makes a CA for
-// its cluster, and a certificate for root. Where the CA's key is, a node makes its own certificate,
-// and a new one in time and when its addresses change.
+// encrypt enables TLS if the options require it. A single node without certificates creates a CA
+// for its cluster and a client certificate for root. A node that has the CA's key issues its own
+// certificate, and reissues it before it expires and when the node's addresses change.
 func (n *Node) encrypt() error {
 	n.dial = transport.Dial
 	if !n.opts.encrypts() {
@@ -83,7 +85,7 @@ func (n *Node) encrypt() error {
 			return err
 		}
 	}
-	renewErr := n.renew(dir) // it only prevents the start if the node has no valid certificate
+	renewErr := n.renew(dir) // fatal only if the node has no valid certificate
 	s, err := tlsconn.New(dir, n.opts.Insecure)
 	if err != nil {
 		return cmp.Or(renewErr, err)
@@ -95,13 +97,13 @@ func (n *Node) encrypt() error {
 	return nil
 }
 
-// alone says whether the node is, or will be, a cluster of its own.
+// alone reports whether the node is, or is about to form, a single-node cluster.
 func (n *Node) alone() bool {
 	id := n.self.Identity()
 	return len(n.opts.Join) == 0 && (id == nil || len(id.Bootstrap.Nodes) == 1 && len(id.Known) <= 1)
 }
 
-// renew sees that the node has a certificate, if it has the key of the CA.
+// renew issues or renews the node's certificate as needed, if the node has the CA's key.
 func (n *Node) renew(dir certs.Dir) error {
 	if !dir.CanIssue() {
 		return nil
@@ -109,19 +111,20 @@ func (n *Node) renew(dir certs.Dir) error {
 	return dir.KeepNode(n.hosts()...)
 }
 
-// hosts returns the names and addresses by which others reach the node: those that it tells them,
-// this machine for itself, and all addresses of the machine if the node listens there.
+// hosts returns the host names and IP addresses for the node's certificate: the advertised
+// addresses, the loopback addresses and, if the node listens on all interfaces, every address of
+// the machine.
 func (n *Node) hosts() []string {
 	hosts := []string{"localhost", "127.0.0.1", "::1"}
 	for _, addr := range []string{n.Address(), n.PeerAddress(), n.HTTPAddress()} {
-		host, _, _ := net.SplitHostPort(addr) // they were checked
+		host, _, _ := net.SplitHostPort(addr) // the addresses were validated at startup
 		hosts = append(hosts, host)
 	}
 	for _, addr := range []string{n.opts.Listen, n.opts.Peer, n.opts.HTTP} {
 		if host, _, _ := net.SplitHostPort(addr); host != "" && !net.ParseIP(host).IsUnspecified() {
 			continue
 		}
-		own, _ := net.InterfaceAddrs() // without them, the names above still work
+		own, _ := net.InterfaceAddrs() // on error, the hosts collected above are still usable
 		for _, a := range own {
 			if ip, ok := a.(*net.IPNet); ok && ip.IP.IsGlobalUnicast() {
 				hosts = append(hosts, ip.IP.String())
@@ -132,10 +135,10 @@ func (n *Node) hosts() []string {
 	return slices.Compact(hosts)
 }
 
-// certCheckInterval is how often a node looks at the files with its certificates.
+// certCheckInterval is how often a node checks its certificate files for changes.
 const certCheckInterval = 10 * time.Second
 
-// watchCerts has the node go by what its operator changes about certificates, until ctx ends.
+// watchCerts periodically reloads the certificate files and logs new warnings, until ctx is done.
 func (n *Node) watchCerts(ctx context.Context) {
 	var warned []string
 	every(ctx, certCheckInterval, func() {
@@ -150,14 +153,15 @@ func (n *Node) watchCerts(ctx context.Context) {
 	})
 }
 
-// reloadCerts renews the node's certificate if necessary, and applies the files. It applies them
-// even if the renewal fails, because ca.crt may have revoked a CA.
+// reloadCerts renews the node's certificate if necessary, and reloads the files. It reloads them
+// even if the renewal fails, because a CA may have been removed from ca.crt.
 func (n *Node) reloadCerts() {
 	renewErr := n.renew(n.certs())
 	n.reportCerts(renewErr, n.tls.Reload())
 }
 
-// reportCerts replaces the problems with certificate files that the log and cluster status report.
+// reportCerts replaces the list of certificate file problems that the log and `cluster status`
+// show.
 func (n *Node) reportCerts(errs ...error) {
 	var problems []string
 	for _, err := range errs {
@@ -174,10 +178,10 @@ func (n *Node) reportCerts(errs ...error) {
 	n.certProblems.Store(&problems)
 }
 
-// certExpiryWarning is how long before its end a certificate is a problem that people hear of.
+// certExpiryWarning is how long before a certificate expires the node starts to warn about it.
 const certExpiryWarning = 30 * 24 * time.Hour
 
-// warnings says what is to be done about the node's certificate and encryption.
+// warnings returns messages for the operator about the node's certificate and TLS settings.
 func (n *Node) warnings(now time.Time) (list []string) {
 	if n.tls == nil {
 		return nil
@@ -192,14 +196,14 @@ func (n *Node) warnings(now time.Time) (list []string) {
 			n.PeerAddress(), n.tls.Expiry().Format(time.DateOnly)))
 	}
 	if n.opts.Insecure {
-		list = append(list, fmt.Sprintf("the node at %s also takes connections without encryption: once all nodes "+
-			"and clients encrypt, start it without --insecure",
+		list = append(list, fmt.Sprintf("the node at %s also accepts unencrypted connections: once all nodes "+
+			"and clients use TLS, restart it without --insecure",
 			n.PeerAddress()))
 	}
 	return list
 }
 
-// certificateExpiry returns when the node's certificate ends; the zero time if it has none.
+// certificateExpiry returns when the node's certificate expires, or the zero time if it has none.
 func (n *Node) certificateExpiry() time.Time {
 	if n.tls == nil {
 		return time.Time{}
@@ -207,10 +211,11 @@ func (n *Node) certificateExpiry() time.Time {
 	return n.tls.Expiry()
 }
 
-// Encrypts says whether the node's connections are encrypted.
+// Encrypts reports whether the node uses TLS.
 func (n *Node) Encrypts() bool { return n.tls != nil }
 
-// RootCerts returns the directory with the certificate of root, if this node encrypts and has it.
+// RootCerts returns the directory that holds root's client certificate, or "" if this node does not
+// use TLS or does not have that certificate.
 func (n *Node) RootCerts() string {
 	path := filepath.Join(n.opts.certs().Path, certs.Root)
 	if _, err := os.Stat(path); n.tls == nil || err != nil {

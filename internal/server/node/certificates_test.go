@@ -87,7 +87,7 @@ func TestOptionsDecideWhetherNodeUsesTLS(t *testing.T) {
 	}
 }
 
-// A cluster forms over encrypted connections, and only users with a certificate of its CA get in.
+// A cluster forms over TLS, and accepts only users with a certificate from its CA.
 func TestEncryptedCluster(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
@@ -115,9 +115,9 @@ func TestEncryptedCluster(t *testing.T) {
 		wantReason(t, "a user without a grant reads", err, denied)
 	}
 	for who, x := range map[string]struct{ dir, says string }{
-		"nobody":                {"", "takes only encrypted connections"},
+		"nobody":                {"", "accepts only encrypted connections"},
 		"root of another CA":    {filepath.Join(newAuthority(t).Path, certs.Root), "ca.crt"},
-		"a node":                {nodes[0].opts.Certs, "refuses the certificate"},
+		"a node":                {nodes[0].opts.Certs, "rejected the client certificate"},
 		"one with no directory": {"nowhere", "cannot be used"},
 	} {
 		_, err := connectAs(t, x.dir, nodes[0]).KV.Get(poll.Context(t, 10*time.Second), []byte("a"))
@@ -128,7 +128,7 @@ func TestEncryptedCluster(t *testing.T) {
 	}
 }
 
-// A node that other machines reach needs certificates, unless it is a cluster of its own.
+// A node that other machines can reach needs certificates, unless it is a single-node cluster.
 func TestReachableNodeRequiresCertificates(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -140,7 +140,7 @@ func TestReachableNodeRequiresCertificates(t *testing.T) {
 	}
 }
 
-// A node alone needs nothing from its operator: it makes what it and root need.
+// A single node needs no setup: it creates the certificates for itself and for root.
 func TestSingleNodeCreatesItsCertificates(t *testing.T) {
 	n := &Node{opts: testOptions(t.TempDir())}
 	n.opts.setDefaults()
@@ -197,7 +197,8 @@ func writes(t *testing.T, c *client.Client) (end func()) {
 	return func() { close(done); <-ended }
 }
 
-// The CA of a cluster changes under load, as docs/operating/security.md describes it, and no program notices.
+// The cluster's CA is rotated under load, as docs/operating/security.md describes, without any
+// effect on clients.
 func TestCARotationUnderLoad(t *testing.T) {
 	t.Parallel()
 	before, after := newAuthority(t), newAuthority(t)
@@ -262,8 +263,8 @@ func TestCARotationUnderLoad(t *testing.T) {
 	}
 }
 
-// A cluster without certificates gets them without a stop: nodes take both kinds of connections
-// until all of them encrypt.
+// A cluster without certificates can enable TLS without downtime: nodes accept both plaintext and
+// TLS connections until all of them use TLS.
 func TestTLSCanBeEnabledWithoutDowntime(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
@@ -306,7 +307,7 @@ func TestTLSCanBeEnabledWithoutDowntime(t *testing.T) {
 				problems := strings.Join(st.GetProblems(), "\n")
 				for _, other := range nodes {
 					if strings.Contains(problems, other.PeerAddress()+
-						" also takes connections without encryption") != step.insecure {
+						" also accepts unencrypted connections") != step.insecure {
 						return fmt.Errorf("node %s says of node %s: %q", n.PeerAddress(), other.PeerAddress(), problems)
 					}
 				}
@@ -322,8 +323,8 @@ func TestTLSCanBeEnabledWithoutDowntime(t *testing.T) {
 	}
 }
 
-// A node that comes with another CA, without one, or with a clock that is far off does not get into
-// a cluster, and its log names what is wrong.
+// A node with a different CA, without one, or with a badly skewed clock cannot join the cluster,
+// and its log explains why.
 func TestUntrustedNodeCannotJoin(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
@@ -335,7 +336,7 @@ func TestUntrustedNodeCannotJoin(t *testing.T) {
 		years int // how far its clock is ahead
 		says  string
 	}{
-		"another CA":      {given(t, newAuthority(t)), 0, "has a certificate of another CA"},
+		"another CA":      {given(t, newAuthority(t)), 0, "was signed by an unknown CA"},
 		"no certificates": {"", 0, "--certs"},
 		"a wrong clock":   {given(t, ca), 3, "unless the clock of this machine is wrong"},
 	} {
@@ -366,7 +367,8 @@ func TestUntrustedNodeCannotJoin(t *testing.T) {
 	}
 }
 
-// Certificates of a user end when they are revoked and when he is deleted. Later ones count.
+// A user's certificates become invalid when they are revoked or the user is deleted. Certificates
+// issued afterwards are valid.
 func TestCertificatesAreRevoked(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
@@ -413,7 +415,8 @@ func TestCertificatesAreRevoked(t *testing.T) {
 	wantValue(t, after, "a", "one")
 }
 
-// A node goes by the oracle's time once it knows that: a clock that is wrong ends no certificate.
+// A node checks certificates against oracle time once it knows it, so a wrong local clock does not
+// expire them.
 func TestCertificateValidityUsesOracleTime(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)

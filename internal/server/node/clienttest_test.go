@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// The server for tests of other programs answers their clients like a node, however the topic
-// replicates there.
+// The in-memory server that applications use in their tests responds like a real node, whichever
+// replication protocol the node's topic uses.
 func TestInMemoryServerBehavesLikeANode(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start()

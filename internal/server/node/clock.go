@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// newClock returns the machine's clock.
+// newClock returns the node's clock.
 func newClock() *suspendAwareClock {
 	c := clock.NewSystem()
 	boot := sinceBoot()
@@ -18,7 +18,7 @@ func newClock() *suspendAwareClock {
 	return newSuspendAwareClock(c, c.Both, boot)
 }
 
-// every calls f at once and then once in each interval, until ctx ends.
+// every calls f immediately and then once per interval, until ctx is done.
 func every(ctx context.Context, interval time.Duration, f func()) {
 	t := time.NewTicker(interval)
 	defer t.Stop()
@@ -32,33 +32,43 @@ func every(ctx context.Context, interval time.Duration, f func()) {
 	}
 }
 
-// suspendAwareClock is a clock whose monotonic time goes on while the machine sleeps. Go's own clock stands
-// still then, so a leader that wakes would trust a lease that has ended for the other nodes. Only
-// the kernel knows how long it slept, and to ask it takes twenty times as long as to ask Go's
-// clocks. But wall time goes on, too. So Mono asks the kernel each 10 ms, and at once if wall time
-// and Go's monotonic time have moved apart.
+// suspendAwareClock is a clock whose monotonic time keeps running while the machine is suspended.
+// Go's monotonic clock stops during a suspend, so a leader that resumes would trust a lease that
+// has already expired for the other nodes.
+//
+// Only the kernel knows how long the machine was suspended, and querying it is twenty times slower
+// than reading Go's clocks. However, wall time also keeps running during a suspend. So Mono queries
+// the kernel only every 10 ms, and immediately when wall time and Go's monotonic time have
+// diverged.
 type suspendAwareClock struct {
 	*clock.System
-	both  func() (now clock.Mono, ahead time.Duration) // System's
-	boot  func() time.Duration                         // the kernel's, which goes on in sleep
-	start time.Duration                                // of boot
+	// both returns Go's monotonic time and how far wall time is ahead of it. Outside tests, it is
+	// System.Both.
+	both  func() (now clock.Mono, ahead time.Duration)
+	boot  func() time.Duration // reads the kernel's clock, which includes suspends
+	start time.Duration        // the value of boot at monotonic time 0
 	last  atomic.Pointer[clockSample]
 }
 
-// clockSample is what the clocks said when the kernel was last asked.
+// clockSample holds the clock readings from the most recent query of the kernel.
 type clockSample struct {
 	at    clock.Mono    // Go's monotonic time
-	ahead time.Duration // how far wall time was ahead of that
-	slept time.Duration // since the start
+	ahead time.Duration // how far wall time was ahead of at
+	slept time.Duration // total time suspended since the clock was created
 }
 
 const (
 	resampleInterval = 10 * time.Millisecond
-	maxDivergence    = time.Millisecond       // far less than what promises last longer than the leases that rely on them
-	suspendPrecision = 100 * time.Microsecond // how closely the time that the machine slept is known
+	// maxDivergence is how far wall time may move relative to monotonic time before Mono queries
+	// the kernel. It is far below the safety margin of leases.
+	maxDivergence = time.Millisecond
+	// suspendPrecision is the precision with which the suspended time is measured.
+	suspendPrecision = 100 * time.Microsecond
 )
 
-func newSuspendAwareClock(s *clock.System, both func() (clock.Mono, time.Duration), boot func() time.Duration) *suspendAwareClock {
+func newSuspendAwareClock(
+	s *clock.System, both func() (clock.Mono, time.Duration), boot func() time.Duration,
+) *suspendAwareClock {
 	c := &suspendAwareClock{System: s, both: both, boot: boot, start: boot() - time.Duration(s.Coarse())}
 	c.last.Store(&clockSample{})
 	return c
@@ -75,12 +85,15 @@ func (c *suspendAwareClock) Mono() clock.Mono {
 	return now.Add(l.slept)
 }
 
-// resample asks the kernel how long the machine has slept. Without a sleep since the last look, that
-// stays exactly the same.
+// resample queries the kernel for the total time that the machine has been suspended. If there was
+// no suspend since the last sample, the result stays exactly the same.
 func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
-	// before the kernel is asked, so that the next call notices a sleep in between
+	// Read Go's clocks before the kernel's, so that the next call detects a suspend between the
+	// two.
 	_, aheadNow := c.both()
-	l := &clockSample{ahead: max(ahead, aheadNow), slept: slept} // the thread may have lost its processor between the two clocks
+	// Use the larger of two readings, because the thread may have been preempted between reading
+	// wall time and monotonic time.
+	l := &clockSample{ahead: max(ahead, aheadNow), slept: slept}
 	for {
 		l.at = c.System.Coarse()
 		kernel := clock.Mono(c.boot() - c.start)
@@ -88,7 +101,7 @@ func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
 		if lower <= slept && slept <= upper {
 			break
 		}
-		if upper-lower < suspendPrecision { // else the thread lost its processor in between
+		if upper-lower < suspendPrecision { // otherwise the thread was preempted; measure again
 			l.slept = upper
 			break
 		}

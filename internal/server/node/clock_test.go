@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// The part of the clock that Go keeps stands still while the machine sleeps; the clock does not.
+// Go's monotonic clock stops while the machine is suspended, but the node's clock does not.
 func TestClockAdvancesDuringSuspend(t *testing.T) {
 	asleep, set := time.Duration(0), time.Duration(0)
 	awake := clock.NewSystem()
@@ -37,7 +37,8 @@ func TestClockAdvancesDuringSuspend(t *testing.T) {
 	}
 }
 
-// Time never goes back, whoever reads it, and whatever processor a thread loses between two clocks.
+// Time never goes backward across concurrent readers, even if a thread is preempted between two
+// clock readings.
 func TestClockNeverGoesBackward(t *testing.T) {
 	c := newClock()
 	var latest atomic.Int64

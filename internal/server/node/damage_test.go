@@ -241,8 +241,8 @@ func filesByKind(t *testing.T, dir string) map[string][]string {
 var everyDamage = flag.Bool("every-damage", false,
 	"damage every kind of file in every way, not in one way each; takes a minute or two")
 
-// Whatever file of a node is damaged while it is down: nothing wrong is read, the damage is
-// named, and the node comes back from the others while they go on.
+// Any file of a node may be corrupted while the node is down. No read returns wrong data, the
+// corruption is reported, and the node recovers from the others while they keep serving.
 func TestDamageInEveryKindOfFile(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -367,7 +367,7 @@ func (v *victims) damage(t *testing.T, i int, kind fileKind, d int) fate {
 		store := filepath.Dir(name)
 		lost := (kind.reason == walEnd || kind.reason == manifest) &&
 			(strings.Contains(text, fmt.Sprintf("store in %s: ", store)) ||
-				strings.Contains(text, " store holds nothing of range "))
+				strings.Contains(text, " store but missing from the "))
 		if !strings.Contains(text, filepath.Base(name)) && !lost {
 			t.Errorf("it does not say what is damaged: %s", text)
 		}

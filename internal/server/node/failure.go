@@ -5,11 +5,11 @@ import (
 	"sync/atomic"
 )
 
-// failure holds the first error after which the node cannot go on, for example because a store
-// cannot be trusted any more (S6). Safe for concurrent use.
+// failure records the first fatal error of the node, for example that a store can no longer be
+// trusted (S6). It is safe for concurrent use.
 type failure struct {
 	logger *slog.Logger
-	errs   chan error // delivers the error once, or nil if the node should end without one
+	errs   chan error // receives the error once, or nil for a clean exit
 	first  atomic.Pointer[error]
 }
 
@@ -17,7 +17,7 @@ func newFailure(logger *slog.Logger) *failure {
 	return &failure{logger: logger, errs: make(chan error, 1)}
 }
 
-// set ends the node. Errors after the first one change nothing.
+// set reports a fatal error, which makes the node exit. Only the first call has an effect.
 func (f *failure) set(err error) {
 	if f.first.CompareAndSwap(nil, &err) {
 		f.logger.Error("the node must stop", "err", err)
@@ -25,16 +25,16 @@ func (f *failure) set(err error) {
 	}
 }
 
-// finish ends the node although nothing is wrong with it.
+// finish makes the node exit cleanly, without an error.
 func (f *failure) finish(reason string) {
 	var none error
 	if f.first.CompareAndSwap(nil, &none) {
-		f.logger.Info("the node ends", "why", reason)
+		f.logger.Info("the node is exiting", "why", reason)
 		f.errs <- nil
 	}
 }
 
-// get returns the error; nil while the node can go on.
+// get returns the fatal error, or nil if the node has not failed.
 func (f *failure) get() error {
 	if err := f.first.Load(); err != nil {
 		return *err

@@ -14,25 +14,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// statsServer tell other nodes, and this one, what this node does.
+// statsServer serves this node's statistics and problem reports over RPC, to other nodes and to
+// itself.
 type statsServer struct {
 	*member
 	surveys  *events.Surveys
-	inFlight sync.WaitGroup // answers that are being made
+	inFlight sync.WaitGroup // responses that are being computed
 
 	mu      sync.Mutex
-	body    []byte    // the last answer
-	builtAt time.Time // at its end
+	body    []byte    // cached response
+	builtAt time.Time // when body was completed
 }
 
 const (
-	// statsTTL is how long others get the same figures.
+	// statsTTL is how long the statistics response is cached.
 	statsTTL = 500 * time.Millisecond
-	// maxStatsGroups is of how many groups they tell.
+	// maxStatsGroups is the maximum number of consumer groups listed in the statistics.
 	maxStatsGroups = 200
-	// statsTimeout is how long this node waits for those of another one.
+	// statsTimeout is how long this node waits for another node's statistics.
 	statsTimeout = time.Second
-	// guardsOverdue is how long after its event fell due an undecided guard becomes a problem.
+	// guardsOverdue is how long after its due time an event whose guard is still undecided is
+	// reported as a problem.
 	guardsOverdue = 10 * time.Second
 )
 
@@ -76,7 +78,7 @@ func (m *member) undecidedGuards() (problems []string) {
 	return problems
 }
 
-// sample adds to the charts of this node until ctx ends.
+// sample adds points to this node's dashboard charts until ctx is done.
 func (f *statsServer) sample(ctx context.Context) {
 	for next := time.Duration(0); ; next = f.node.admin.Sample() {
 		select {
@@ -87,8 +89,7 @@ func (f *statsServer) sample(ctx context.Context) {
 	}
 }
 
-// encodedStats returns the figures of this node, encoded. Those who ask at about the same time get the same
-// ones.
+// encodedStats returns this node's encoded statistics. Requests within statsTTL share one result.
 func (f *statsServer) encodedStats() []byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -133,7 +134,7 @@ func (s status) Parts(ctx context.Context, at base.NodeID, of *wire.PartsRequest
 	return x, s.callNode(ctx, at, wire.MethodParts, of.Append(nil), x)
 }
 
-// callNode asks a node for figures or locks, and waits for the answer.
+// callNode makes an RPC to a node, waits for the response and decodes it into to.
 func (s status) callNode(ctx context.Context, node base.NodeID, m wire.Method, body []byte, to wire.Body) error {
 	type response struct {
 		body []byte

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// Any node shows what all nodes do, and which groups are behind on them.
+// Every node can report the activity of all nodes, and the consumer groups that lag on them.
 func TestOverviewOfAllNodes(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t)

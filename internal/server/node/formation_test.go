@@ -111,7 +111,7 @@ func TestLateNodeRegistersAndServes(t *testing.T) {
 	wantValue(t, connect(t, again), "a", "1")
 }
 
-// A node whose --join names nobody else waits until it is told whom to join.
+// A node whose --join lists no other node waits until a Join call names a peer.
 func TestWaitingNodeJoinsOnRequest(t *testing.T) {
 	t.Parallel()
 	founder, other := start(t, testOptions(t.TempDir())), start(t, testOptions(t.TempDir()))
@@ -126,10 +126,10 @@ func TestWaitingNodeJoinsOnRequest(t *testing.T) {
 		peers []string
 		says  string
 	}{
-		{nil, "no peer is named"},
-		{[]string{"nobody"}, "peer nobody does not answer"},
-		{[]string{empty.PeerAddress()}, "belongs to no cluster yet"},
-		{freeAddresses(t, 1), "does not answer"},
+		{nil, "no peer address was given"},
+		{[]string{"no-port"}, "peer no-port does not respond"},
+		{[]string{empty.PeerAddress()}, "has not joined a cluster yet"},
+		{freeAddresses(t, 1), "does not respond"},
 	} {
 		if _, _, err := join(wrong.peers...); err == nil || !strings.Contains(fmt.Sprintf("%+v", err), wrong.says) {
 			t.Errorf("join %v: %v, want %q", wrong.peers, err, wrong.says)

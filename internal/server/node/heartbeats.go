@@ -14,15 +14,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// heartbeatInterval is the time between heartbeats. In a large cluster it is a millisecond for each
-// node, so that placement hears a thousand a second at most.
+// heartbeatInterval is the minimum time between regular heartbeats. In a large cluster, the
+// interval grows to one millisecond per node, so that placement receives at most 1,000 heartbeats
+// per second.
 const heartbeatInterval = 300 * time.Millisecond
 
 // savedRootDelay is how long a restarted node waits for the current access records before it
 // authenticates root by the saved ones, which lack the revocations made while the node was down.
 const savedRootDelay = 4 * time.Second
 
-// heartbeats report a member to placement, and make the changes that placement answers with.
+// heartbeats reports this node's state to placement periodically, and executes the instructions in
+// placement's responses.
 type heartbeats struct {
 	*member
 	reporter liveness.Reporter
@@ -38,16 +40,16 @@ func newHeartbeats(m *member) *heartbeats {
 	return h
 }
 
-// run reports until ctx ends.
+// run sends heartbeats until ctx is done.
 func (h *heartbeats) run(ctx context.Context) {
 	every(ctx, heartbeatInterval/6, func() {
 		if err := h.beat(ctx); err != nil && ctx.Err() == nil {
-			h.node.opts.Logger.Debug("no heartbeat was answered", "err", err)
+			h.node.opts.Logger.Debug("heartbeat failed", "err", err)
 		}
 		select {
 		case <-ctx.Done():
 		case <-time.After(max(heartbeatInterval, time.Duration(len(h.directory.List()))*time.Millisecond)):
-		case <-h.store.Changes().Urgent: // placement should know at once
+		case <-h.store.Changes().Urgent: // report an urgent change without waiting
 		}
 	})
 }
@@ -71,8 +73,9 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		}
 		h.learn(reply.Nodes)
 		system = reply.System
-		if err := h.syncPermissions(ctx, reply.Permissions, sentAt); err != nil { // the next heartbeat tries again
-			h.node.opts.Logger.Warn("cannot read who may do what", "err", err)
+		// If this fails, the next heartbeat retries it.
+		if err := h.syncPermissions(ctx, reply.Permissions, sentAt); err != nil {
+			h.node.opts.Logger.Warn("cannot load the access control records", "err", err)
 		}
 	}
 	if err != nil {
@@ -86,7 +89,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		return err
 	}
 	if err := h.reporter.Execute(reply); err != nil {
-		h.node.opts.Logger.Warn("cannot do all that placement wants", "err", err)
+		h.node.opts.Logger.Warn("cannot execute all instructions from placement", "err", err)
 	}
 	if reply.Resend {
 		return h.beat(ctx)
@@ -94,8 +97,9 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	return nil
 }
 
-// syncPermissions goes by the latest change of who may do what, which placement has told in answer to a
-// question. 0: it knows of none, or was not sure.
+// syncPermissions brings the authorizer up to date with change, the number of the latest access
+// control change. Placement returned that number in response to the heartbeat sent at sentAt. It is
+// 0 if placement knows of no change or could not be sure.
 func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt clock.Mono) error {
 	now, known := h.authorizer.Known()
 	if known && change <= now {
@@ -106,8 +110,11 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	if err != nil {
 		return err
 	}
-	if snapshot.Rules.On { // before anybody relies on it: a restart must not forget it
-		if err := h.node.self.SaveRoot(snapshot); err != nil { // a full disk must not delay a revocation
+	// Persist that access control is enabled before enforcing it, so that a restart cannot forget
+	// it.
+	if snapshot.Rules.On {
+		// Only log a failure here, because a full disk must not delay a revocation.
+		if err := h.node.self.SaveRoot(snapshot); err != nil {
 			h.node.opts.Logger.Warn("cannot save root's credentials; after a restart, root will need a quorum",
 				"err", err)
 		}
@@ -122,8 +129,8 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	return err
 }
 
-// fallBackToRoot lets root use a restarted node that cannot reach placement, as root can use a node
-// that lost contact while running.
+// fallBackToRoot lets root use a restarted node that cannot reach placement, just as root can use a
+// node that lost contact while running.
 func (h *heartbeats) fallBackToRoot() {
 	if _, known := h.authorizer.Known(); known || h.fellBack || h.clock.Mono().Sub(h.started) < savedRootDelay {
 		return
@@ -137,8 +144,8 @@ func (h *heartbeats) fallBackToRoot() {
 	}
 }
 
-// expelled ends the process, because the node was removed from its cluster. If it has no replicas
-// any more, it was drained before, and nothing is wrong.
+// expelled makes the process exit because the node was removed from its cluster. If the node has no
+// replicas left, it was drained first, and the exit is clean. Otherwise it exits with an error.
 func (h *heartbeats) expelled() {
 	reason := fmt.Sprintf("node %d was removed from the cluster", h.store.Node())
 	if len(h.store.Replicas()) > 0 {
@@ -146,12 +153,12 @@ func (h *heartbeats) expelled() {
 		return
 	}
 	if err := h.node.stores.dir.MarkRefused(reason); err != nil {
-		h.node.opts.Logger.Error("cannot note that this node has left its cluster", "err", err)
+		h.node.opts.Logger.Error("cannot record that this node has left its cluster", "err", err)
 	}
 	h.node.failure.finish(reason)
 }
 
-// learn keeps the nodes' addresses, and connects anew to the nodes that moved.
+// learn updates the nodes' addresses, and reconnects to the nodes whose address has changed.
 func (h *heartbeats) learn(nodes []base.NodeDescriptor) {
 	for _, moved := range h.directory.Learn(nodes) {
 		h.transport.Kick(moved)
@@ -164,8 +171,8 @@ func (h *heartbeats) capacity() allocator.Capacity {
 	return c
 }
 
-// watchDisk tells the store how much space the disk has left, until ctx ends. It looks so often
-// that writes cannot use up the reserve between two looks.
+// watchDisk reports the free disk space to the store until ctx is done. It polls often enough that
+// writes cannot exhaust the reserve between two polls.
 func (h *heartbeats) watchDisk(ctx context.Context) {
 	every(ctx, 100*time.Millisecond, func() { h.store.Disk().Set(h.capacity()) })
 }

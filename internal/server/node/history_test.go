@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A compaction ends the history of one keyspace, in all its ranges, at the revision that it names.
+// A compaction discards the history of one keyspace, in all its ranges, up to the given revision.
 func TestCompactKeyspace(t *testing.T) {
 	c := connect(t, start(t, testOptions(t.TempDir())))
 	ctx := poll.Context(t, 20*time.Second)
@@ -80,8 +80,8 @@ func TestCompactKeyspace(t *testing.T) {
 	}
 }
 
-// By default a keyspace gives up what is older than a day once it is overwritten. It keeps what it
-// has promised, and the keyspace of etcd's clients keeps all.
+// By default, a keyspace discards overwritten versions after a day. It keeps all history that its
+// policy guarantees, and the keyspace of etcd clients keeps everything.
 func TestHistoryPolicy(t *testing.T) {
 	c := connect(t, start(t, testOptions(t.TempDir())))
 	ctx := poll.Context(t, 20*time.Second)

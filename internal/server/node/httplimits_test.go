@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// A request that is too large even for the transport gets an error with the limit that applies to
-// it.
+// A request that is too large even for the transport fails with an error that names the applicable
+// limit.
 func TestOversizedRequestsNameTheNodesLimits(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())

@@ -45,9 +45,9 @@ func copied(t *testing.T, dir string) string {
 	return to
 }
 
-// Two nodes of three acknowledged a write. One of them comes back with nothing, beside the one that
-// never heard of it: they must not be taken for a majority. With the third it joins as a new node,
-// which takes the place of the old one.
+// Two of three nodes acknowledge a write. One of them returns with an empty data directory,
+// together with the node that never received the write. These two must not count as a majority.
+// Once the third node is back, the emptied node joins as a new node and replaces its former self.
 func TestAnEmptiedNodeIsANewNode(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -122,7 +122,7 @@ func TestStaleDataDirectoryIsRejected(t *testing.T) {
 	o := options[2]
 	o.DataDir = old
 	f := failed(t, start(t, o))
-	if !strings.Contains(f.Text, "node 3 has run since then") {
+	if !strings.Contains(f.Text, "node 3 has since run on a newer") {
 		t.Errorf("%q", f.Text)
 	}
 	// A supervisor that starts it again and again gets nowhere.
@@ -171,8 +171,8 @@ func TestOnlyOneCopyOfADataDirectoryRuns(t *testing.T) {
 	}
 }
 
-// Two of three nodes come back with their data at other addresses, which --join names; the
-// third does not know them, and they do not know each other's.
+// Two of three nodes restart with their data at new addresses, which --join lists. The third node
+// does not know the new addresses, and neither moved node has the other's stored.
 func TestNodesThatMovedFindOneAnother(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)

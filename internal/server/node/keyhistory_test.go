@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A key's history has each write of it, deletes too, as far back as its keyspace keeps them, also
-// through a node without a replica.
+// A key's history lists every write, including deletes, as far back as its keyspace retains them.
+// It is also available through a node without a replica.
 func TestHistoryOfAKey(t *testing.T) {
 	t.Parallel()
 	_, nodes := three(t)
@@ -72,8 +72,8 @@ func TestHistoryOfAKeyOverHTTP(t *testing.T) {
 		}
 	}
 	for query, want := range map[string]string{
-		"history=2": `"deleted":true,`, "history=0": "use how many versions", "history=1001": "above 1000",
-		"history=2&from=1": "there is no parameter", "history=9&before=1": "no revision that a write had",
+		"history=2": `"deleted":true,`, "history=0": "use the number of versions", "history=1001": "above 1000",
+		"history=2&from=1": "unknown parameter", "history=9&before=1": "no revision that a write had",
 	} {
 		_, body, err := ask(ctx, n, http.MethodGet, "/v1/kv/default/k?"+query)
 		if err != nil || !strings.Contains(body, want) || want[0] == '"' && strings.Count(body, "\n") != 2 {

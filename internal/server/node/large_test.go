@@ -19,8 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// gRPC's clients take messages of 4 MiB, unless their program raises that. So keys and events that
-// fit into such messages reach all of them, whatever else is in the same answer.
+// By default, gRPC clients accept messages of up to 4 MiB. Every key and event that fits into such
+// a message must reach them, whatever else the response contains.
 func TestResponsesFitDefaultGRPCLimit(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -69,7 +69,8 @@ func TestResponsesFitDefaultGRPCLimit(t *testing.T) {
 	}
 }
 
-// An event above its client's limit ends one stream. Then the server knows, and other events go on.
+// An event above the client's message size limit fails one stream. The server then knows the limit,
+// and delivery of other events continues.
 func TestOversizedEventDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -161,8 +162,8 @@ func takeEvents(
 	return nil
 }
 
-// A client that says what it takes learns what to change, and the calls beside it on the same
-// stream go on.
+// A client that declares its receive limit gets an error that explains what to change, and other
+// calls on the same stream continue.
 func TestOversizedResponseFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))

@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// Nodes that trust no clock serve everything all the same. They only ask others before.
+// Nodes with leases disabled serve all requests, but contact other replicas first.
 func TestNodesWithoutLeases(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t, func(o *Options) { o.RoundsOnly = true })

@@ -9,8 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node that stops goes on reporting until placement has taken its replicas out of their chains.
-// So nobody waits for the end of its lease, which it still holds here.
+// A stopping node keeps sending heartbeats until placement has removed its replicas from their
+// chains. The chains therefore do not have to wait for its lease, which is still valid here, to
+// expire.
 func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t)

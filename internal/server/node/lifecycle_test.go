@@ -93,7 +93,8 @@ func TestStartRejectsUnusableConfiguration(t *testing.T) {
 	}
 }
 
-// With coarse timers, an event that is due between two of their rings comes with the next one.
+// With a coarse timer resolution, an event that is due between two ticks is delivered at the next
+// one.
 func TestEventsWaitForCoarseTimers(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -226,7 +227,7 @@ func TestStopOfAWaitingNode(t *testing.T) {
 	}
 }
 
-// A node that lost its majority says so to whoever asks, over HTTP or gRPC.
+// A node that has lost its quorum reports that in both the HTTP and the gRPC health check.
 func TestHealthChecksAgree(t *testing.T) {
 	t.Parallel()
 	nodes := startAll(t, joined(t, 3))
@@ -251,8 +252,8 @@ func TestHealthChecksAgree(t *testing.T) {
 	is(healthpb.HealthCheckResponse_NOT_SERVING)
 }
 
-// While calls under way end, a node that stops refuses new connections: one that it only
-// left to wait would keep its client from another node.
+// While its calls in flight finish, a stopping node rejects new connections. A connection that was
+// left waiting would keep its client from trying another node.
 func TestAStoppingNodeRefusesConnections(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))

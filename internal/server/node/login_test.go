@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A password opens the node to our client, to a browser and to etcd's clients, and to nobody who
-// guesses.
+// A password works with the Go client, a browser and etcd clients, and guessed passwords are
+// rejected.
 func TestPasswords(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())

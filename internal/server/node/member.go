@@ -35,7 +35,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// member has the parts of a node that run while it belongs to a cluster.
+// member holds the components that run only while the node belongs to a cluster.
 type member struct {
 	node           *Node
 	clock          *suspendAwareClock
@@ -51,12 +51,12 @@ type member struct {
 	authorizer     *auth.Authorizer
 	stats          *statsServer
 	servers        *servers
-	stopping       atomic.Bool // placement should take this node's replicas out of their chains
-	stopHeartbeats func()      // ends the heartbeats
+	stopping       atomic.Bool // asks placement, in heartbeats, to remove this node from its chains
+	stopHeartbeats func()
 }
 
-// newMember makes the parts of a member, each after those that it uses. Before start, no message
-// arrives and no goroutine of the store runs.
+// newMember creates the components of a member in dependency order. Until start is called, no
+// messages arrive and the store runs no goroutines.
 func newMember(n *Node) (m *member, err error) {
 	id := n.self.Identity()
 	m = &member{node: n, clock: newClock(), stopHeartbeats: func() {}}
@@ -94,10 +94,10 @@ func newMember(n *Node) (m *member, err error) {
 	})
 	m.router = router.New(router.Options{
 		Store: m.store, Peers: m.peers,
-		// The gates limit how many requests of this node's clients are in one range at once. Our
-		// own clients all come through the node that leads the range. So there is room to fill a
-		// group commit many times over, or a link of 100 ms at 7,500 requests a second, and so
-		// little that nobody waits long.
+		// Limit the number of this node's client requests that are in flight in each range.
+		// Almanac's own clients all send a range's requests through its leader's node, so the limit
+		// must be high enough to fill a group commit many times over, or to sustain 7,500 requests
+		// per second over a 100 ms link. It must also be low enough to keep queueing delay short.
 		RangeLimiter: &admission.RangeLimiter{
 			MaxInFlight: 768, MaxWaiting: 12288, MaxWait: 250 * time.Millisecond, StallGrace: time.Second,
 			OnReject: func() { n.listener.Busy(observe.Range) },
@@ -107,7 +107,9 @@ func newMember(n *Node) (m *member, err error) {
 	m.txns = txn.New(txn.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener,
 	})
-	m.events = events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.subscriptions})
+	m.events = events.New(events.Options{
+		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.subscriptions,
+	})
 	m.backups = backups.New(backups.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64,
 	})
@@ -124,17 +126,18 @@ func newMember(n *Node) (m *member, err error) {
 	return m, nil
 }
 
-// start begins to serve.
+// start starts the member's components and servers.
 func (m *member) start(ctx context.Context) error {
 	n := m.node
 	n.bootstrapper.SetMember(&bootstrap.Member{Directory: m.directory, Register: m.register, Level: m.store.Level})
-	// Messages wait in the workers' mailboxes until the store starts. The other way round,
-	// replicas would ask for votes that cannot arrive.
+	// Accept peer connections before starting the store. Early messages simply wait in the workers'
+	// mailboxes. In the opposite order, replicas would request votes whose responses could not
+	// arrive.
 	n.serveOn(m.servers.peer, n.ports.Peer.PeerListener(m.transport.Serve))
 	m.peers.Start()
 	m.store.Start()
 	m.placement.Start()
-	// The first replicas exist before anybody asks this node for them.
+	// Create the initial replicas before any client request can ask for them.
 	if err := m.createInitialReplicas(); err != nil {
 		return err
 	}
@@ -145,7 +148,7 @@ func (m *member) start(ctx context.Context) error {
 		*events.Surveys
 	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events)})
 	h := newHeartbeats(m)
-	// placement must hear of this node while it stops
+	// Heartbeats outlive ctx, because placement must keep receiving them while the node shuts down.
 	beating, stopHeartbeats := context.WithCancel(context.WithoutCancel(ctx))
 	m.stopHeartbeats = stopHeartbeats
 	n.work.Go(func() { h.run(beating) })
@@ -154,7 +157,7 @@ func (m *member) start(ctx context.Context) error {
 	n.work.Go(func() { n.bootstrapper.FindMoved(ctx, h.learn) })
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
-	// Clients come last, because all parts that answer them run now.
+	// Accept clients last, when all components that serve them are running.
 	n.serveOn(m.servers.client, n.ports.Client.Listener())
 	n.serveHTTPAPI(m.servers.web)
 	id := n.self.Identity()
@@ -162,14 +165,14 @@ func (m *member) start(ctx context.Context) error {
 	return nil
 }
 
-// stop ends the parts that start began, in reverse order: the clients' server, the store, and the
-// peers' server with the transport. Before that it gives leadership to other nodes. Meanwhile this
-// node still serves clients, so that their requests find the new leaders.
+// stop shuts the member down in the reverse order of start: the client servers, the store, and then
+// the transport and the peer server. First it transfers leadership to other nodes. The node keeps
+// serving clients during the transfer, so that their requests are routed to the new leaders.
 func (m *member) stop(ctx context.Context) {
 	m.servers.health.Shutdown()
 	lingered := m.transferLeaderships(ctx)
 	m.servers.gateway.Stop()
-	_ = m.node.ports.Client.Close() // a client that connects now is refused, and tries another node
+	_ = m.node.ports.Client.Close() // new connections fail at once, so clients try another node
 	stopServer(ctx, m.servers.client)
 	m.servers.web.Stop(ctx)
 	select {
@@ -178,30 +181,31 @@ func (m *member) stop(ctx context.Context) {
 	}
 	m.stopHeartbeats()
 	m.placement.Close()
-	m.peers.Close() // before the store, so that no snapshot on its way holds the state store
+	m.peers.Close() // before the store, because a snapshot in flight keeps the state store open
 	if err := m.store.Close(); err != nil {
-		m.node.opts.Logger.Warn("flushing the state store", "err", err)
+		m.node.opts.Logger.Warn("cannot flush the state store", "err", err)
 	}
 	m.transport.Close()
 	m.servers.peer.Stop()
-	m.stats.inFlight.Wait() // they read the state store
+	m.stats.inFlight.Wait() // these handlers read the state store
 }
 
-// lingerAfterTransfer is how long a node still runs after it has given its ranges away, to tell senders of
-// requests the new leaders. If it ended at once, a sender could not know whether the node had
-// carried out its request.
+// lingerAfterTransfer is how long a node keeps running after it has transferred leadership, so that
+// it can redirect requests in flight to the new leaders. If it exited immediately, the senders
+// could not know whether their requests had been executed.
 const lingerAfterTransfer = 250 * time.Millisecond
 
 const (
-	// transferTimeout is how long a node tries to give its ranges away. It cannot if all nodes stop.
+	// transferTimeout is how long a stopping node tries to transfer leadership. The transfer cannot
+	// succeed if all nodes are stopping.
 	transferTimeout = 2 * time.Second
-	// requestGrace is how long requests may still take after that.
+	// requestGrace is how much longer than transferTimeout requests in flight may still take.
 	requestGrace = 500 * time.Millisecond
 )
 
-// transferLeaderships gives the leadership of this node's ranges to other nodes, and has its replicas leave
-// their chains, as far as that works in time. The channel delivers once the peers know the new
-// leaders.
+// transferLeaderships transfers the leadership of this node's ranges to other nodes and removes its
+// replicas from their chains, as far as possible within transferTimeout. The returned channel fires
+// once the peers have had time to learn the new leaders.
 func (m *member) transferLeaderships(ctx context.Context) (lingered <-chan time.Time) {
 	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
@@ -219,14 +223,16 @@ func (m *member) transferLeaderships(ctx context.Context) (lingered <-chan time.
 	return lingered
 }
 
-// receiver passes messages from the transport to the peers, which are made after it.
+// receiver passes messages from the transport to m.peers. The indirection is needed because m.peers
+// is created after the transport.
 type receiver struct{ m *member }
 
 // Receive implements transport.Handler.
 func (r receiver) Receive(from base.NodeID, msgs []wire.Message) { r.m.peers.Receive(from, msgs) }
 
-// transportListener counts traffic, ends calls that are lost, tells the store about nodes that
-// are gone, and ends this node if others refuse its data directory.
+// transportListener returns the transport's callbacks. They update the metrics, fail RPCs whose
+// connection was lost, notify the store of peers that are down, and stop this node if its peers
+// reject its data directory.
 func (m *member) transportListener() transport.Listener {
 	l := m.node.admin.TransportListener()
 	count := l.Disconnected
@@ -238,7 +244,8 @@ func (m *member) transportListener() transport.Listener {
 	}
 	var duplicate duplicateDetector
 	l.Refused = func(by base.NodeID, cause error) {
-		if kind := fault.KindOf(cause); kind == fault.Invalid || kind == fault.Unavailable && duplicate.persists(time.Now()) {
+		if kind := fault.KindOf(cause); kind == fault.Invalid ||
+			kind == fault.Unavailable && duplicate.persists(time.Now()) {
 			m.node.stores.failRejected(cause.Error())
 		}
 	}
@@ -251,11 +258,12 @@ func (m *member) transportListener() transport.Listener {
 	return l
 }
 
-// duplicateDetector notices that another process keeps being this node. For a moment that is normal:
-// after a restart other nodes may not have seen the end of the process before.
+// duplicateDetector decides when peers have reported for too long that another process is running
+// under this node's ID. Brief reports are normal: after a restart, the peers may not have noticed
+// yet that the previous process has exited.
 type duplicateDetector struct {
 	mu          sync.Mutex
-	first, last time.Time // of the reports by other nodes that came without a pause
+	first, last time.Time // first and latest report in the current unbroken series
 }
 
 func (t *duplicateDetector) persists(now time.Time) bool {
@@ -308,14 +316,14 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 	return unreadable(s.dir.Path(), err)
 }
 
-// raft makes the machine of a replica whose range replicates by raft.
+// raft creates the protocol state machine for a replica of a Raft range.
 func (n *Node) raft(s replication.Start) (replica.Machine, error) {
 	return raft.New(raft.Options{
 		Start: s, Cache: n.memory.entryCache, MaxInflightBytes: int(n.memory.inflight), Logger: n.opts.Logger,
 	})
 }
 
-// chain makes the machine of a replica whose range replicates by a chain.
+// chain creates the protocol state machine for a replica of a chain-replicated range.
 func (n *Node) chain(s replication.Start) (replica.Machine, error) {
 	return chain.New(chain.Options{Start: s, MaxInflightBytes: int(n.memory.inflight)})
 }
@@ -339,7 +347,8 @@ func systemNodes(d base.RangeDescriptor) []base.NodeID {
 	return nodes
 }
 
-// createInitialReplicas creates the replicas that the cluster was formed with, once.
+// createInitialReplicas creates this node's replicas from the cluster's bootstrap configuration. It
+// does so only once in the node's lifetime.
 func (m *member) createInitialReplicas() error {
 	id := m.node.self.Identity()
 	if id.Founded {
@@ -347,7 +356,7 @@ func (m *member) createInitialReplicas() error {
 	}
 	for _, d := range id.Bootstrap.Ranges() {
 		if own, ok := d.ReplicaOn(id.Node); !ok || own.Instance != id.Instance {
-			continue // a founder that was away then gets replicas from placement
+			continue // a founder that was down during bootstrap gets its replicas from placement
 		}
 		if err := m.store.CreateReplica(d, base.MaxTimestamp); err != nil {
 			return err
@@ -356,7 +365,7 @@ func (m *member) createInitialReplicas() error {
 	return m.node.self.SetFounded()
 }
 
-// register asks placement for the id of a node.
+// register requests an ID for a joining node from placement.
 func (m *member) register(ctx context.Context, n *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error) {
 	reply, err := m.router.CallPlacement(ctx, &wire.PlacementRequest{Register: n})
 	if err != nil {

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// Programs that only know HTTP get events at one node and ack them at another one, while the leader
-// of the topic dies. Nothing is lost or comes early.
+// HTTP-only consumers receive events at one node and ack them at another while the topic's leader
+// dies. No event is lost or delivered early.
 func TestMembersOverHTTP(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)

@@ -12,77 +12,91 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 )
 
-// memory is the budget of --memory, M, in shares. The node counts memory that grows with
-// clients' requests, and refuses as busy a request that finds no room in its share; it sizes
-// the rest once.
+// memory divides the --memory budget, M, into shares. Memory that grows with client load is
+// accounted for, and a request that does not fit into its share is rejected as busy. The other
+// shares are sized once, at startup.
 //
-//	part           share   holds                                                  beyond it
-//	block_cache    M/4     blocks of the state store                              evicts
-//	memtables      3/32 M  the state store's writes before their flush: three     writes wait for a flush
-//	                       of M/32, 32 MiB each at most
-//	requests       M/8     requests being received and worked on, and answers     busy
-//	                       until they are sent
-//	proposals      M/16    commands from their arrival at the orderer until they  busy
-//	                       are applied, in all the forms that they take until
-//	                       then, those of other nodes' clients included
-//	subscriptions  M/16    deliveries that wait for slow subscribers              fewer credits
-//	streams        M/32    open streams of clients, 32 KiB each                   busy
-//	snapshots      M/16    snapshots on their way to other nodes, 6 MiB each      tried again later
-//	queues         M/64    messages to one peer, in each of three classes         dropped, sent again
-//	unsaved        M/32    entries of all ranges from their arrival until the     busy; replication waits
-//	                       log store has saved them
-//	logs           M/64    recent entries of all ranges, 1 MiB of each at most    read from the log store
-//	handout        M/64    events that members have or that are to be tried       groups go on with one
-//	                       again, 256 bytes each                                  event at a time
-//	heads          M/32    newest versions of keys that were used last            read from the state store
+//	part           share   contents                                        when it is full
+//	block_cache    M/4     blocks of the state store                       blocks are evicted
+//	memtables      3/32 M  unflushed writes of the state store: three      writes wait for a flush
+//	                       memtables of M/32, at most 32 MiB each
+//	requests       M/8     requests being received or processed, and       busy error
+//	                       responses until they are sent
+//	proposals      M/16    commands, in all their encodings, from their    busy error
+//	                       arrival at the leader until they are applied,
+//	                       including those forwarded by other nodes
+//	subscriptions  M/16    deliveries waiting for slow subscribers         fewer credits are granted
+//	streams        M/32    open client streams, 32 KiB each                busy error
+//	snapshots      M/16    snapshots being sent, 6 MiB each                retried later
+//	queues         M/64    messages to one peer, for each of the three     dropped and resent
+//	                       message classes
+//	unsaved        M/32    log entries of all ranges that the log store    busy error; replication
+//	                       has not saved yet                               waits
+//	logs           M/64    cache of recent log entries, at most 1 MiB      read from the log store
+//	                       per range
+//	handout        M/64    events that are unacked or awaiting a retry,    each consumer group gets
+//	                       256 bytes each                                  one event at a time
+//	heads          M/32    newest versions of recently used keys           read from the state store
 //
-// The rest, about a sixth, is for copies on their way, for what the state store holds for scans,
-// and for garbage before it is collected. The node does not count it. Go's own memory limit is 7/8
-// M, because Go exceeds it while many requests come at once, less the part that C holds if the
-// binary was built with cgo. The program itself, about 26 MiB of mapped file, comes on top.
+// The remainder, about a sixth, is not accounted for. It covers temporary copies, the state store's
+// memory for scans, and uncollected garbage.
+//
+// Go's soft memory limit is only 7/8 M, because Go overshoots it during bursts of requests. In a
+// cgo build, the limit is further reduced by the shares that are allocated outside the Go heap. The
+// mapped executable, about 26 MiB, comes on top of the budget.
 type memory struct {
 	budget        int64
 	cache         int64
 	memtables     memtables
 	requests      *admission.Pool
 	proposals     *admission.Pool
-	subscriptions *admission.Pool // to subscribers
+	subscriptions *admission.Pool // deliveries on their way to subscribers
 	streams       *admission.Pool
 	snapshots     *admission.Pool
-	queue         int64 // one of them
+	queue         int64 // size of one send queue
 	unsaved       *admission.Pool
 	entryCache    *admission.Pool
 	dispatch      *admission.Pool
-	inflight      int64 // of one range, to one follower; they lie in its queue
+	inflight      int64 // bytes in flight from one range to one follower; part of its send queue
 	versionCache  int64
-	scans         int // that run at a time
+	scans         int // maximum number of concurrent scans
 }
 
-// memtables is the size of the state store's memtables, and how many of them may be in memory
-// before writes wait.
+// memtables specifies the size of the state store's memtables, and how many may be in memory before
+// writes stall.
 type memtables struct {
 	bytes int64
 	count int
 }
 
-// scanBudget is how much of the budget allows one more scan at a time. A scan of values of 512 KiB
-// holds a few MiB while it runs.
+// scanBudget is the amount of memory budget per concurrent scan. A scan over 512 KiB values holds a
+// few MiB while it runs.
 const scanBudget = 64 << 20
 
 func divideBudget(m int64) *memory {
 	return &memory{
-		budget: m, cache: m / 4, memtables: memtables{min(m/32, 32<<20), 3},
-		requests: admission.NewPool(m / 8), proposals: admission.NewPool(m / 16),
-		subscriptions: admission.NewPool(m / 16), streams: admission.NewPool(m / 32), snapshots: admission.NewPool(m / 16),
-		queue: m / 64, inflight: max(min(m/64, 16<<20), 1<<20), versionCache: m / 32, scans: max(int(m/scanBudget), 2),
-		unsaved: admission.NewPool(m / 32), entryCache: admission.NewPool(m / 64), dispatch: admission.NewPool(m / 64),
+		budget:        m,
+		cache:         m / 4,
+		memtables:     memtables{min(m/32, 32<<20), 3},
+		requests:      admission.NewPool(m / 8),
+		proposals:     admission.NewPool(m / 16),
+		subscriptions: admission.NewPool(m / 16),
+		streams:       admission.NewPool(m / 32),
+		snapshots:     admission.NewPool(m / 16),
+		queue:         m / 64,
+		inflight:      max(min(m/64, 16<<20), 1<<20),
+		versionCache:  m / 32,
+		scans:         max(int(m/scanBudget), 2),
+		unsaved:       admission.NewPool(m / 32),
+		entryCache:    admission.NewPool(m / 64),
+		dispatch:      admission.NewPool(m / 64),
 	}
 }
 
-// limitGo keeps Go's runtime within its part of the budget.
+// limitGo sets the Go runtime's soft memory limit to its part of the budget.
 func (m *memory) limitGo() {
 	limit := m.budget / 8 * 7
-	if engine.OffHeap { // C holds these shares
+	if engine.OffHeap { // with cgo, the cache and the memtables are outside the Go heap
 		limit -= m.cache + m.allMemtables()
 	}
 	debug.SetMemoryLimit(limit)
@@ -90,7 +104,7 @@ func (m *memory) limitGo() {
 
 func (m *memory) allMemtables() int64 { return m.memtables.bytes * int64(m.memtables.count) }
 
-// parts returns the shares, and how much of each is used.
+// parts returns each component's share of the budget and its current usage.
 func (m *memory) parts(s *stores) []admin.MemoryPart {
 	list := []admin.MemoryPart{
 		{Name: "block_cache", Budget: m.cache}, {Name: "memtables", Budget: m.allMemtables()},
@@ -106,7 +120,8 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 		name string
 		pool *admission.Pool
 	}{
-		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.subscriptions}, {"streams", m.streams},
+		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.subscriptions},
+		{"streams", m.streams},
 		{"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.entryCache}, {"handout", m.dispatch},
 	} {
 		list = append(list, admin.MemoryPart{Name: p.name, Budget: p.pool.Limit(), Used: p.pool.Used(), Counted: true})
@@ -116,14 +131,17 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 
 const (
 	heapCheckInterval = time.Second
-	quietChecks       = 20       // seconds in a row: bursts that return sooner find their memory, and memtables are flushed
-	quietBytes        = 4 << 20  // allocated in one of them at most
-	minReleaseBytes   = 16 << 20 // less is not worth returning
+	// quietChecks is the number of consecutive quiet intervals after which memory is returned to
+	// the OS. A burst of load that recurs sooner can reuse its memory, and by then the memtables
+	// have been flushed.
+	quietChecks     = 20
+	quietBytes      = 4 << 20  // an interval is quiet if less than this is allocated in it
+	minReleaseBytes = 16 << 20 // a smaller amount is not worth returning to the OS
 )
 
-// manageHeap sets how much garbage Go lets pile up, unless GOGC says it, and gives memory back to the
-// machine once a load is over, until ctx ends. The runtime alone waits for a collection, which
-// comes late when little is allocated, and then keeps memory that it may need again.
+// manageHeap runs until ctx is done. It tunes the GC percentage, unless GOGC is set, and returns
+// memory to the OS after a period of load. On its own, the runtime would wait for the next garbage
+// collection, which comes late when little is allocated, and would then retain memory for reuse.
 func (m *memory) manageHeap(ctx context.Context) {
 	before, quiet, percent := heap{}, 0, 0
 	gogcSet := os.Getenv("GOGC") != ""
@@ -145,20 +163,23 @@ func (m *memory) manageHeap(ctx context.Context) {
 	})
 }
 
-// gcPercent lets garbage pile up until it is as much as what is live, or room. With less room a
-// process that holds little would spend its time on collections. With more, each allocation would
-// touch memory that was not used lately: the machine has to find a page for it, which costs up to
-// 16 µs under a hypervisor, far more than to collect garbage and use its pages again.
+// gcPercent returns a GC percentage that lets garbage grow to the size of the live heap or to
+// headroom, whichever is larger, but to at most eight times the live heap.
+//
+// With less headroom, a process with a small heap would spend its time on garbage collection. With
+// more, allocations would keep touching pages that have not been used recently. Each such page
+// fault costs up to 16 µs under a hypervisor, far more than collecting garbage and reusing its
+// pages.
 func gcPercent(live, headroom uint64) int {
 	return 100 * int(min(max(headroom/max(live, 1), 1), 8))
 }
 
-// heap is the memory of the Go runtime, in bytes.
+// heap holds memory statistics of the Go runtime, in bytes.
 type heap struct {
-	allocated uint64 // ever
-	objects   uint64 // live ones, and garbage
-	live      uint64 // at the last collection
-	idle      uint64 // free, and not returned
+	allocated uint64 // cumulative allocations
+	objects   uint64 // live objects plus uncollected garbage
+	live      uint64 // live objects as of the last garbage collection
+	idle      uint64 // free memory not yet returned to the OS
 }
 
 func (h heap) garbage() uint64 { return h.objects - min(h.objects, h.live) }

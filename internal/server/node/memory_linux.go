@@ -5,7 +5,7 @@ import (
 	"os"
 )
 
-// rssBytes returns the process's resident memory; 0 if unknown.
+// rssBytes returns the process's resident set size, or 0 if it is unknown.
 func rssBytes() uint64 {
 	var size, resident uint64 // in pages
 	b, _ := os.ReadFile("/proc/self/statm")

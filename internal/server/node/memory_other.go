@@ -2,5 +2,5 @@
 
 package node
 
-// rssBytes returns 0: this system tells a process no cheap way its resident memory.
+// rssBytes returns 0, because this platform has no cheap way to read the resident set size.
 func rssBytes() uint64 { return 0 }

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node that holds little lets garbage pile up to its room, but never to more than eight times
-// what is live; one that holds much to as much as that.
+// With a small live heap, garbage may grow to the headroom, but to at most eight times the live
+// heap. With a large one, it may grow to the size of the live heap.
 func TestGCPercentDependsOnLiveHeap(t *testing.T) {
 	const mib = 1 << 20
 	for _, test := range []struct{ live, room, percent int }{
@@ -71,8 +71,8 @@ func TestScansWaitForEachOther(t *testing.T) {
 	}
 }
 
-// A node that has no room for another client's stream has done nothing of what the client sent on
-// it. So that is no reason to doubt.
+// A node that has no memory for another stream executes none of the requests on it, so the client
+// must get a busy error and not an unknown outcome.
 func TestStreamBeyondMemoryBudgetIsRejectedAsBusy(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))

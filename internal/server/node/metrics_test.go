@@ -28,7 +28,7 @@ func shown(t *testing.T, nodes []*Node, series string) (sum float64) {
 	return sum
 }
 
-// The metrics of chains follow what happens to one.
+// The chain metrics track the state changes of a chain.
 func TestMetricsOfChains(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t)

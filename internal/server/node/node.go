@@ -1,7 +1,8 @@
-// Package node creates, starts and stops everything in a process: ports, data directory and
-// stores, and, once the node belongs to a cluster, transport, replicas, router and gateways. It
-// starts each part after those that it needs, and stops them in reverse order. It does not know
-// how clusters are formed, how data is replicated, or how clients are answered.
+// Package node wires together the components of an Almanac process, and starts and stops them: the
+// ports, the data directory and the stores, and, once the node belongs to a cluster, the transport,
+// replicas, router and gateways. It starts each component after its dependencies, and stops them in
+// reverse order. Cluster bootstrap, replication and request handling are implemented in other
+// packages.
 package node
 
 import (
@@ -27,7 +28,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/logging"
 )
 
-// Node is a running process. Safe for concurrent use.
+// Node is a running Almanac server. It is safe for concurrent use.
 type Node struct {
 	opts     Options
 	started  time.Time
@@ -38,7 +39,7 @@ type Node struct {
 	audit    auditor
 
 	ports        *ports.Ports
-	tls          *tlsconn.Layer // nil: connections are not encrypted
+	tls          *tlsconn.Layer // nil if TLS is disabled
 	dial         bootstrap.Dial // connects to other nodes
 	stores       stores
 	self         *bootstrap.Self
@@ -49,15 +50,15 @@ type Node struct {
 
 	cancel  context.CancelFunc
 	work    sync.WaitGroup
-	joining sync.WaitGroup // the goroutine that makes a waiting node a member
+	joining sync.WaitGroup // tracks the goroutine that waits to join a cluster
 
 	mu      sync.Mutex
-	waiting *waiting // until the node belongs to a cluster
-	member  *member  // from then on
+	waiting *waiting // set until the node has joined a cluster
+	member  *member  // set once the node has joined a cluster
 }
 
-// Start brings a node up. It returns once the node answers clients: as a member of its
-// cluster, or, with --join and an empty directory, to be formed into one.
+// Start starts a node, and returns once it accepts clients. The node then either serves as a member
+// of its cluster or, if it has --join and an empty data directory, waits to join one.
 func Start(o Options) (*Node, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -66,7 +67,7 @@ func Start(o Options) (*Node, error) {
 	n := &Node{opts: o, started: time.Now(), memory: divideBudget(o.Memory), failure: newFailure(o.Logger)}
 	n.memory.limitGo()
 	var pages http.Handler
-	if o.HTTPAPI { // they are its clients
+	if o.HTTPAPI { // the dashboard is a client of the HTTP API
 		pages = dashboard.New()
 	}
 	n.admin = admin.New(admin.Options{
@@ -98,13 +99,14 @@ func Start(o Options) (*Node, error) {
 	return n, nil
 }
 
-// open takes the ports and the data directory, which no other process may use.
+// open acquires the ports and the data directory, both exclusively.
 func (n *Node) open() (err error) {
 	o := &n.opts
 	if err := o.checkCerts(); err != nil {
 		return err
 	}
-	// The ports come first: a second node on the same ones fails before it touches a disk.
+	// Open the ports first, so that a second node with the same ports fails before it touches the
+	// disk.
 	n.ports, err = ports.Open(ports.Options{
 		Listen: o.Listen, Peer: o.Peer, HTTP: o.HTTP, Advertise: o.Advertise, AdvertisePeer: o.AdvertisePeer,
 		Joins: len(o.Join) > 0, Connections: o.Limits.Connections, Observe: n.listener,
@@ -113,16 +115,19 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	if limit := n.ports.Client.Limit(); limit < o.Limits.Connections {
-		o.Logger.Warn("the limit of open files leaves room for fewer client connections than --max-connections; "+
-			"raise it, by ulimit -n or LimitNOFILE",
+		o.Logger.Warn("the open file limit allows fewer client connections than --max-connections; "+
+			"raise it with ulimit -n or LimitNOFILE",
 			"connections", limit, "asked", o.Limits.Connections)
 	}
-	// The stores need Self, which reads its identity in them; Self needs the addresses.
+	// Create Self here: it needs the addresses of the ports, and opening the stores loads its
+	// identity.
 	n.self = bootstrap.NewSelf(base.NodeDescriptor{
 		Address: n.ports.Client.Address, Peer: n.ports.Peer.Address, HTTP: n.ports.HTTP.Address, Version: o.Version,
 		Incarnation: base.Incarnation{Process: rand.Uint64()},
 	}, o.Logger)
-	n.self.FormsClosed = o.encrypts() && !o.Insecure // so root can prove who he is, and nobody comes in without proof
+	// With mandatory TLS, root can authenticate by certificate, so a new cluster starts with access
+	// control enabled.
+	n.self.FormsClosed = o.encrypts() && !o.Insecure
 	n.stores = stores{
 		self: n.self, memory: n.memory, adjust: o.Storage, logger: o.Logger, listener: n.listener, fail: n.failure.set,
 	}
@@ -136,15 +141,15 @@ func (n *Node) open() (err error) {
 	return nil
 }
 
-// begin serves: as a member if the node has an identity or makes a cluster of itself, else
-// waiting to be formed into one.
+// begin starts serving. A node that has an identity, or that forms a single-node cluster, serves as
+// a member. Any other node waits to join a cluster.
 func (n *Node) begin(ctx context.Context) error {
 	if id := n.self.Identity(); id != nil && id.Closed {
 		n.admin.Withhold() // Metrics and profiles need credentials, which the node cannot check yet.
 	}
-	// Health and metrics are there from the first moment to the last.
+	// Health checks and metrics are served first and stopped last.
 	http := n.ports.HTTP.Listener()
-	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // ends when the server is closed
+	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // returns when the server is closed
 	n.work.Go(func() { n.memory.manageHeap(ctx) })
 	if n.audit.log != nil {
 		n.work.Go(func() { every(ctx, time.Minute, n.audit.log.Repeat) })
@@ -165,9 +170,9 @@ func (n *Node) begin(ctx context.Context) error {
 	return n.serve(ctx)
 }
 
-// join turns a waiting node into a member.
+// join waits until the node has joined a cluster, and then starts it as a member.
 func (n *Node) join(ctx context.Context) {
-	n.opts.Logger.Info("waiting to be formed into a cluster", "command", "almanac init --endpoints "+n.Address())
+	n.opts.Logger.Info("waiting for the cluster to be initialized", "command", "almanac init --endpoints "+n.Address())
 	err := n.bootstrapper.Wait(ctx)
 	if ctx.Err() != nil {
 		return
@@ -180,7 +185,7 @@ func (n *Node) join(ctx context.Context) {
 	}
 }
 
-// serve makes the node a member.
+// serve creates and starts the components of a cluster member.
 func (n *Node) serve(ctx context.Context) error {
 	m, err := newMember(n)
 	if fault.KindOf(err) == fault.Corrupt {
@@ -196,17 +201,17 @@ func (n *Node) serve(ctx context.Context) error {
 	n.waiting, n.member = nil, m
 	n.mu.Unlock()
 	if w != nil {
-		w.stop() // the member's servers need its ports
+		w.stop() // free the ports for the member's servers
 	}
 	return m.start(ctx)
 }
 
-// Stop stops the node in the reverse order of its start. The node refuses new requests, gives
-// leadership to other nodes, and makes applied writes durable. When ctx ends, it cancels the calls
-// that still run.
+// Stop stops the node in the reverse order of its start. The node rejects new requests, transfers
+// leadership to other nodes, and makes applied writes durable. When ctx is done, it cancels the
+// calls that are still running.
 func (n *Node) Stop(ctx context.Context) {
 	n.cancel()
-	n.joining.Wait() // Stop ends the servers that it may have started
+	n.joining.Wait() // join may be starting servers, which must be stopped below
 	n.admin.Stopping()
 	n.mu.Lock()
 	w, m := n.waiting, n.member
@@ -222,7 +227,7 @@ func (n *Node) Stop(ctx context.Context) {
 	n.close()
 }
 
-// close gives up the stores and the ports.
+// close releases the stores and the ports.
 func (n *Node) close() {
 	err := n.stores.close()
 	if n.ports != nil {
@@ -230,13 +235,13 @@ func (n *Node) close() {
 	}
 	n.audit.close()
 	if err != nil {
-		n.opts.Logger.Warn("closing", "err", err)
+		n.opts.Logger.Warn("cannot close the stores or ports", "err", err)
 	}
 }
 
 // serveOn runs a server in a goroutine that Stop waits for.
 func (n *Node) serveOn(s *grpc.Server, l net.Listener) {
-	n.work.Go(func() { _ = s.Serve(l) }) // ends when the server is stopped
+	n.work.Go(func() { _ = s.Serve(l) }) // returns when the server is stopped
 }
 
 // Address returns the client address that the node advertises.
@@ -251,6 +256,6 @@ func (n *Node) PeerAddress() string { return n.ports.Peer.Address }
 // DataDir returns the absolute path of the data directory.
 func (n *Node) DataDir() string { return n.stores.dir.Path() }
 
-// Failed delivers the error that the node can't go on with. It delivers nil if the node has left
-// its cluster.
+// Failed returns a channel that receives the node's fatal error, or nil if the node has left its
+// cluster and should exit cleanly.
 func (n *Node) Failed() <-chan error { return n.failure.errs }

@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/journal"
 )
 
-// upgradeLog brings the log store of an earlier release to the current format.
+// upgradeLog converts the log store of an earlier release to the current format.
 func (s *stores) upgradeLog() error {
 	if !s.dir.HasOldLog() {
 		return s.dir.Upgrade()
@@ -28,8 +28,9 @@ func (s *stores) upgradeLog() error {
 	return nil
 }
 
-// journalInUse reports whether the journal holds any record. An empty journal is no evidence of a
-// conversion: the release with data format 9 created one when the old log store was not mounted.
+// journalInUse reports whether the journal holds any record. An empty journal does not show that
+// the log was converted: the release with data format 9 created one when the old log store was not
+// mounted.
 func (s *stores) journalInUse() (bool, error) {
 	if _, err := os.Stat(s.dir.Log()); errors.Is(err, os.ErrNotExist) {
 		return false, nil
@@ -49,13 +50,14 @@ func (s *stores) journalInUse() (bool, error) {
 	return false, errors.Join(err, j.Close())
 }
 
-// convertLog copies the log store of a data directory of format 8 to a journal. If it is
-// interrupted, the next start does it anew.
+// convertLog copies the log store of a format 8 data directory to a journal. If it is interrupted,
+// the next start repeats it from the beginning.
 func (s *stores) convertLog() error {
 	old, fresh, began := s.dir.OldLog(), s.dir.Log()+".new", time.Now()
-	s.logger.Info("converting the log store to a new format; this needs as much space again", "directory", old)
+	s.logger.Info("converting the log store to a new format; this needs free space equal to its current size",
+		"directory", old)
 	if err := os.RemoveAll(fresh); err != nil {
-		return fault.Wrap(fault.Internal, err, "cannot remove what an interrupted conversion has left")
+		return fault.Wrap(fault.Internal, err, "cannot remove the files left by an interrupted conversion")
 	}
 	from, err := engine.OpenPebble(old, engine.Options{WAL: true, Listener: s.options("log").Listener})
 	if err != nil {
@@ -66,7 +68,9 @@ func (s *stores) convertLog() error {
 		err = errors.Join(copyAll(from, to), to.Close())
 	}
 	if err := errors.Join(err, from.Close()); err != nil {
-		_ = os.RemoveAll(fresh) // the next try would do it, too, but there is none if the old store is damaged
+		// A retry would also remove the partial copy, but there is no retry if the old store is
+		// corrupt.
+		_ = os.RemoveAll(fresh)
 		return fault.Wrap(fault.KindOf(err), err, "cannot convert the log store")
 	}
 	if err := s.dir.ReplaceLog(fresh); err != nil {
@@ -76,10 +80,10 @@ func (s *stores) convertLog() error {
 	return nil
 }
 
-// copyBytes is the size at which a batch of copies is committed.
+// copyBytes is the batch size at which copyAll commits.
 const copyBytes = 1 << 20
 
-// copyAll makes all that from has durable in to.
+// copyAll copies every key from one store to another, and syncs the result.
 func copyAll(from, to engine.KV) error {
 	b, size := to.NewBatch(false), 0
 	defer func() { _ = b.Close() }()

@@ -33,8 +33,8 @@ func downgrade(t *testing.T, dir string) {
 	}
 }
 
-// An old log store is converted once. What an interrupted conversion has left does no harm, and
-// damage in the old one is found.
+// An old log store is converted once. Files left by an interrupted conversion are harmless, and
+// corruption in the old store is detected.
 func TestOldLogIsConverted(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())

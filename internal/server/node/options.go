@@ -14,81 +14,86 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Options say how a node runs.
+// Options configure a node.
 type Options struct {
 	DataDir       string
 	Listen        string            // client address
 	Peer          string            // peer address
-	HTTP          string            // address of health checks, metrics and, with HTTPAPI, the API
-	HTTPAPI       bool              // serve the API almanac.v1 over HTTP too
-	Advertise     string            // client address that others use; default: Listen
-	AdvertisePeer string            // peer address that others use; default: Peer
-	Join          []string          // peer addresses of the nodes to form a cluster with
-	PeerTransport transport.Carrier // of the messages to other nodes; default: TCP
+	HTTP          string            // address for health checks, metrics and the HTTP API
+	HTTPAPI       bool              // also serve the almanac.v1 API over HTTP
+	Advertise     string            // client address to advertise; default: Listen
+	AdvertisePeer string            // peer address to advertise; default: Peer
+	Join          []string          // peer addresses of the nodes to form or join a cluster with
+	PeerTransport transport.Carrier // protocol for messages to other nodes; default: TCP
 	Locality      base.Locality
-	Memory        int64 // bytes the process should stay within
-	// Certs is the directory with the node's certificates. The default is one in DataDir, if other
-	// machines reach the node.
+	Memory        int64 // memory budget of the process, in bytes
+	// Certs is the directory with the node's certificates. By default, a node that other machines
+	// can reach uses a directory inside DataDir.
 	Certs string
-	// Insecure says that the node takes connections without encryption, also from other machines.
+	// Insecure makes the node accept unencrypted connections, even from other machines.
 	Insecure bool
-	// Audit is the file for refusals, logins and changes; empty: none.
+	// Audit is the path of the audit log, which records denied requests, logins and administrative
+	// changes. If it is empty, auditing is disabled.
 	Audit      string
 	Version    string
 	Logger     *slog.Logger
-	LogDropped func() uint64 // how many lines the log dropped; nil: unknown
+	LogDropped func() uint64 // returns the number of dropped log lines; may be nil
 
 	Limits Limits
-	// MetricsGroups is how many groups have metrics of their own.
+	// MetricsGroups is the maximum number of consumer groups that get their own metric series.
 	MetricsGroups int
 
-	// TimerResolution is how much later than their time events may fall due or be tried again:
-	// whole milliseconds, 1 ms to 1 s.
+	// TimerResolution is the granularity of event timers: an event may become due, or be retried,
+	// up to this much after its scheduled time. It must be a whole number of milliseconds from 1 ms
+	// to 1 s.
 	TimerResolution time.Duration
 
 	MaxClockOffset time.Duration // default 500 ms
-	// RoundsOnly says that the node holds no leases: it asks others before each read, because its
-	// clock may stand still.
+	// RoundsOnly disables leases. The node then contacts other replicas before each read, which is
+	// safe even if its clock can stall.
 	RoundsOnly bool
-	// DownAfter is how long a node may be silent before others take over its replicas. The node
-	// that leads the system range decides. Default 5 min.
+	// DownAfter is how long a node may be unresponsive before its replicas are replaced on other
+	// nodes. The setting of the system range's leader applies. The default is 5 minutes.
 	DownAfter     time.Duration
 	Tick          time.Duration // default 100 ms
 	ElectionTicks int           // default 10
-	// ClientTimeout is how long a client may stop reading, or leave a call without its
-	// message; default 30 s.
+	// ClientTimeout is how long a client may stall while it reads a response or before it sends a
+	// call's request message. The default is 30 s.
 	ClientTimeout time.Duration
-	// LargeEventDelay is the gateway's option of that name; for tests.
+	// LargeEventDelay is passed to the gRPC gateway's option of the same name. Only tests set it.
 	LargeEventDelay time.Duration
 
-	// Now is the machine's clock, by which the node judges certificates until it knows the oracle's
-	// time. Default: time.Now.
+	// Now is the local wall clock. The node checks certificate validity against it until it knows
+	// oracle time. The default is time.Now.
 	Now func() time.Time
 
-	// Storage, if set, adjusts how a store ("log" or "state") is opened; for tests that
-	// make disks fail.
+	// Storage, if set, adjusts the options with which a store ("log" or "state") is opened. Tests
+	// use it to inject disk failures.
 	Storage func(store string, o *engine.Options)
 }
 
 const (
 	// MinMemory is the smallest memory budget with which a node works.
 	MinMemory = 128 << 20
-	// maxMemory is more than any machine has. Shares of a larger budget could overflow.
+	// maxMemory is more than any machine has. Computing the shares of a larger budget could
+	// overflow.
 	maxMemory = 1 << 50
 )
 
-// Limits bound what one request may ask for; zero fields take the documented defaults.
+// Limits bound the size of requests and the number of connections. A zero field takes the default
+// given in its comment.
 type Limits struct {
-	KeyBytes     int           // a key: 4 KiB
-	EtcdBytes    int           // an etcd request that writes: 1.5 MiB
-	PayloadBytes int           // an event's payload, and its headers together: 4 MiB
-	BatchBytes   int           // a request, or a publish batch: 16 MiB
-	BatchEvents  int           // a publish batch: 10,000
-	Connections  int           // clients' connections: 10,000
-	DueAhead     time.Duration // how far ahead an event may be due: 100 years
+	KeyBytes     int           // size of a key: 4 KiB
+	EtcdBytes    int           // size of an etcd write request: 1.5 MiB
+	PayloadBytes int           // size of an event's payload plus its headers: 4 MiB
+	BatchBytes   int           // size of a request or publish batch: 16 MiB
+	BatchEvents  int           // events in a publish batch: 10,000
+	Connections  int           // client connections: 10,000
+	DueAhead     time.Duration // how far ahead an event may be scheduled: 100 years
 }
 
-// maxBatchBytes is the most that a limit in bytes may be: a peer message has to hold it.
+// maxBatchBytes is the highest allowed value of any size limit, because a request must fit into one
+// message between nodes.
 const maxBatchBytes = 24 << 20
 
 func (l *Limits) validate() error {
@@ -96,17 +101,19 @@ func (l *Limits) validate() error {
 		l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes, l.BatchEvents, l.Connections, int(l.DueAhead),
 	} {
 		if v < 0 {
-			return fault.New(fault.Invalid, "a limit is negative").WithRemedy("give limits above 0, or leave them out")
+			return fault.New(fault.Invalid, "limits must not be negative").
+				WithRemedy("use positive limits, or omit them")
 		}
 	}
 	if largest := max(l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes); largest > maxBatchBytes {
-		return fault.New(fault.Invalid, "a limit of %d bytes is more than a message between nodes holds", largest).
-			WithRemedy("give limits of at most %d bytes", maxBatchBytes)
+		return fault.New(fault.Invalid, "a limit of %d bytes exceeds the maximum size of a message between nodes",
+			largest).
+			WithRemedy("use limits of at most %d bytes", maxBatchBytes)
 	}
 	return nil
 }
 
-// Validate returns an error for options that a node cannot run with; it opens nothing.
+// Validate returns an error if a node cannot run with these options. It opens no files or ports.
 func (o *Options) Validate() error {
 	if err := o.Limits.validate(); err != nil {
 		return err
@@ -115,16 +122,16 @@ func (o *Options) Validate() error {
 		return fault.New(fault.Invalid, "no data directory was given").WithRemedy("pass --data-dir")
 	}
 	if o.Memory < MinMemory || o.Memory > maxMemory {
-		return fault.New(fault.Invalid, "--memory of %d bytes is out of bounds", o.Memory).
+		return fault.New(fault.Invalid, "--memory of %d bytes is out of range", o.Memory).
 			WithRemedy("give the node at least %dMiB, and no more than the machine has", MinMemory>>20)
 	}
 	if o.MetricsGroups < 0 || o.MetricsGroups > 10_000 {
-		return fault.New(fault.Invalid, "--metrics-groups of %d is out of bounds",
-			o.MetricsGroups).WithRemedy("give a number from 0 to 10,000")
+		return fault.New(fault.Invalid, "--metrics-groups of %d is out of range",
+			o.MetricsGroups).WithRemedy("use a number from 0 to 10,000")
 	}
 	if r := o.TimerResolution; r < time.Millisecond || r > time.Second || r%time.Millisecond != 0 {
-		return fault.New(fault.Invalid, "--timer-resolution of %s is out of bounds",
-			r).WithRemedy("give whole milliseconds, from 1ms to 1s")
+		return fault.New(fault.Invalid, "--timer-resolution of %s is not valid",
+			r).WithRemedy("use a whole number of milliseconds from 1ms to 1s")
 	}
 	if err := cmp.Or(o.PeerTransport, transport.TCP).Check(); err != nil {
 		return err
@@ -133,7 +140,7 @@ func (o *Options) Validate() error {
 		return err
 	}
 	if o.MaxClockOffset < 0 {
-		return fault.New(fault.Invalid, "--max-clock-offset %s is negative",
+		return fault.New(fault.Invalid, "--max-clock-offset must not be negative, got %s",
 			o.MaxClockOffset).WithRemedy("use 0 for the default of 500ms")
 	}
 	if o.DownAfter != 0 && o.DownAfter < allocator.MinDownAfter {

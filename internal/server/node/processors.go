@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/procfs"
 )
 
-// cpuMonitor knows how much processor time the node could have besides what it uses. Safe for
+// cpuMonitor estimates how much idle CPU capacity is available to the node. It is safe for
 // concurrent use.
 type cpuMonitor struct {
 	mu    sync.Mutex
@@ -16,16 +16,16 @@ type cpuMonitor struct {
 	spare float64
 }
 
-// usage is what the kernel has counted until some time, in seconds.
+// usage is a snapshot of the kernel's cumulative CPU time counters, in seconds.
 type usage struct {
 	at   time.Time
-	idle float64 // of all processors of the machine
-	own  float64 // used by this process
+	idle float64 // idle time, summed over all CPUs of the machine
+	own  float64 // CPU time used by this process
 }
 
 func newCPUMonitor() *cpuMonitor { return &cpuMonitor{spare: 1} }
 
-// readUsage fails on other systems than Linux.
+// readUsage reads the CPU time counters from /proc. It fails on systems other than Linux.
 func readUsage() (usage, error) {
 	proc, err := procfs.NewDefaultFS()
 	if err != nil {
@@ -41,18 +41,19 @@ func readUsage() (usage, error) {
 	}
 	own, err := self.Stat()
 	u := usage{time.Now(), machine.CPUTotal.Idle + machine.CPUTotal.Iowait, own.CPUTime()}
-	if own.Nice <= 0 { // work of a lower priority gives way to the node
+	if own.Nice <= 0 { // lower-priority work yields to the node, so it counts as idle
 		u.idle += machine.CPUTotal.Nice
 	}
 	return u, err
 }
 
-// minUsageInterval is the shortest time over which usage says something, because the kernel counts it in
-// ticks of 10 ms.
+// minUsageInterval is the shortest interval over which CPU usage is meaningful, because the kernel
+// counts it in ticks of 10 ms.
 const minUsageInterval = 200 * time.Millisecond
 
-// Spare returns how many processors were idle lately, as far as the node may use them: in a
-// container it may have fewer than the machine. Where the system does not tell, one counts as idle.
+// Spare returns the number of CPUs that were recently idle and that the node may use. In a
+// container, the node may be limited to fewer CPUs than the machine has. If the system provides no
+// statistics, Spare returns 1.
 func (p *cpuMonitor) Spare() float64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -68,7 +69,8 @@ func (p *cpuMonitor) Spare() float64 {
 	return p.spare
 }
 
-// spareSince returns how many processors a process that may use so many has left idle, on average.
+// spareSince returns the average number of idle CPUs between two snapshots that were available to a
+// process limited to allowed CPUs.
 func (u usage) spareSince(before usage, allowed int) float64 {
 	passed := u.at.Sub(before.at).Seconds()
 	return max(0, min((u.idle-before.idle)/passed, float64(allowed)-(u.own-before.own)/passed))

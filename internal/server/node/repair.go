@@ -13,12 +13,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A damaged store ends the node (S6). The node notes that in its data directory. The next start,
-// which is this one if the damage shows while the stores are opened, sets both stores aside and
-// begins with empty ones, as another instance of the node. The cluster replaces the replicas that
-// it held.
+// A corrupt store is fatal (S6): the node records the corruption in its data directory and exits.
+// The next start quarantines both stores and begins with empty ones, as a new instance of the same
+// node. If the corruption is found while the stores are being opened, the current start does so.
+// The cluster then replaces the replicas that the node held.
 
-// open opens the data directory and both stores in it, after a repair if they need one.
+// open opens the data directory and both stores, repairing them first if necessary.
 func (s *stores) open(path string) (err error) {
 	if s.dir, err = datadir.Open(path); err != nil {
 		return err
@@ -36,7 +36,8 @@ func (s *stores) open(path string) (err error) {
 		return err
 	}
 	if damaged {
-		if err := s.repairable(fault.New(fault.Corrupt, "marked as damaged: %s", what)); err != nil {
+		if err := s.repairable(fault.New(fault.Corrupt, "the data directory is marked as corrupt: %s",
+			what)); err != nil {
 			return err
 		}
 		if err := s.quarantine(what); err != nil {
@@ -49,13 +50,13 @@ func (s *stores) open(path string) (err error) {
 	return err
 }
 
-// repair sets damaged stores aside and opens new ones. The node is another instance from then on.
+// repair quarantines the corrupt stores and opens empty ones. The node continues as a new instance.
 func (s *stores) repair(cause error) error {
 	if err := s.repairable(cause); err != nil {
 		return err
 	}
 	if err := s.closeEngines(); err != nil {
-		s.logger.Warn("closing a damaged store", "err", err)
+		s.logger.Warn("cannot close a corrupt store", "err", err)
 	}
 	if err := s.dir.MarkCorrupt(cause.Error(), time.Now()); err != nil {
 		return err
@@ -77,34 +78,36 @@ func (s *stores) quarantine(what string) error {
 	if err != nil {
 		return err
 	}
-	s.logger.Error("a store is damaged; both are set aside, and the replicas in them are lost: the cluster makes new "+
-		"ones of each range that has a majority left",
+	s.logger.Error("a store is corrupt; both stores were quarantined and their replicas are lost: the cluster "+
+		"recreates them for every range that still has a quorum",
 		"damage", what, "set_aside", strings.Join(aside, " "),
-		"remedy", "check the disk; remove what was set aside once `almanac cluster status` names no problem")
+		"remedy", "check the disk; remove the quarantined stores once `almanac cluster status` reports no problems")
 	return nil
 }
 
-// repairable returns nil if other nodes can repair the damage. Otherwise the error says why not.
+// repairable returns nil if the node can recover from the corruption by replicating from other
+// nodes. Otherwise it returns an error that explains why not.
 func (s *stores) repairable(corruption error) error {
 	f := fault.As(corruption)
 	id, err := bootstrap.SavedIdentity(s.dir)
 	switch {
 	case err != nil:
-		return fault.Wrap(f.Kind, corruption, "who this node is cannot be read beside its stores either: %v", err).
+		return fault.Wrap(f.Kind, corruption, "the backup copy of the node's identity is unreadable too: %v", err).
 			WithRemedy("%s", fault.As(err).Remedy)
 	case id == nil:
 		return f
 	}
-	const remedy = "check the disk, and restore %s from a copy; three nodes and more repair one another"
+	const remedy = "check the disk, and restore %s from a copy; automatic repair requires at least three nodes"
 	nodes := 0
 	for _, n := range id.Known {
-		if n.Peer != "" { // else another node has taken its place
+		if n.Peer != "" { // an empty address means that another node has replaced it
 			nodes++
 		}
 	}
 	if nodes = max(nodes, len(id.Bootstrap.Nodes)); catalogue.DefaultReplicas(nodes) == 1 {
 		return fault.Wrap(f.Kind, corruption,
-			"with %d nodes there is one replica of everything, and nothing to repair this one from", nodes).
+			"a cluster of %d nodes keeps only one replica of each range, so there is nothing to repair this node from",
+			nodes).
 			WithRemedy(remedy, s.dir.Path())
 	}
 	if _, ok := id.System.ReplicaOn(id.Node); ok && len(id.System.Replicas) == 1 {
@@ -115,11 +118,12 @@ func (s *stores) repairable(corruption error) error {
 	return nil
 }
 
-// onCorruption ends the node because a file of a store failed its checksum while it was read or
-// compacted, or a replica's log lost its end. The next start repairs the damage if it can.
+// onCorruption stops the node because a store file failed its checksum during a read or compaction,
+// or because a replica's log is missing its last entries. The next start repairs the node if it
+// can.
 func (s *stores) onCorruption(store string, err error) {
 	s.listener.Corrupted(observe.StoreError{Store: store, Err: err})
-	err = fault.Wrap(fault.Corrupt, err, "the %s store is damaged", store)
+	err = fault.Wrap(fault.Corrupt, err, "the %s store is corrupt", store)
 	s.mu.Lock()
 	opening := s.opening
 	if opening {
@@ -134,25 +138,26 @@ func (s *stores) onCorruption(store string, err error) {
 		return
 	}
 	if merr := s.dir.MarkCorrupt(err.Error(), time.Now()); merr != nil {
-		s.logger.Error("cannot note that a store is damaged", "err", merr)
+		s.logger.Error("cannot record that a store is corrupt", "err", merr)
 	}
 	s.fail(fault.Wrap(fault.Corrupt, err, "this node needs new stores").
-		WithRemedy("check the disk, then start the node again: it sets its stores aside and gets new replicas from " +
+		WithRemedy("check the disk, then start the node again: it quarantines its stores and gets new replicas from " +
 			"other nodes"))
 }
 
-// failRejected ends the node because its data directory is an old one, or a copy: it lacks writes and
-// votes that the node has acknowledged since. A restart would not heal that, so refused leaves a
-// note in the directory.
+// failRejected stops the node because the cluster has rejected its data directory as stale or as a
+// copy. Such a directory lacks writes and votes that the node has acknowledged since. A restart
+// would not fix that, so failRejected also writes a marker file to the directory.
 func (s *stores) failRejected(reason string) {
 	if err := s.dir.MarkRefused(reason); err != nil {
-		s.logger.Error("cannot note that the cluster refuses this data directory", "err", err)
+		s.logger.Error("cannot record that the cluster has rejected this data directory", "err", err)
 	}
 	s.fail(rejectedDirectoryError(s.dir.Path(), reason))
 }
 
-// rejectedDirectoryError returns the error for a data directory that the cluster refuses.
+// rejectedDirectoryError returns the error for a data directory that the cluster has rejected.
 func rejectedDirectoryError(path, reason string) error {
-	return fault.New(fault.Invalid, "the cluster refuses data directory %s: %s", path, reason).
-		WithRemedy("give this node an empty --data-dir: it joins as a new node, with replicas from the others")
+	return fault.New(fault.Invalid, "the cluster has rejected data directory %s: %s", path, reason).
+		WithRemedy(
+			"give this node an empty --data-dir: it will join as a new node and get replicas from the other nodes")
 }

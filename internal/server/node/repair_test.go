@@ -133,8 +133,8 @@ func aside(t *testing.T, dir string) []string {
 	return list
 }
 
-// A node with a damaged store starts, sets both stores aside, and gets new replicas in place of
-// those that it lost. It is still the node that it was.
+// A node with a corrupt store starts, quarantines both stores, and gets new replicas in place of
+// the lost ones. It keeps its node ID.
 func TestCorruptNodeGetsNewReplicas(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -188,8 +188,9 @@ func TestCorruptNodeGetsNewReplicas(t *testing.T) {
 	}
 }
 
-// While a node has not got its new replicas, the status says so, and others answer requests through
-// it. Two nodes of three that lose their stores take the ranges with them, and that is said too.
+// Until a node has its new replicas, the cluster status reports the missing ones, and the node
+// forwards requests to other nodes. If two of three nodes lose their stores, the ranges are lost,
+// which the status also reports.
 func TestStatusReportsLostReplicas(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)
@@ -225,7 +226,7 @@ func TestStatusReportsLostReplicas(t *testing.T) {
 	}
 }
 
-// Damage that shows at run time ends the node; its next start repairs it.
+// Corruption that is found at run time stops the node, and its next start repairs it.
 func TestCorruptionAtRunTimeIsRepairedOnRestart(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)
@@ -234,7 +235,7 @@ func TestCorruptionAtRunTimeIsRepairedOnRestart(t *testing.T) {
 	nodes[1].stores.onCorruption("state", fault.New(fault.Corrupt, "file 000007.sst is damaged"))
 	err := <-nodes[1].Failed()
 	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(),
-		"the state store is damaged: file 000007.sst is damaged") {
+		"the state store is corrupt: file 000007.sst is damaged") {
 		t.Errorf("it stops because of %v", err)
 	}
 	stop(nodes[1])
@@ -246,8 +247,8 @@ func TestCorruptionAtRunTimeIsRepairedOnRestart(t *testing.T) {
 	}
 }
 
-// A log that lost its end looks like a whole one. The leader that counts on what was there
-// tells, and the node is repaired.
+// A log that has lost its last entries looks intact. The leader, which relies on those entries,
+// reveals the loss, and the node is repaired.
 func TestLostEndOfALogIsRepaired(t *testing.T) {
 	t.Parallel()
 	// A new leader would not know what the node has acknowledged, so a busy machine must not cause
@@ -302,8 +303,8 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	}
 }
 
-// What can be repaired depends on how many nodes there are, and on whether this one was
-// alone once: then its ranges have one replica still.
+// Whether a node can be repaired depends on the number of nodes, and on whether it began as a
+// single-node cluster, whose ranges may still have only one replica.
 func TestRepairable(t *testing.T) {
 	nodes := func(n int) (list []base.NodeDescriptor) {
 		for i := range n {
@@ -316,8 +317,8 @@ func TestRepairable(t *testing.T) {
 		node            base.NodeID
 		why             string
 	}{
-		{1, 1, 1, "with 1 nodes"},
-		{2, 2, 2, "with 2 nodes"},
+		{1, 1, 1, "a cluster of 1 nodes"},
+		{2, 2, 2, "a cluster of 2 nodes"},
 		{3, 0, 1, ""},
 		{3, 3, 3, ""},
 		{5, 5, 5, ""},
@@ -356,7 +357,8 @@ func TestRepairable(t *testing.T) {
 	}
 }
 
-// With nobody to repair it from, a damaged node does not start, and touches nothing.
+// A corrupt node that has no other node to recover from does not start, and leaves its files
+// unchanged.
 func TestLoneNodeIsNotRepaired(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -372,7 +374,8 @@ func TestLoneNodeIsNotRepaired(t *testing.T) {
 		stop(n)
 	}
 	f := wantFault(t, err, fault.Corrupt)
-	if !strings.Contains(f.Error(), "with 1 nodes there is one replica") || !strings.Contains(f.Error(), "log") ||
+	if !strings.Contains(f.Error(), "a cluster of 1 nodes keeps only one replica") ||
+		!strings.Contains(f.Error(), "log") ||
 		!strings.Contains(f.Remedy, "from a copy") {
 		t.Errorf("error %v; %s", f, f.Remedy)
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// What is acknowledged holds on every node at once.
+// An acknowledged permission change is immediately in force on every node.
 func TestPermissionChangesApplyOnAllNodes(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)

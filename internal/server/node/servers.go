@@ -22,7 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// servers are a member's servers, and the services behind them.
+// servers holds a member's gRPC and HTTP servers, and the services behind them.
 type servers struct {
 	client  *grpc.Server
 	web     *httpapi.Server
@@ -45,7 +45,7 @@ func newServers(m *member) *servers {
 		s.waits.Press()
 		n.listener.Busy(observe.Memory)
 	}}
-	// admitting registers services whose calls come out of the intake.
+	// admitting returns a registrar that puts services under admission control.
 	admitting := func(status func(context.Context, error) error) grpc.ServiceRegistrar {
 		return &admission.Registrar{
 			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,
@@ -85,14 +85,14 @@ func newServers(m *member) *servers {
 	return s
 }
 
-// sweep closes, until ctx ends, the connections of clients that don't read or don't send their
-// messages.
+// sweep periodically closes the connections of clients that have stalled while reading or sending,
+// until ctx is done.
 func (s *servers) sweep(ctx context.Context) {
 	every(ctx, max(min(time.Second, s.waits.MaxWait/4), time.Millisecond), s.waits.Sweep)
 }
 
-// waiting serves a node that belongs to no cluster yet: it tells clients what to do, and lets
-// peers form a cluster.
+// waiting holds the servers of a node that has not joined a cluster yet. They let peers form a
+// cluster with the node, and return errors that explain the next step to clients.
 type waiting struct {
 	client, peer *grpc.Server
 	web          *httpapi.Server
@@ -101,7 +101,9 @@ type waiting struct {
 func (n *Node) wait() {
 	api := grpcapi.NewUninitialized(n.bootstrapper, n.Address())
 	api.Authorizer = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Validity: 1, Audit: n.audit.log})
-	if n.self.FormsClosed { // there are no records yet, and root needs none
+	// There are no access control records yet, but root can authenticate by certificate without
+	// any.
+	if n.self.FormsClosed {
 		api.Authorizer.Install(rbac.NewSnapshot(rbac.Rules{On: true}, nil, nil, nil), 0)
 	}
 	w := &waiting{
@@ -119,10 +121,12 @@ func (n *Node) wait() {
 	n.mu.Unlock()
 	n.serveOn(w.client, n.ports.Client.Listener())
 	n.serveHTTPAPI(w.web)
-	n.serveOn(w.peer, n.ports.Peer.PeerListener(func(c net.Conn) { _ = c.Close() })) // members try again
+	// Close transport connections for now. The members that opened them will reconnect.
+	n.serveOn(w.peer, n.ports.Peer.PeerListener(func(c net.Conn) { _ = c.Close() }))
 }
 
-// stop lets the calls under way finish, among them the Init that formed the cluster.
+// stop shuts the servers down gracefully, so that calls in flight can finish, including the Init
+// call that formed the cluster.
 func (w *waiting) stop() {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
@@ -131,7 +135,7 @@ func (w *waiting) stop() {
 	stopServer(ctx, w.peer)
 }
 
-// newHTTPAPI returns a server of the API over HTTP, still without services.
+// newHTTPAPI returns an HTTP API server with no services registered yet.
 func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2,
 		n.opts.ClientTimeout
@@ -139,14 +143,14 @@ func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 	return httpapi.New(o)
 }
 
-// serveHTTPAPI has a server answer clients at the HTTP address, if they may use the API there.
+// serveHTTPAPI mounts s on the HTTP port, if the HTTP API is enabled.
 func (n *Node) serveHTTPAPI(s *httpapi.Server) {
 	if n.opts.HTTPAPI {
 		n.admin.SetAPI(s)
 	}
 }
 
-// stopServer lets a server finish its calls until ctx ends, then cuts them off.
+// stopServer lets a server finish its calls until ctx is done, and then cancels them.
 func stopServer(ctx context.Context, s *grpc.Server) {
 	done := make(chan struct{})
 	go func() {
@@ -161,18 +165,19 @@ func stopServer(ctx context.Context, s *grpc.Server) {
 	}
 }
 
-// clientServerOptions limit the resources that a client may use.
+// clientServerOptions returns the gRPC options that limit the resources that a client may use.
 func clientServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
-		grpc.MaxRecvMsgSize(32 << 20),   // a publish batch of 16 MiB, with room
-		grpc.MaxConcurrentStreams(1024), // of one connection
-		// Goroutines that stay, their stacks grown, for as many calls at once; more get their own.
+		grpc.MaxRecvMsgSize(32 << 20),   // a 16 MiB publish batch, plus headroom
+		grpc.MaxConcurrentStreams(1024), // per connection
+		// Reuse a pool of goroutines whose stacks have already grown. Calls beyond the pool size
+		// get their own goroutines.
 		grpc.NumStreamWorkers(256),
 		grpc.ConnectionTimeout(5 * time.Second),
 		grpc.MaxHeaderListSize(64 << 10),
 		admission.Codec(),
-		// The server notices within 40 s that a client is gone, or takes nothing from its socket.
-		// A ping every 5 s is no abuse: etcd's clients are told to send some.
+		// Keepalive detects within 40 s that a client is gone or has stopped reading its socket.
+		// Allow client pings every 5 s, because etcd clients are advised to send them.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
@@ -180,8 +185,9 @@ func clientServerOptions() []grpc.ServerOption {
 	}
 }
 
-// peerServerOptions limit the resources that a caller on the peer port may use. If a client calls
-// there, the error names the address for clients.
+// peerServerOptions returns the gRPC options that limit the resources that a caller on the peer
+// port may use. A client that calls this port by mistake gets an error that names the client
+// address.
 func peerServerOptions(clients string) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.MaxConcurrentStreams(16),

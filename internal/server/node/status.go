@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// status tells the public API about this node.
+// status provides information about this node to the gRPC API.
 type status struct{ *member }
 
 // Status implements the gateway's Node.
@@ -33,7 +33,7 @@ func (s status) Status() diagnosis.NodeStatus {
 	return st
 }
 
-// problems are what this node finds wrong with itself.
+// problems returns the problems that this node detects in its own state.
 func (m *member) problems() []string {
 	list := m.node.warnings(m.node.now())
 	for _, v := range m.store.Replicas() {
@@ -68,7 +68,7 @@ func (s status) OracleNode() base.NodeID {
 // OracleTime implements the gateway's Node.
 func (s status) OracleTime() int64 { return s.store.Timestamps().OracleTime() }
 
-// etcdStatus tells the etcd face about this node.
+// etcdStatus provides information about this node to the etcd gateway.
 type etcdStatus struct{ *member }
 
 // ClusterID implements etcd.Node.
@@ -100,12 +100,12 @@ func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 			st.Bytes += int64(s.store.Size(v.Descriptor.Range).Bytes)
 		}
 	}
-	st.Bytes = max(st.Bytes, 1) // etcdctl divides by it
+	st.Bytes = max(st.Bytes, 1) // must not be 0, because etcdctl divides by it
 	return st, nil
 }
 
-// othersFull returns the other nodes whose disks are full; none if placement does not answer soon,
-// because that must not keep a node from telling its own state.
+// othersFull returns the other nodes whose disks are full. It returns none if placement does not
+// respond quickly, because a node must be able to report its own status without placement.
 func (s etcdStatus) othersFull(ctx context.Context) (full []base.NodeID) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

@@ -44,7 +44,7 @@ func failing(store string, broken *atomic.Bool, kinds ...errorfs.OpKind) func(st
 
 var syncs = []errorfs.OpKind{errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo}
 
-// S6: after a log store that can't be synced nothing is promised any more.
+// S6: once its log store fails to sync, a node acknowledges no more writes.
 func TestNodeStopsWhenItsLogCannotBeSynced(t *testing.T) {
 	t.Parallel()
 	var broken atomic.Bool
@@ -90,8 +90,8 @@ func TestNodeStopsWhenItsLogCannotBeSynced(t *testing.T) {
 	}
 }
 
-// The state store is rebuilt from the log, so a disk that fails for a while is retried,
-// and what was acknowledged meanwhile is there after a restart.
+// The state store can be rebuilt from the log, so the node retries flushes during a temporary disk
+// failure. Writes that were acknowledged in the meantime survive a restart.
 func TestStateStoreThatCannotFlushLosesNothing(t *testing.T) {
 	t.Parallel()
 	var broken atomic.Bool
@@ -113,7 +113,7 @@ func TestStateStoreThatCannotFlushLosesNothing(t *testing.T) {
 	wantValue(t, c, "b", strings.Repeat("2", 1000))
 }
 
-// S6: damage that a read finds is refused to the reader by file, and ends the node.
+// S6: a read that finds corruption fails with an error that names the file, and the node stops.
 func TestNodeStopsWhenAReadFindsCorruption(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

@@ -16,30 +16,31 @@ import (
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 )
 
-// stores are the data directory and the two stores in it. Neither store is of use without the
-// other. The methods in repair.go handle damage.
+// stores holds the data directory and its two stores, the log store and the state store. Neither
+// store is usable without the other. The methods in repair.go handle corruption.
 type stores struct {
 	dir    *datadir.Dir
-	cache  *engine.Cache // of states
+	cache  *engine.Cache // block cache of the state store
 	logs   engine.KV
 	states engine.Engine
-	log    *logstore.Store // in logs
+	log    *logstore.Store // the log store, on top of the engine logs
 
-	self     *bootstrap.Self // read from log when it opens
+	self     *bootstrap.Self // loaded from the log store when it is opened
 	memory   *memory
-	adjust   func(store string, o *engine.Options) // nil: not
+	adjust   func(store string, o *engine.Options) // Options.Storage; may be nil
 	logger   *slog.Logger
 	listener *observe.Listener
-	fail     func(error) // ends the node
+	fail     func(error) // reports a fatal error
 
 	mu sync.Mutex
-	// While the stores are being opened, damage has the error that a store reported meanwhile.
+	// While opening is set, corruption collects any corruption that a store reports in the
+	// background.
 	opening    bool
 	corruption error
 }
 
-// openEngines opens the stores on disk and reads the node's identity. It also returns an error if a store
-// reports damage in the background meanwhile.
+// openEngines opens both stores and loads the node's identity. It also fails if a store reports
+// corruption in the background in the meantime.
 func (s *stores) openEngines() (err error) {
 	s.mu.Lock()
 	s.opening, s.corruption = true, nil
@@ -70,7 +71,7 @@ func (s *stores) openEngines() (err error) {
 	return unreadable(s.dir.Log(), err)
 }
 
-// options returns what both engines have in common. store is "log" or "state".
+// options returns the engine options that both stores share. store is "log" or "state".
 func (s *stores) options(store string) engine.Options {
 	o := engine.Options{Logger: s.logger, Fatal: s.fail}
 	o.Listener = engine.Listener{
@@ -97,8 +98,8 @@ func (s *stores) journalOptions() journal.Options {
 	return journal.Options{FS: o.FS, Fatal: o.Fatal, Listener: o.Listener}
 }
 
-// unreadable adds the store's directory and a remedy to an error of reading a store at start; nil
-// stays nil.
+// unreadable wraps an error from reading a store at startup with the store's directory and a
+// remedy. It returns nil if err is nil.
 func unreadable(dir string, err error) error {
 	if err == nil {
 		return nil

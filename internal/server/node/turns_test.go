@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A transaction that reads 2,000 keys is done soon, although 32 writers change them all the time.
+// A transaction that reads 2,000 keys commits soon, even though 32 writers change those keys
+// continuously.
 func TestLargeTransactionDoesNotStarve(t *testing.T) {
 	n := start(t, testOptions(t.TempDir()))
 	defer stop(n)
@@ -95,8 +96,8 @@ func TestSlowWorkerGetsToPopQueue(t *testing.T) {
 	}
 }
 
-// Whoever locks a counter before reading it adds to it at the first try, however many others do the
-// same, and all get on alike.
+// A transaction that locks a counter before reading it commits its increment on the first attempt,
+// regardless of contention, and all clients progress at a similar rate.
 func TestLockForUpdate(t *testing.T) {
 	n := start(t, testOptions(t.TempDir()))
 	defer stop(n)
