@@ -6,19 +6,20 @@ import (
 	"time"
 )
 
-// zeroWindowWatch gives a peer that takes no data as much time as Options.Stall says, while its kernel
-// still answers. For Linux such a peer is as deaf as one that acknowledges nothing, so the watch
-// changes the time after which the kernel breaks the connection.
+// zeroWindowWatch gives a slow peer the full Options.Stall to accept data, as long as its kernel
+// still responds. Linux applies TCP_USER_TIMEOUT to a peer that advertises a zero receive window
+// just as to one that acknowledges nothing. The watch therefore polls the socket, and raises that
+// timeout while the window is zero.
 type zeroWindowWatch struct {
 	conn  *net.TCPConn
 	stall time.Duration
 
 	mu    sync.Mutex
-	timer *time.Timer // nil once the watch has ended
+	timer *time.Timer // nil once the watch has been stopped
 }
 
-// watchZeroWindow starts a watch over a connection on which keepAlive was called. The caller must call
-// the function that it returns.
+// watchZeroWindow starts a zeroWindowWatch on a connection that keepAlive has configured. The
+// caller must call the returned function to stop it.
 func watchZeroWindow(conn net.Conn, stall time.Duration) (stop func()) {
 	c := tcpOf(conn)
 	if c == nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// A peer whose machine answers has as long as Stall says to take a frame.
+// A peer whose kernel still responds has the full Options.Stall to accept a frame.
 func TestLinkSurvivesPeerWithZeroWindow(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")

@@ -12,25 +12,28 @@ import (
 // handshakes and frames.
 type Carrier string
 
-// These are the carriers.
+// These are the supported carriers.
 const (
 	TCP  Carrier = "tcp"
-	GRPC Carrier = "grpc" // the messages of a client stream
-	HTTP Carrier = "http" // the chunked body of a POST, with HTTP/1.1
+	GRPC Carrier = "grpc" // frames are sent as the messages of a client stream
+	HTTP Carrier = "http" // frames are sent as the chunked body of an HTTP/1.1 POST
 )
 
 // Check returns an Invalid error if there is no such carrier.
 func (c Carrier) Check() error {
 	if handshakers[c] == nil {
-		return fault.New(fault.Invalid, "there is no peer transport %q", string(c)).WithRemedy("use tcp, grpc or http")
+		return fault.New(fault.Invalid, "unknown peer transport %q", string(c)).WithRemedy("use tcp, grpc or http")
 	}
 	return nil
 }
 
-// handshaker sends our handshake on a new connection, whose deadline is set, to a peer at addr. It
-// returns the peer's answer and a stream that carries the bytes of frames. Reading from the
-// stream returns when it ends. Closing it closes the connection too.
-type handshaker func(conn net.Conn, addr string, ours handshake) (stream io.ReadWriteCloser, theirs handshake, err error)
+// handshaker is the dialing side of a carrier. It sends this node's handshake to the peer at addr,
+// on a new connection whose deadline is already set. It returns a stream for writing frames, and
+// the peer's handshake. A Read on the stream blocks until the stream ends. Closing the stream also
+// closes the connection.
+type handshaker func(
+	conn net.Conn, addr string, ours handshake,
+) (stream io.ReadWriteCloser, theirs handshake, err error)
 
 var handshakers = map[Carrier]handshaker{TCP: handshakeTCP, GRPC: handshakeGRPC, HTTP: handshakeHTTP}
 
@@ -42,7 +45,7 @@ func handshakeTCP(conn net.Conn, _ string, ours handshake) (io.ReadWriteCloser, 
 	return conn, theirs, err
 }
 
-// acceptTCP reads and answers the handshake of a peer that uses TCP.
+// acceptTCP reads the handshake of a peer that uses the TCP carrier, and responds to it.
 func (t *Links) acceptTCP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
 	h, err := readHandshake(conn)
 	if fault.KindOf(err) == fault.Corrupt {

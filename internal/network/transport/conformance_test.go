@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/simnet"
 )
 
-// Each way to send messages passes the same suite.
+// Every carrier passes the same conformance suite.
 func TestCarriers(t *testing.T) {
 	for _, c := range []transport.Carrier{transport.TCP, transport.GRPC, transport.HTTP} {
 		t.Run(string(c), func(t *testing.T) { transporttest.RunCarrier(t, c) })

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// After the handshakes the dialer sends frames. Each starts with its length in 4 bytes, big
-// endian, followed by a frame of package wire, which has a checksum.
+// After the handshakes, the dialing node sends frames. Each consists of a 4-byte big-endian length
+// and a frame of package wire, which includes a checksum.
 
 const (
 	frameHead  = 4
@@ -25,10 +25,11 @@ func appendFrame(b []byte, msgs []wire.Message) []byte {
 
 func frameSize(head [frameHead]byte) int { return int(binary.BigEndian.Uint32(head[:])) }
 
-// keepAlive lets the kernel notice a peer that has disappeared. On an idle connection it sends
-// probes, and otherwise it watches for acknowledgements. The kernel sends lost data again after
-// pauses that double. So after a cut of the network, an old connection can take as long again until
-// it works. A new one takes two seconds at most.
+// keepAlive configures a socket so that the kernel detects a dead peer: by TCP keepalive probes
+// while the connection is idle, and by a timeout for missing acknowledgements otherwise. The
+// timeout matters because TCP retransmits with exponential backoff. After a network partition
+// heals, an old connection could stay unusable for as long as the partition lasted, whereas a new
+// one is established within two seconds.
 func keepAlive(conn net.Conn) {
 	c := tcpOf(conn)
 	if c == nil {
@@ -40,14 +41,14 @@ func keepAlive(conn net.Conn) {
 	control(c, func(fd uintptr) { breakStalled(fd, ackTimeout) })
 }
 
-// control calls f with the file descriptor of a socket that is open.
+// control calls f with the file descriptor of a socket, unless the socket is closed.
 func control(c *net.TCPConn, f func(fd uintptr)) {
 	if raw, err := c.SyscallConn(); err == nil {
 		_ = raw.Control(f)
 	}
 }
 
-// tcpOf returns the socket of a connection; nil if it has none.
+// tcpOf returns the TCP socket underneath a connection, or nil if there is none.
 func tcpOf(conn net.Conn) *net.TCPConn {
 	if outer, ok := conn.(interface{ NetConn() net.Conn }); ok {
 		conn = outer.NetConn()

@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Anyone who reaches the peer port can send a handshake. The test corrects the checksum, so
+// Any host that can reach the peer port can send a handshake. The test corrects the checksum, so
 // that the fuzzer reaches the parser.
 func FuzzReadHandshake(f *testing.F) {
 	good := handshake{
@@ -75,8 +75,8 @@ func (s said) Read(b []byte) (int, error) { return s.Reader.Read(b) }
 // Write implements net.Conn.
 func (said) Write(b []byte) (int, error) { return len(b), nil }
 
-// Anyone who reaches the peer port can send a request. Only a peer's handshake opens the way to the
-// frames.
+// Any host that can reach the peer port can send an HTTP request. Frames are accepted only after a
+// valid handshake.
 func FuzzRequest(f *testing.F) {
 	good := handshake{
 		version: protocolVersion, cluster: base.ClusterID{1}, class: ClassBulk, node: base.NodeDescriptor{Node: 2},

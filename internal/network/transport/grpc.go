@@ -18,13 +18,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Over gRPC, the dialer opens a client stream of google.protobuf.BytesValue. Both nodes send their
-// handshakes as metadata. The values carry the bytes of frames. A large frame fills several.
+// With the gRPC carrier, the dialing node opens a client stream of google.protobuf.BytesValue
+// messages. Both nodes send their handshakes as metadata. The values carry the bytes of the frames,
+// and a large frame spans several values.
 const (
 	grpcService = "almanac.peer.v1.Transport"
 	grpcMethod  = "Messages"
 	grpcPeer    = "almanac-peer-bin"
-	maxValue    = 512 << 10 // the peer port accepts messages of 1 MiB
+	maxValue    = 512 << 10 // well below the peer port's limit of 1 MiB per message
 )
 
 // grpcStream carries frames to a peer as values of a client stream.
@@ -45,12 +46,14 @@ func (s *grpcStream) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Read implements io.Reader. The stream ends with an error, because it has no answer.
+// Read implements io.Reader. The peer never sends a response message, so Read blocks until the
+// stream ends and then returns an error.
 func (s *grpcStream) Read([]byte) (int, error) {
 	return 0, withoutStatusCode(s.RecvMsg(&wrapperspb.BytesValue{}))
 }
 
-// withoutStatusCode returns an error with the message of err alone, without gRPC's code.
+// withoutStatusCode returns an error that has only the message of err, without its gRPC status
+// code.
 func withoutStatusCode(err error) error { return errors.New(status.Convert(err).Message()) }
 
 // Close implements io.Closer.
@@ -65,7 +68,7 @@ func handshakeGRPC(conn net.Conn, addr string, ours handshake) (io.ReadWriteClos
 			case c := <-conns:
 				return c, nil
 			default:
-				return nil, errors.New("the connection broke") // the link dials again
+				return nil, errors.New("the connection was lost") // prevents gRPC from redialing; the link does that
 			}
 		}))
 	if err != nil {
@@ -93,8 +96,9 @@ func openGRPC(client *grpc.ClientConn, ours handshake) (handshake, grpc.ClientSt
 	if len(header.Get(grpcPeer)) == 0 {
 		ended := stream.RecvMsg(&wrapperspb.BytesValue{})
 		if status.Code(ended) == codes.Unimplemented {
-			return handshake{}, nil, fault.New(fault.Unavailable, "the node there accepts no messages over gRPC").
-				WithRemedy("wait until it belongs to the cluster; run the same release on all nodes")
+			return handshake{}, nil, fault.New(fault.Unavailable,
+				"the peer does not accept node-to-node messages over gRPC").
+				WithRemedy("wait until the peer has joined the cluster, and run the same release on all nodes")
 		}
 		return handshake{}, nil, withoutStatusCode(ended)
 	}
@@ -102,16 +106,17 @@ func openGRPC(client *grpc.ClientConn, ours handshake) (handshake, grpc.ClientSt
 	return theirs, stream, err
 }
 
-// readMetadata returns the handshake in the metadata of a call or an answer.
+// readMetadata returns the handshake in the metadata of a request or a response.
 func readMetadata(md metadata.MD) (handshake, error) {
 	values := md.Get(grpcPeer)
 	if len(values) != 1 {
-		return handshake{}, fault.New(fault.Corrupt, "a call on the peer port has %d handshakes", len(values))
+		return handshake{}, fault.New(fault.Corrupt,
+			"a gRPC call on the peer port must carry exactly one handshake, got %d", len(values))
 	}
 	return readHandshake(bytes.NewReader([]byte(values[0])))
 }
 
-// Register adds the service for peers that use gRPC to the server of the peer port.
+// Register adds the service for the gRPC carrier to the server of the peer port.
 func (t *Links) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: grpcService,
@@ -120,8 +125,9 @@ func (t *Links) Register(s grpc.ServiceRegistrar) {
 	}, t)
 }
 
-// acceptGRPC serves the stream of a peer that uses gRPC. Only its return ends the stream, so another
-// goroutine receives.
+// acceptGRPC serves the stream of a peer that uses the gRPC carrier. The only way to end a server
+// stream is to return from its handler, so a separate goroutine receives the messages while this
+// one waits for cancellation.
 func (t *Links) acceptGRPC(_ any, stream grpc.ServerStream) error {
 	ctx, end := context.WithCancel(stream.Context())
 	defer end()
@@ -150,7 +156,7 @@ func (t *Links) acceptGRPC(_ any, stream grpc.ServerStream) error {
 	}
 }
 
-// valueReader reads the bytes that the values of a stream carry.
+// valueReader reads the values of a stream as one sequence of bytes.
 type valueReader struct {
 	stream grpc.ServerStream
 	rest   []byte

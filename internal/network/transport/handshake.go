@@ -10,33 +10,33 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Preface is the first data on a connection from another node. Other protocols on the same
-// port, such as gRPC, begin differently.
+// Preface is the first bytes on a connection of the TCP carrier. It distinguishes the connection
+// from other protocols on the same port, such as gRPC.
 const Preface = "ALMP"
 
-// protocolVersion is the version of everything after the preface. It only rises.
+// protocolVersion is the version of everything after the preface. It must never decrease.
 const protocolVersion = 7
 
-// handshake is the first message in each direction. Its head has the same form in every version
-// and contains the version and the cluster.
+// handshake is the first message in each direction. Its header has the same layout in every
+// protocol version, and contains the version and the cluster ID.
 type handshake struct {
 	version   byte
 	cluster   base.ClusterID
 	class     Class
-	node      base.NodeDescriptor // of the sender
-	rejection fault.Kind          // in an answer: why the dialer is refused; 0 if it is not
-	reason    string              // the reason as a sentence
+	node      base.NodeDescriptor // describes the sender
+	rejection fault.Kind          // in a response, the kind of error with which the dialing node is rejected; else 0
+	reason    string              // the text of that error
 }
 
 const (
 	handshakeHead = 1 + 16 + 1 + 2 // version, cluster, class, length of the body
-	maxHandshake  = 2 << 10        // bytes of a body
+	maxHandshake  = 2 << 10        // maximum size of the body, in bytes
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// append appends the head, the body and a checksum of both. The body is the node descriptor,
-// the refusal and its sentence.
+// append appends the header, the body and a checksum of both. The body consists of the node
+// descriptor, the rejection kind and the reason, which is truncated to fit.
 func (h *handshake) append(b []byte) []byte {
 	start := len(b)
 	body := append(codec.AppendNode(nil, &h.node), byte(h.rejection))
@@ -49,8 +49,8 @@ func (h *handshake) append(b []byte) []byte {
 	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b[start:], castagnoli))
 }
 
-// readHandshake reads a handshake. If it has another version, readHandshake reads only its
-// head. The error has kind Corrupt, or it comes from the reader.
+// readHandshake reads a handshake. If the protocol version differs from this node's, it reads only
+// the header. An error either has the kind Corrupt or comes from r.
 func readHandshake(r io.Reader) (handshake, error) {
 	var head [handshakeHead]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -63,7 +63,7 @@ func readHandshake(r io.Reader) (handshake, error) {
 	}
 	size := int(binary.BigEndian.Uint16(head[18:]))
 	if size > maxHandshake {
-		return h, fault.New(fault.Corrupt, "a peer's handshake has %d bytes", size)
+		return h, fault.New(fault.Corrupt, "a peer's handshake is too large (%d bytes)", size)
 	}
 	rest := make([]byte, size+4)
 	if _, err := io.ReadFull(r, rest); err != nil {
@@ -83,19 +83,20 @@ func (h *handshake) decodeBody(body []byte) error {
 	return r.End("a peer's handshake")
 }
 
-// check returns an error if the sender of h may not talk to a node of our cluster.
+// check returns an error if the sender of h must not connect to a node of the cluster ours.
 func (h *handshake) check(ours base.ClusterID) error {
 	switch {
 	case h.cluster != ours:
-		return fault.New(fault.WrongCluster, "node %d belongs to cluster %s, this node to %s",
+		return fault.New(fault.WrongCluster, "node %d belongs to cluster %s, but this node belongs to cluster %s",
 			h.node.Node, h.cluster, ours).
 			WithRemedy("check the addresses, or start the node with an empty data directory to join this cluster")
 	case h.version != protocolVersion:
-		return fault.New(fault.Invalid, "node %d speaks peer protocol %d, this node %d",
+		return fault.New(fault.Invalid, "node %d uses peer protocol version %d, but this node uses version %d",
 			h.node.Node, h.version, protocolVersion).
 			WithRemedy("run the same release on all nodes")
 	case h.node.Node == 0 || h.class >= classes:
-		return fault.New(fault.Corrupt, "a peer's handshake names node %d and class %d", h.node.Node, h.class)
+		return fault.New(fault.Corrupt, "a peer's handshake has an invalid node ID (%d) or message class (%d)",
+			h.node.Node, h.class)
 	}
 	return nil
 }

@@ -16,18 +16,18 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Over HTTP, the dialer sends one request without an end:
+// With the HTTP carrier, the dialing node sends a single request whose body never ends:
 //
 //	POST /almanac.peer.v1/messages/CLASS HTTP/1.1
 //	Almanac-Peer: its handshake in base64
 //
-// The other node answers with its own handshake in the same header, while the request goes on. The
-// chunks of the request's body carry the frames. The answer's body stays empty.
+// The other node responds with its own handshake in the same header, while the request is still
+// being sent. The chunks of the request body carry the frames. The response body stays empty.
 const (
-	httpPreface = "POST" // the first bytes
+	httpPreface = "POST" // the first bytes on such a connection
 	httpPath    = "/almanac.peer.v1/messages/"
 	httpPeer    = "Almanac-Peer"
-	maxHead     = 16 << 10 // bytes of a request's or an answer's head
+	maxHead     = 16 << 10 // maximum size of the header of a request or a response, in bytes
 )
 
 // httpStream carries frames to a peer as chunks.
@@ -54,31 +54,35 @@ func handshakeHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteClos
 	if err != nil {
 		return nil, handshake{}, err
 	}
-	r := bufio.NewReader(io.LimitReader(conn, maxHead)) // nothing is expected after the head
+	r := bufio.NewReader(io.LimitReader(conn, maxHead)) // no data is expected after the header
 	response, err := http.ReadResponse(r, &http.Request{Method: http.MethodPost})
 	if err != nil {
-		return nil, handshake{}, fault.Wrap(fault.Unavailable, err, "%s did not answer a request over HTTP", addr).
-			WithRemedy("a proxy on the way must pass a request on before it ends; the node there must know " +
-				"--peer-transport http")
+		return nil, handshake{}, fault.Wrap(fault.Unavailable, err, "%s did not respond to the HTTP request", addr).
+			WithRemedy(
+				"configure any proxy to stream requests instead of buffering them, and check that the peer supports " +
+					"--peer-transport http")
 	}
 	theirs, err := readHeader(response.Header)
 	if err != nil {
 		return nil, handshake{}, notANode(addr, response)
 	}
 	w := bufio.NewWriterSize(conn, readBuffer)
-	return &httpStream{Conn: conn, buffer: w, chunks: httputil.NewChunkedWriter(w), response: response.Body}, theirs, nil
+	return &httpStream{
+		Conn: conn, buffer: w, chunks: httputil.NewChunkedWriter(w), response: response.Body,
+	}, theirs, nil
 }
 
-// notANode describes an answer that does not come from a node, but from a proxy, for example.
+// notANode returns the error for a response that did not come from a node, such as the error page
+// of a proxy.
 func notANode(addr string, response *http.Response) error {
 	page, _ := io.ReadAll(io.LimitReader(response.Body, 200))
 	text := strings.Join(strings.Fields(string(page)), " ")
-	return fault.New(fault.Unavailable, "%s answers with HTTP status %s, and not like a node: %q",
+	return fault.New(fault.Unavailable, "%s responded with HTTP status %s and without a node's handshake: %q",
 		addr, response.Status, text).
-		WithRemedy("check the proxies on the way to the node, and that it runs the same release")
+		WithRemedy("check any proxies in front of the peer, and that the peer runs the same release")
 }
 
-// readHeader returns the handshake in the header of a request or an answer.
+// readHeader returns the handshake in the header of a request or a response.
 func readHeader(header http.Header) (handshake, error) {
 	b, err := base64.StdEncoding.DecodeString(header.Get(httpPeer))
 	if err != nil || len(b) == 0 {
@@ -87,17 +91,17 @@ func readHeader(header http.Header) (handshake, error) {
 	return readHandshake(bytes.NewReader(b))
 }
 
-// acceptHTTP reads and answers the request of a peer that uses HTTP.
+// acceptHTTP reads the request of a peer that uses the HTTP carrier, and responds to it.
 func (t *Links) acceptHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
 	head := &io.LimitedReader{R: io.MultiReader(strings.NewReader(httpPreface), conn), N: maxHead}
 	request, err := http.ReadRequest(bufio.NewReader(head))
 	if err != nil {
-		return handshake{}, nil, fault.Wrap(fault.Corrupt, err, "a request on the peer port does not parse")
+		return handshake{}, nil, fault.Wrap(fault.Corrupt, err, "cannot parse an HTTP request on the peer port")
 	}
 	head.N = math.MaxInt64
 	h, err := readHeader(request.Header)
 	if err == nil && request.URL.Path != httpPath+h.class.String() {
-		err = fault.New(fault.Corrupt, "a request on the peer port is for %q", request.URL.Path)
+		err = fault.New(fault.Corrupt, "a request on the peer port has the unexpected path %q", request.URL.Path)
 	}
 	if err != nil {
 		return h, nil, errors.Join(err,
@@ -110,7 +114,8 @@ func (t *Links) acceptHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, er
 	return h, request.Body, respondHTTP(conn, http.StatusOK, &response, "")
 }
 
-// respondHTTP writes the answer to a peer's request. If the text is empty, the answer stays open.
+// respondHTTP writes the response to a peer's request. If text is empty, the response is chunked
+// and stays open.
 func respondHTTP(conn net.Conn, status int, ours *handshake, text string) error {
 	var b bytes.Buffer
 	fmt.Fprintf(&b, "HTTP/1.1 %d %s\r\n", status, http.StatusText(status))

@@ -16,23 +16,24 @@ import (
 
 // inbound is a stream of frames from a peer.
 type inbound struct {
-	address        string        // the peer's, for the log
-	end            func()        // ends the stream; several goroutines may call it, more than once
-	done           chan struct{} // closed when the handler gets no more messages of this stream
+	address        string        // the peer's address, for the log
+	end            func()        // ends the stream; idempotent and safe for concurrent use
+	done           chan struct{} // closed once the handler will get no more messages from this stream
 	process        base.Incarnation
 	lastReceivedMS atomic.Int64 // when the last data arrived, in ms since 1970
-	previous       *inbound     // the stream of the same peer and class that this one replaces, until it has ended
+	previous       *inbound     // the stream of the same peer and class that this one replaces; nil once it has ended
 }
 
-// Begins says whether a connection that begins with these bytes is one for Serve. first has as
-// many bytes as Preface. The connections of peers that use gRPC are for a server with Register.
+// Begins reports whether a connection that begins with these bytes should be passed to Serve. first
+// must be as long as Preface. Connections of the gRPC carrier go to a gRPC server instead; see
+// Register.
 func Begins(first []byte) bool { return string(first) == Preface || string(first) == httpPreface }
 
 // Serve handles a connection from a peer until it ends.
 func (t *Links) Serve(conn net.Conn) {
-	defer conn.Close() // the only possible error is that it is closed already
+	defer conn.Close() // the only possible error is that it is already closed
 	in := &inbound{address: conn.RemoteAddr().String(), end: func() { conn.Close() }, done: make(chan struct{})}
-	_ = t.serve(in, func() (handshake, io.Reader, error) { // the listener has heard of the error
+	_ = t.serve(in, func() (handshake, io.Reader, error) { // serve has already reported the error
 		_ = conn.SetDeadline(time.Now().Add(dialTimeout)) // if this fails, so does the next read
 		var first [len(Preface)]byte
 		if _, err := io.ReadFull(conn, first[:]); err != nil {
@@ -55,8 +56,8 @@ func noHandshakeError(err error) error {
 	return fault.Wrap(fault.Deadline, err, "the peer sent no handshake within %v", dialTimeout)
 }
 
-// serve passes the messages of a stream to the handler until the stream ends. greet exchanges
-// handshakes, and returns that of the peer and the peer's frames.
+// serve passes the messages of a stream to the handler until the stream ends. shakeHands exchanges
+// the handshakes, and returns the peer's handshake and a reader of its frames.
 func (t *Links) serve(in *inbound, shakeHands func() (handshake, io.Reader, error)) error {
 	t.mu.Lock()
 	if t.closed {
@@ -84,7 +85,7 @@ func (t *Links) serve(in *inbound, shakeHands func() (handshake, io.Reader, erro
 		t.opts.Observe.PeerRejected(in.ended(&h, err))
 		return err
 	}
-	t.Kick(h.node.Node) // a peer that has reached us can probably be reached
+	t.Kick(h.node.Node) // a peer that can reach this node is probably reachable too
 	err = t.receive(&h, in, frames)
 	if fault.KindOf(err) == fault.Corrupt {
 		t.opts.Observe.PeerBroken(in.ended(&h, err))
@@ -96,9 +97,9 @@ func (in *inbound) ended(h *handshake, err error) observe.PeerConnection {
 	return observe.PeerConnection{Address: in.address, Node: h.node.Node, Class: h.class.String(), Err: err}
 }
 
-// admit decides whether this node accepts a peer's messages. The answer goes to the peer in
-// either case, so that the peer can report the reason. The peer sends nothing before it has the
-// answer, so its streams replace each other in the order in which it began them.
+// admit decides whether this node accepts a peer's stream. The response is sent in either case, so
+// that the peer can report the reason for a rejection. The peer sends no frames before it has the
+// response, so its streams replace each other in the order in which it opened them.
 func (t *Links) admit(h *handshake, in *inbound) (response handshake, rejection error) {
 	rejection = h.check(t.opts.Cluster)
 	if rejection == nil {
@@ -118,7 +119,7 @@ func (t *Links) admit(h *handshake, in *inbound) (response handshake, rejection 
 	return response, nil
 }
 
-// removeInbound forgets a stream, unless another one has replaced it.
+// removeInbound unregisters a stream, unless a newer one has already replaced it.
 func (t *Links) removeInbound(key linkKey, in *inbound) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -127,13 +128,13 @@ func (t *Links) removeInbound(key linkKey, in *inbound) {
 	}
 }
 
-// ownHandshake returns the handshake of this node.
+// ownHandshake returns the handshake that this node sends.
 func (t *Links) ownHandshake(class Class) handshake {
 	return handshake{version: protocolVersion, cluster: t.opts.Cluster, class: class, node: t.opts.Self}
 }
 
-// otherProcessActive says whether another process of the peer's node is connected and has sent something
-// recently.
+// otherProcessActive reports whether a different process with the peer's node ID is connected and
+// has sent data within activeWindow.
 func (t *Links) otherProcessActive(peer *base.NodeDescriptor) bool {
 	since := time.Now().Add(-activeWindow).UnixMilli()
 	t.mu.RLock()
@@ -176,7 +177,8 @@ func readFrame(r *bufio.Reader) ([]byte, error) {
 	}
 	size := frameSize(head)
 	if size > maxFrame {
-		return nil, fault.New(fault.Corrupt, "a frame of %d bytes is announced, %d are allowed", size, maxFrame)
+		return nil, fault.New(fault.Corrupt, "the peer announced a frame of %d bytes, but the limit is %d",
+			size, maxFrame)
 	}
 	frame := make([]byte, 0, min(size, growFrame))
 	for len(frame) < size {

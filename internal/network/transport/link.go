@@ -11,19 +11,19 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// link is the outgoing connection to a peer for one class. Its goroutine dials, sends the
-// messages in the queue, and dials again when the connection breaks. After a failed attempt it
-// waits, and the queue is closed meanwhile. So callers learn at once that the peer is away, and
-// a peer that returns gets no outdated messages.
+// link is the outgoing connection to one peer for one message class. Its goroutine dials, sends the
+// queued messages, and redials when the connection breaks. After a failed attempt it backs off, and
+// keeps the queue closed during that time. So callers learn immediately that the peer is
+// unreachable, and a peer that returns gets no outdated messages.
 type link struct {
 	t     *Links
 	key   linkKey
 	log   *slog.Logger
 	queue *queue
-	kick  chan struct{} // has a token if the link should stop waiting
+	kick  chan struct{} // signals the link to end its backoff
 	batch []wire.Message
 	buf   []byte      // reused for each frame
-	stall *time.Timer // closes the connection; it runs while a frame is written
+	stall *time.Timer // closes the connection when it fires; runs only while a frame is being written
 }
 
 func newLink(t *Links, key linkKey) *link {
@@ -87,14 +87,15 @@ func (l *link) drop() {
 	}
 }
 
-// permanent says whether only an operator or a new address can help against err.
+// permanent reports whether retrying cannot fix err, because it needs an administrator or a new
+// address.
 func permanent(err error) bool {
 	k := fault.KindOf(err)
 	return k == fault.WrongCluster || k == fault.Invalid
 }
 
-// backoff returns how long to wait after this many failures in a row. The time doubles with
-// each failure, and half of it is random.
+// backoff returns how long to wait after the given number of consecutive failures. It uses
+// exponential backoff with jitter: the time doubles with each failure, and half of it is random.
 func (l *link) backoff(failures int, err error) time.Duration {
 	d := backoffMax
 	if permanent(err) {
@@ -128,7 +129,7 @@ func (l *link) session(addr string) (uptime time.Duration, err error) {
 	if err != nil {
 		return 0, fault.Wrap(fault.Unavailable, err, "cannot connect to node %d", l.key.node)
 	}
-	defer conn.Close() // the only possible error is that it is closed already
+	defer conn.Close() // the only possible error is that it is already closed
 	defer context.AfterFunc(l.t.ctx, func() { conn.Close() })()
 	stream, err := l.shakeHands(conn, addr)
 	if err != nil {
@@ -146,13 +147,13 @@ func (l *link) session(addr string) (uptime time.Duration, err error) {
 	return max(time.Since(start), 1), err
 }
 
-// shakeHands exchanges handshakes on a new connection. It returns the stream that carries frames to
-// the peer, if both nodes accept each other.
+// shakeHands exchanges handshakes on a new connection. If both nodes accept each other, it returns
+// the stream that carries frames to the peer.
 func (l *link) shakeHands(conn net.Conn, addr string) (io.ReadWriteCloser, error) {
 	_ = conn.SetDeadline(time.Now().Add(dialTimeout)) // if this fails, so does the next write
 	stream, theirs, err := handshakers[l.t.opts.Carrier](conn, addr, l.t.ownHandshake(l.key.class))
 	if err != nil && fault.KindOf(err) == fault.Internal {
-		return nil, fault.Wrap(fault.Unavailable, err, "node %d did not answer the handshake", l.key.node)
+		return nil, fault.Wrap(fault.Unavailable, err, "node %d did not respond to the handshake", l.key.node)
 	}
 	if err != nil {
 		return nil, err
@@ -167,17 +168,19 @@ func (l *link) shakeHands(conn net.Conn, addr string) (io.ReadWriteCloser, error
 	return stream, nil
 }
 
-// checkPeer returns an error if the peer refuses this node, or this node the peer.
+// checkPeer returns an error if the peer rejects this node, or this node rejects the peer.
 func (l *link) checkPeer(theirs *handshake) error {
 	if err := theirs.check(l.t.opts.Cluster); err != nil {
 		return err
 	}
 	if theirs.node.Node != l.key.node {
-		return fault.New(fault.Invalid, "node %d answers where node %d should be", theirs.node.Node, l.key.node).
+		return fault.New(fault.Invalid, "node %d responded at the peer address of node %d",
+			theirs.node.Node, l.key.node).
 			WithRemedy("check the peer addresses of both nodes")
 	}
 	if theirs.rejection != 0 {
-		err := fault.New(theirs.rejection, "node %d refuses this node: %s", l.key.node, theirs.reason)
+		err := fault.New(theirs.rejection, "node %d rejected the connection from this node: %s",
+			l.key.node, theirs.reason)
 		l.t.opts.Listener.Refused(l.key.node, err)
 		return err
 	}
@@ -192,7 +195,7 @@ func (l *link) pump(stream io.ReadWriteCloser) error {
 		var b [1]byte
 		_, err := stream.Read(b[:])
 		if err == nil {
-			err = fault.New(fault.Corrupt, "node %d sent something after its handshake", l.key.node)
+			err = fault.New(fault.Corrupt, "node %d sent unexpected data after its handshake", l.key.node)
 		}
 		broken <- err
 	}()
@@ -215,7 +218,7 @@ func linkError(err error) error {
 	if fault.KindOf(err) != fault.Internal {
 		return err
 	}
-	return fault.Wrap(fault.Unavailable, err, "the connection to the peer broke")
+	return fault.Wrap(fault.Unavailable, err, "the connection to the peer was lost")
 }
 
 // send sends one frame of queued messages, if there are any.
@@ -228,8 +231,8 @@ func (l *link) send(stream io.Writer) error {
 	l.buf = appendFrame(l.buf[:0], l.batch)
 	l.stall.Reset(l.t.opts.Stall)
 	_, err := stream.Write(l.buf)
-	if !l.stall.Stop() { // it has closed the connection, perhaps just after the frame was written
-		err = fault.New(fault.Unavailable, "node %d took no data for %v", l.key.node, l.t.opts.Stall)
+	if !l.stall.Stop() { // the timer has closed the connection, possibly just after the frame was written
+		err = fault.New(fault.Unavailable, "node %d did not accept any data for %v", l.key.node, l.t.opts.Stall)
 	}
 	if err != nil {
 		l.t.opts.Listener.Dropped(l.key.node, l.key.class, len(l.batch))

@@ -8,13 +8,13 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Links sends messages over connections. For each peer and class it dials one connection, which
-// it uses only to send. Each outgoing link has a goroutine that dials and sends, and one that
-// notices the end of the connection. Each incoming connection has a goroutine that receives.
-// Links is safe for concurrent use.
+// Links is the Transport that uses network connections. It dials one connection for each peer and
+// class, and uses it only for sending. Each outgoing link has one goroutine that dials and sends,
+// and one that detects the end of the connection. Each incoming connection has a goroutine that
+// receives. Links is safe for concurrent use.
 type Links struct {
 	opts   Options
-	ctx    context.Context // ends when Close is called
+	ctx    context.Context // cancelled by Close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup // counts the goroutines that may call the handler or the listener
 
@@ -22,7 +22,7 @@ type Links struct {
 	closed  bool
 	links   map[linkKey]*link
 	inbound map[linkKey]*inbound
-	streams map[*inbound]struct{} // also those that are not in inbound yet, or not any more
+	streams map[*inbound]struct{} // all incoming streams, including those in a handshake and those being replaced
 }
 
 // linkKey identifies a link.
@@ -33,8 +33,8 @@ type linkKey struct {
 
 var _ Transport = (*Links)(nil)
 
-// NewLinks returns a transport. It dials when there is a message to send. Invalid options cause
-// an Invalid error.
+// NewLinks returns a transport that dials lazily, when there is a message to send. It returns an
+// Invalid error if the options are invalid.
 func NewLinks(opts Options) (*Links, error) {
 	opts, err := opts.withDefaults()
 	if err != nil {
@@ -96,21 +96,21 @@ func (t *Links) link(key linkKey) *link {
 	return l
 }
 
-// removeLink ends a link to a node that is no longer known.
+// removeLink removes the link to a node that is no longer known.
 func (t *Links) removeLink(l *link) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.links, l.key)
 }
 
-// Kick makes links that wait to reconnect to a node try again now. Call it when the node's
-// address has changed or the node is back.
+// Kick ends the backoff of the links to a node, so that they reconnect immediately. Call it when
+// the node's address has changed or the node has returned.
 func (t *Links) Kick(node base.NodeID) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for class := range classes {
 		if l := t.links[linkKey{node, class}]; l != nil {
-			l.queue.open() // messages that are queued now, such as answers, wait for the connection
+			l.queue.open() // from now on, messages such as replies wait for the new connection
 			l.wake()
 		}
 	}

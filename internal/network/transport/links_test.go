@@ -53,8 +53,8 @@ func listen(t testing.TB, g *Links) (addr string) {
 	return l.Addr().String()
 }
 
-// A node refuses peers that speak another version of the protocol, over each carrier, and they hear
-// why.
+// Over each carrier, a node rejects peers that use another protocol version, and sends them the
+// reason.
 func TestHandshakeRejectsOtherProtocolVersion(t *testing.T) {
 	for carrier, greet := range handshakers {
 		g, err := NewLinks(Options{
@@ -76,7 +76,7 @@ func TestHandshakeRejectsOtherProtocolVersion(t *testing.T) {
 		}
 		stream.Close()
 		if theirs.rejection != fault.Invalid ||
-			!strings.Contains(theirs.reason, fmt.Sprint("speaks peer protocol ", protocolVersion+1)) {
+			!strings.Contains(theirs.reason, fmt.Sprint("uses peer protocol version ", protocolVersion+1)) {
 			t.Errorf("over %s, the node answers %+v", carrier, theirs)
 		}
 	}
@@ -95,8 +95,8 @@ func (h held) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// A peer has connected again, but the goroutine of its first connection was held up after it had
-// answered the handshake. What the peer sent first does not arrive after what it sent later.
+// A peer reconnects while the goroutine of its first connection is delayed after responding to the
+// handshake. Messages from the first connection must not arrive after those from the second.
 func TestOldConnectionDoesNotOvertakeNewOne(t *testing.T) {
 	var got callLog
 	g, err := NewLinks(Options{
@@ -140,7 +140,8 @@ func TestOldConnectionDoesNotOvertakeNewOne(t *testing.T) {
 	}
 }
 
-// A node that waits for a cluster answers gRPC, but takes no messages. The error says so.
+// A node that has not joined a cluster serves gRPC but accepts no peer messages, and the error
+// explains that.
 func TestUninitializedNodeAcceptsNoMessages(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -156,7 +157,7 @@ func TestUninitializedNodeAcceptsNoMessages(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, _, err = handshakeGRPC(conn, l.Addr().String(), handshake{})
-	if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "accepts no messages over gRPC") {
+	if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "does not accept node-to-node messages over gRPC") {
 		t.Errorf("the error is %v", err)
 	}
 }

@@ -19,17 +19,18 @@ const (
 	MaxMessage = 30 << 20
 
 	maxFrame         = 32 << 20  // largest frame that a node accepts
-	targetFrameBytes = 256 << 10 // several messages share a frame of about this size
+	targetFrameBytes = 256 << 10 // messages are batched into frames of about this size
 	dialTimeout      = 5 * time.Second
-	stallTimeout     = 15 * time.Second // default of Options.Stall
-	ackTimeout       = 4 * time.Second  // or if the peer's kernel acknowledges nothing for this time; see keepAlive
+	stallTimeout     = 15 * time.Second // the default of Options.Stall
+	ackTimeout       = 4 * time.Second  // how long sent data may go without a TCP acknowledgement; see keepAlive
 	backoffMin       = 50 * time.Millisecond
 	backoffMax       = 2 * time.Second
-	backoffRejected  = 30 * time.Second // pause after a refusal that only an operator can resolve
-	activeWindow     = 2 * time.Second  // a process that has sent something within this time is still running
+	backoffRejected  = 30 * time.Second // backoff after a rejection that only an administrator can resolve
+	activeWindow     = 2 * time.Second  // a process that has sent data within this time counts as running
 )
 
-// Bounds limit a queue. An empty queue accepts the messages of one Send, whatever their size.
+// Bounds limits the size of a queue. An empty queue accepts the messages of one Send regardless of
+// their size and number.
 type Bounds struct {
 	Bytes int // sum of wire.Size
 	Count int // number of messages
@@ -39,42 +40,42 @@ type Bounds struct {
 type Options struct {
 	Self    base.NodeDescriptor
 	Cluster base.ClusterID
-	// Meet, if set, checks the descriptor of a peer when a connection begins, in either
-	// direction. If it returns an error, the transport refuses the connection and tells the
-	// peer why. elsewhere says that another process of the same node is connected and has sent
-	// something a moment ago. Several goroutines call Meet.
+	// Meet, if set, validates the descriptor of a peer during the handshake, for both incoming and
+	// outgoing connections. If it returns an error, the transport rejects the connection, and sends
+	// the reason to a peer that dialed. elsewhere is set if another process with the same node ID
+	// is connected and has sent data recently. Meet is called concurrently.
 	Meet func(peer base.NodeDescriptor, elsewhere bool) error
-	// Resolve returns the peer address of a node, as host:port. Several goroutines call it,
-	// before every attempt to connect. It must not block.
+	// Resolve returns the peer address of a node, as host:port. It is called concurrently, before
+	// every attempt to connect, and must not block.
 	Resolve func(base.NodeID) (addr string, ok bool)
 	Handler Handler
-	// Carrier carries the messages that this node sends. The default is TCP. Messages arrive over
-	// all carriers.
+	// Carrier is the protocol over which this node sends messages. The default is TCP. A node
+	// always accepts messages over all carriers.
 	Carrier Carrier
-	// Stall is how long a peer may take to accept a frame before the connection breaks. The
-	// default is 15 s.
+	// Stall is how long a peer may take to accept a frame before the link closes the connection.
+	// The default is 15 s.
 	Stall time.Duration
 	// Queues limit the queues of each peer, by class. Zero fields get defaults.
 	Queues   Queues
-	Logger   *slog.Logger      // default: no log
+	Logger   *slog.Logger      // if nil, nothing is logged
 	Listener Listener          // its fields may be nil
-	Observe  *observe.Listener // from observe.Join; default: nobody listens
+	Observe  *observe.Listener // a result of observe.Join, or nil
 	// Dial opens connections. The default is the function Dial.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// Rand returns a number in [0, 1), for the random part of pauses. The default is math/rand.
+	// Rand returns a number in [0, 1), for the jitter of the backoff. The default uses math/rand.
 	Rand func() float64
 }
 
-// Listener has functions that the transport calls when something happens to a connection. Each
-// may be nil, and none may block.
+// Listener has the callbacks that the transport invokes for events on its connections. Each may be
+// nil, and none may block.
 type Listener struct {
 	Connected func(to base.NodeID, class Class)
-	// Refused reports that a peer which this node dialled refused the connection, and why.
+	// Refused reports that a peer that this node dialed rejected the handshake, and why.
 	Refused      func(by base.NodeID, why error)
 	Disconnected func(to base.NodeID, class Class, err error)
-	// Unreachable reports a failed attempt to connect. It comes after Unsent. refused says that
-	// the peer's machine answered that nothing listens at the address, so the peer's process
-	// does not run.
+	// Unreachable reports a failed attempt to connect. It is called after Unsent. refused is set if
+	// the error was ECONNREFUSED: the peer's machine is up but nothing listens at the address, so
+	// the peer's process is not running.
 	Unreachable func(to base.NodeID, class Class, refused bool)
 	// Dropped reports how many messages were dropped, because the queue was full or the peer
 	// could not be reached.
@@ -104,8 +105,8 @@ var defaultBounds = Queues{
 	ClassBulk:        {Bytes: 32 << 20, Count: 1 << 10},
 }
 
-// Dial connects to another node. It goes there directly: the variables that name a proxy, such as
-// HTTPS_PROXY, are not for links between nodes.
+// Dial connects directly to another node. It ignores environment variables such as HTTPS_PROXY,
+// which are not meant for links between nodes.
 func Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", addr)
 }
@@ -113,15 +114,15 @@ func Dial(ctx context.Context, addr string) (net.Conn, error) {
 // withDefaults checks o and returns it with defaults for zero fields.
 func (o Options) withDefaults() (Options, error) {
 	if o.Self.Node == 0 || o.Cluster.IsZero() {
-		return o, fault.New(fault.Invalid, "a transport needs its node's and its cluster's id")
+		return o, fault.New(fault.Invalid, "a transport requires a node ID and a cluster ID")
 	}
 	if o.Resolve == nil || o.Handler == nil {
-		return o, fault.New(fault.Invalid, "a transport needs a resolver and a handler")
+		return o, fault.New(fault.Invalid, "a transport requires a resolver and a handler")
 	}
 	for class := range o.Queues {
 		q := &o.Queues[class]
 		if q.Bytes < 0 || q.Count < 0 {
-			return o, fault.New(fault.Invalid, "the bounds of a transport's queues are negative")
+			return o, fault.New(fault.Invalid, "the bounds of a transport's queues must not be negative")
 		}
 		if q.Bytes == 0 {
 			q.Bytes = defaultBounds[class].Bytes

@@ -6,16 +6,16 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// queue holds the messages for one peer and class that wait to be sent. It limits their size
-// and number. While it is closed, it refuses all messages.
+// queue holds the messages for one peer and class that wait to be sent. It limits their total size
+// and their number. While it is closed, it rejects all messages.
 type queue struct {
 	bounds Bounds
-	ready  chan struct{} // has a token if there may be messages to take
+	ready  chan struct{} // signals that there may be messages to take
 
 	mu     sync.Mutex
-	msgs   []wire.Message // those before head are taken
+	msgs   []wire.Message // the messages before index head have already been taken
 	head   int
-	bytes  int // size of the messages that wait
+	bytes  int // total size of the waiting messages
 	closed bool
 }
 
@@ -31,7 +31,7 @@ func (q *queue) add(msgs []wire.Message, size int) bool {
 		q.mu.Unlock()
 		return false
 	}
-	if q.head > len(q.msgs)/2 { // moves the messages to the front, so that the slice does not grow forever
+	if q.head > len(q.msgs)/2 { // compact the slice, so that it does not grow forever
 		n := copy(q.msgs, q.msgs[q.head:])
 		clear(q.msgs[n:])
 		q.msgs, q.head = q.msgs[:n], 0
@@ -52,8 +52,8 @@ func (q *queue) wake() {
 	}
 }
 
-// take moves messages from the queue to batch: as many as fit into limit bytes, but at least
-// one if there is one. It returns their size. If messages remain, ready has a token again.
+// take moves messages from the queue to batch: as many as fit into limit bytes, but at least one if
+// there is one. It returns their total size. If messages remain, it signals ready again.
 func (q *queue) take(batch []wire.Message, limit int) (_ []wire.Message, total int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -81,7 +81,7 @@ func (q *queue) close() []wire.Message {
 	return dropped
 }
 
-// open opens the queue again.
+// open makes a closed queue accept messages again.
 func (q *queue) open() {
 	q.mu.Lock()
 	defer q.mu.Unlock()

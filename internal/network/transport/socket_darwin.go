@@ -6,11 +6,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// breakStalled tells the kernel to break a connection if the peer acknowledges nothing for this
-// time although there is data for it.
+// breakStalled makes the kernel drop the connection if sent data stays unacknowledged for the given
+// time.
 func breakStalled(fd uintptr, after time.Duration) {
 	_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_RXT_CONNDROPTIME, int(after.Seconds()))
 }
 
-// busy is false: this kernel waits for a peer that only has no room.
+// busy always returns false, because on macOS the timeout does not apply to a peer with a zero
+// receive window.
 func busy(uintptr) bool { return false }

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// A link breaks soon if the peer's kernel acknowledges nothing. Otherwise it would come back late
-// after a cut of the network, because the kernel repeats lost data after longer and longer pauses.
+// A link breaks quickly if the peer's kernel acknowledges nothing. Otherwise it would recover late
+// after a network partition, because TCP retransmits with exponential backoff.
 func TestLinkBreaksWithoutTCPAcks(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

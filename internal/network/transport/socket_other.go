@@ -4,7 +4,7 @@ package transport
 
 import "time"
 
-// Nodes do not run on these systems, see package datadir. This file only lets the command line
+// Nodes do not run on these systems; see package datadir. This file only lets the command-line tool
 // compile.
 
 func breakStalled(uintptr, time.Duration) {}

@@ -8,5 +8,5 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// refused says whether nothing listens at the address that this node dialled.
+// refused reports whether a dial failed because nothing listens at the address.
 func refused(err error) bool { return errors.Is(err, unix.ECONNREFUSED) }

@@ -1,7 +1,7 @@
-// Package transport sends messages between nodes. It has two implementations: connections, which
-// carry the same frames over TCP, gRPC or HTTP, and a network in memory that can fail, for the
-// simulator. It does not know what the messages mean. Package transporttest has the tests that
-// every implementation must pass.
+// Package transport sends messages between nodes, without interpreting them. Links implements it
+// with connections that carry the same frames over TCP, gRPC or HTTP. Package simnet has a second,
+// in-memory implementation with fault injection, for the simulator. Package transporttest has the
+// conformance tests that every implementation must pass.
 package transport
 
 import (
@@ -9,15 +9,15 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Class separates urgent messages from large ones. For each peer, every class has its own queue
-// and connection, and keeps its messages in order.
+// Class separates urgent messages from large ones, to avoid head-of-line blocking. For each peer,
+// every class has its own queue and connection, and keeps its messages in order.
 type Class uint8
 
-// These are the classes.
+// These are the message classes.
 const (
 	ClassReplication Class = iota // replication messages
-	ClassCalls                    // calls, their replies, and hand-out sessions
-	ClassBulk                     // snapshot files and long answers
+	ClassCalls                    // calls, their replies, and event delivery sessions
+	ClassBulk                     // snapshot files and long replies
 	classes
 )
 
@@ -36,11 +36,11 @@ func (c Class) String() string {
 
 // Transport sends messages to other nodes.
 type Transport interface {
-	// Send queues messages for a node, in order, and returns at once. It returns false if it
-	// dropped all of them, because the node is unknown, unreachable or this one, a message is
-	// larger than MaxMessage, or the queue is full. If it returns true, messages may still get
-	// lost, but over connections none arrives twice. The messages and everything that they refer to
-	// must not change afterwards.
+	// Send queues messages for a node, in order, and returns immediately. It returns false if it
+	// dropped all of them. That happens if the node is unknown, unreachable or the sender itself,
+	// if a message is larger than MaxMessage, or if the queue is full. If Send returns true,
+	// messages may still be lost, but Links never delivers one twice. The caller must not modify
+	// the messages, or anything that they refer to, afterwards.
 	Send(to base.NodeID, class Class, msgs ...wire.Message) bool
 }
 

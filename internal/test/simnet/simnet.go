@@ -14,16 +14,16 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Faults say how a link from one node to another fails. Probabilities are between 0 and 1 and
-// apply to each message.
+// Faults specifies how the link from one node to another fails. Probabilities are between 0 and 1
+// and apply to each message.
 type Faults struct {
 	Delay     time.Duration // delay of every message; at least a nanosecond
-	Jitter    time.Duration // largest random delay on top
+	Jitter    time.Duration // maximum random delay that is added to Delay
 	Loss      float64
-	Duplicate float64 // the message arrives a second time, with a delay of its own
-	Reorder   float64 // the message may overtake earlier ones of its class
+	Duplicate float64 // probability that a message arrives a second time, with a separate delay
+	Reorder   float64 // probability that a message may overtake earlier ones of its class
 	Cut       bool    // all messages are lost
-	Capacity  int     // Send refuses when this many messages of a class are under way; 0 means no limit
+	Capacity  int     // maximum number of messages of a class in flight; 0 means no limit
 }
 
 // Network is a simulated network in memory. It is single-threaded: messages move only in Step
@@ -36,7 +36,7 @@ type Network struct {
 	defaults Faults
 	faults   map[route]Faults
 	channels map[channel]*channelState
-	parts    map[base.NodeID]int // nodes with different numbers cannot reach each other
+	parts    map[base.NodeID]int // the partition of each node; nodes in different ones cannot communicate
 	seq      uint64
 	pending  packets
 	trace    func(TraceEvent)
@@ -45,15 +45,15 @@ type Network struct {
 // route is the connection from one node to another, in one direction.
 type route struct{ from, to base.NodeID }
 
-// channel is a class on a route. It keeps messages in order.
+// channel is one message class on one route. It delivers messages in FIFO order.
 type channel struct {
 	route
 	class transport.Class
 }
 
 type channelState struct {
-	last  clock.Mono // when the last message that keeps the order arrives
-	count int        // number of messages under way
+	last  clock.Mono // arrival time of the last message that was not reordered
+	count int        // number of messages in flight
 }
 
 // New returns a network without nodes. By default its links deliver after a nanosecond.
@@ -75,15 +75,15 @@ type Endpoint struct {
 
 var _ transport.Transport = (*Endpoint)(nil)
 
-// Attach connects a node and returns its transport. If the node is connected already, it goes
-// down first.
+// Attach connects a node and returns its transport. If the node is already connected, its previous
+// endpoint goes down.
 func (n *Network) Attach(node base.NodeID, h transport.Handler) *Endpoint {
 	e := &Endpoint{net: n, node: node, handler: h}
 	n.nodes[node] = e
 	return e
 }
 
-// Down disconnects a node. Its endpoint refuses to send, and messages on their way to it are
+// Down disconnects a node. Its endpoint rejects further sends, and messages in flight to it are
 // lost, even if the node is attached again before they would have arrived.
 func (n *Network) Down(node base.NodeID) { delete(n.nodes, node) }
 
@@ -101,7 +101,7 @@ func (n *Network) Faults(from, to base.NodeID) Faults {
 	return n.defaults
 }
 
-// Cut cuts the route from one node to another, in this direction only. Messages under way still
+// Cut cuts the route from one node to another, in this direction only. Messages in flight still
 // arrive.
 func (n *Network) Cut(from, to base.NodeID) {
 	f := n.Faults(from, to)
@@ -109,8 +109,8 @@ func (n *Network) Cut(from, to base.NodeID) {
 	n.SetFaults(from, to, f)
 }
 
-// Partition cuts all routes between nodes of different parts. Nodes that no part names form
-// another part. It replaces an earlier partition.
+// Partition cuts all routes between nodes in different parts. Nodes that are in none of the parts
+// form one additional part. It replaces any earlier partition.
 func (n *Network) Partition(parts ...[]base.NodeID) {
 	n.parts = make(map[base.NodeID]int)
 	for i, part := range parts {
@@ -159,7 +159,7 @@ func (n *Network) stateOf(l channel) *channelState {
 	return s
 }
 
-// send decides what happens to a message.
+// send applies the faults to a message, and schedules its delivery unless it is lost.
 func (n *Network) send(l channel, f *Faults, m *wire.Message) {
 	p := &packet{channel: l, frame: wire.AppendFrame(nil, []wire.Message{*m}), target: n.nodes[l.to]}
 	p.seq = n.nextSeq()
@@ -204,7 +204,7 @@ func (n *Network) chance(p float64) bool {
 	return p > 0 && float64(n.rand.Uint64()>>11)/(1<<53) < p
 }
 
-// Next returns when the next message arrives. ok is false if none is under way.
+// Next returns when the next message arrives. ok is false if no message is in flight.
 func (n *Network) Next() (at clock.Mono, ok bool) {
 	if len(n.pending) == 0 {
 		return 0, false
@@ -212,8 +212,8 @@ func (n *Network) Next() (at clock.Mono, ok bool) {
 	return n.pending[0].at, true
 }
 
-// Step delivers the next message, and first advances the clock to its arrival if necessary. It
-// returns false if no message is under way.
+// Step delivers the next message, after advancing the clock to its arrival time if necessary. It
+// returns false if no message is in flight.
 func (n *Network) Step() bool {
 	if len(n.pending) == 0 {
 		return false
@@ -223,7 +223,7 @@ func (n *Network) Step() bool {
 	n.advance(p.at)
 	msgs, err := wire.DecodeMessages(p.frame)
 	if err != nil {
-		invariant.Violated("the codec does not read what it wrote: %v", err)
+		invariant.Violated("cannot decode a frame that was just encoded: %v", err)
 	}
 	if p.target == nil || n.nodes[p.to] != p.target {
 		n.record(TraceLost, p, &msgs[0])
@@ -249,7 +249,7 @@ func (n *Network) advance(to clock.Mono) {
 	}
 }
 
-// packet is a message under way.
+// packet is a message in flight.
 type packet struct {
 	channel
 	at     clock.Mono

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// TraceKind says what happened to a message in a Network.
+// TraceKind specifies what happened to a message in a Network.
 type TraceKind uint8
 
 // These are the things that can happen to a message.
@@ -17,15 +17,15 @@ const (
 	TraceSent TraceKind = iota + 1
 	TraceDelivered
 	TraceLost
-	TraceRefused    // Send refused all its messages because of Faults.Capacity; Message is not set
+	TraceRefused    // Send rejected all its messages because of Faults.Capacity; Message is not set
 	TraceDuplicated // the message will arrive a second time
 )
 
-// TraceEvent is a step of a Network. Don't keep or change Message.
+// TraceEvent is one step of a Network. The callback must not retain or modify Message.
 type TraceEvent struct {
 	At       clock.Mono
 	Kind     TraceKind
-	Seq      uint64 // of the message; a duplicate has its own number
+	Seq      uint64 // sequence number of the message; a duplicate has its own
 	From, To base.NodeID
 	Class    transport.Class
 	Message  *wire.Message

@@ -18,25 +18,26 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// RunCarrier tests a carrier of transport.Links, with Run and beyond.
+// RunCarrier tests a carrier of transport.Links. It runs the tests of Run, and also those that
+// apply only to connections.
 func RunCarrier(t *testing.T, c transport.Carrier) {
 	Run(t, func(t *testing.T) Net { return NewPeers(t, c) })
 	for name, test := range map[string]func(t *testing.T, p *Peers){
 		"AnotherCluster":           testAnotherCluster,
 		"WrongNode":                testWrongNode,
-		"RefusedPeerHearsWhy":      testRejectedPeerLearnsReason,
+		"RejectedPeerLearnsReason": testRejectedPeerLearnsReason,
 		"AnotherProcess":           testAnotherProcess,
 		"Unsent":                   testUnsent,
 		"Restart":                  testRestart,
-		"InboundStreamEndsTheWait": testInboundStreamEndsBackoff,
+		"InboundStreamEndsBackoff": testInboundStreamEndsBackoff,
 		"NewerStreamTakesOver":     testNewerStreamTakesOver,
 		"ForgottenNode":            testForgottenNode,
-		"Damage":                   testCorruption,
+		"Corruption":               testCorruption,
 		"Garbage":                  testGarbage,
 		"Unreachable":              testUnreachable,
-		"GetsItsAnswers":           testKickReopensQueue,
+		"KickReopensQueue":         testKickReopensQueue,
 		"Stall":                    testStall,
-		"Silence":                  testHandshakeTimeout,
+		"HandshakeTimeout":         testHandshakeTimeout,
 	} {
 		t.Run(name, func(t *testing.T) {
 			checkLeaks(t)
@@ -47,14 +48,14 @@ func RunCarrier(t *testing.T, c transport.Carrier) {
 
 const calls = transport.ClassCalls
 
-// A node of another cluster gets no messages through, and both sides say why.
+// No message passes between nodes of different clusters, and both nodes report the failure.
 func testAnotherCluster(t *testing.T, p *Peers) {
 	a := p.start(1, nil)
 	b := p.start(2, func(o *transport.Options) { o.Cluster = base.ClusterID{2} })
 	a.Send(2, calls, call(1, ""))
 	await(t, a.unreachable)
 	if cause := await(t, b.rejectedPeer); fault.KindOf(cause) != fault.WrongCluster {
-		t.Errorf("the other cluster says %v", cause)
+		t.Errorf("the node of the other cluster reported %v", cause)
 	}
 	a.stop()
 	b.stop()
@@ -73,11 +74,11 @@ func testWrongNode(t *testing.T, p *Peers) {
 	a.stop()
 	b.stop()
 	if len(b.inbox) != 0 {
-		t.Error("node 2 got what was meant for node 3")
+		t.Error("node 2 received a message for node 3")
 	}
 }
 
-// If Meet refuses a peer, the peer's messages are ignored, and the peer learns why.
+// If Meet rejects a peer, the peer's messages are not delivered, and the peer learns the reason.
 func testRejectedPeerLearnsReason(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
 		o.Meet = func(peer base.NodeDescriptor, _ bool) error {
@@ -88,12 +89,12 @@ func testRejectedPeerLearnsReason(t *testing.T, p *Peers) {
 	b.Send(1, calls, call(1, ""))
 	err := await(t, b.rejectedByPeer)
 	if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "node 2 is not welcome") {
-		t.Errorf("the refused node heard %v", err)
+		t.Errorf("the rejected node received the error %v", err)
 	}
 	a.stop()
 	b.stop()
 	if len(a.inbox) != 0 {
-		t.Error("a refused peer was heard")
+		t.Error("a message from a rejected peer was delivered")
 	}
 }
 
@@ -107,12 +108,12 @@ func testAnotherProcess(t *testing.T, p *Peers) {
 	first.Send(1, calls, call(1, ""))
 	await(t, a.inbox)
 	if await(t, met) {
-		t.Error("the first process was taken for a second one")
+		t.Error("the first process was mistaken for a second one")
 	}
 	second := p.start(2, func(o *transport.Options) { o.Self.Incarnation.Process = 2 })
 	noticed := false
 	for end := time.Now().Add(waitTimeout); !noticed && time.Now().Before(end); {
-		first.Send(1, calls, call(1, "")) // it counts only if it has sent something a moment ago
+		first.Send(1, calls, call(1, "")) // the first process counts as active only if it has sent data recently
 		second.Send(1, calls, call(2, ""))
 		select {
 		case noticed = <-met:
@@ -124,8 +125,8 @@ func testAnotherProcess(t *testing.T, p *Peers) {
 	}
 }
 
-// The transport reports the messages that it accepted and could not send, and those that it
-// refused.
+// The transport reports both the messages that it accepted but could not send, and those that it
+// rejected.
 func testUnsent(t *testing.T, p *Peers) {
 	dialing := make(chan struct{}, 10)
 	a := p.start(1, func(o *transport.Options) {
@@ -143,7 +144,7 @@ func testUnsent(t *testing.T, p *Peers) {
 		a.Send(2, transport.ClassBulk, call(1, body), call(2, body)), !a.Send(2, transport.ClassBulk, call(3, "")),
 	} {
 		if !accepted {
-			t.Fatal("a queue does not keep its bounds")
+			t.Fatal("a queue does not enforce its bounds")
 		}
 	}
 	await(t, dialing)
@@ -159,7 +160,7 @@ func testUnsent(t *testing.T, p *Peers) {
 	}
 }
 
-// A link connects again when its peer is back.
+// A link reconnects when its peer has restarted.
 func testRestart(t *testing.T, p *Peers) {
 	a, b := p.start(1, nil), p.start(2, nil)
 	a.Send(2, calls, call(1, ""))
@@ -177,12 +178,12 @@ func testRestart(t *testing.T, p *Peers) {
 	}
 }
 
-// A link that waits after failures tries again when its peer connects to this node.
+// A link ends its backoff and redials when its peer connects to this node.
 func testInboundStreamEndsBackoff(t *testing.T, p *Peers) {
-	// it waits for a minute or so
+	// This Rand stretches the backoff to about a minute.
 	a := p.start(1, func(o *transport.Options) { o.Rand = func() float64 { return 1000 } })
 	a.Send(2, calls, call(1, ""))
-	await(t, a.unreachable) // nobody listens there
+	await(t, a.unreachable) // node 2 has not started yet
 	b := p.start(2, nil)
 	b.Send(1, transport.ClassReplication, call(1, ""))
 	await(t, a.inbox)
@@ -222,7 +223,7 @@ func testForgottenNode(t *testing.T, p *Peers) {
 	}
 }
 
-// corruptingConn changes a word in the data that a node sends.
+// corruptingConn replaces one word in the data that a node sends.
 type corruptingConn struct{ net.Conn }
 
 // Write implements net.Conn.
@@ -230,8 +231,8 @@ func (f corruptingConn) Write(b []byte) (int, error) {
 	return f.Conn.Write(bytes.ReplaceAll(b, []byte("honest"), []byte("forged")))
 }
 
-// A node notices that a message was changed on the way. It hands on nothing of the frame, and ends
-// the stream.
+// A node detects that a message was corrupted in transit. It delivers nothing from that frame, and
+// ends the stream.
 func testCorruption(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
 		o.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
@@ -246,11 +247,11 @@ func testCorruption(t *testing.T, p *Peers) {
 	}
 	await(t, a.disconnected)
 	if len(b.inbox) != 0 {
-		t.Error("a damaged message was handed on")
+		t.Error("a corrupt message was delivered")
 	}
 }
 
-// garbageConn sends garbage while it is set.
+// garbageConn sends garbage instead of the data while on is set.
 type garbageConn struct {
 	net.Conn
 	on *atomic.Bool
@@ -264,8 +265,7 @@ func (c garbageConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// A node ends a stream that turns into garbage, and hands on none of it. Then the peer connects
-// again.
+// A node ends a stream that turns into garbage, and delivers none of it. The peer then reconnects.
 func testGarbage(t *testing.T, p *Peers) {
 	var garbage atomic.Bool
 	a := p.start(1, func(o *transport.Options) {
@@ -279,7 +279,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	a.Send(2, calls, call(1, text))
 	await(t, b.inbox)
 	garbage.Store(true)
-	for ended := false; !ended; { // a few bytes may be the beginning of something
+	for ended := false; !ended; { // a few bytes of garbage may look like the start of a valid frame
 		a.Send(2, calls, call(2, text))
 		select {
 		case <-a.disconnected:
@@ -291,7 +291,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	for again := false; !again; {
 		a.Send(2, calls, call(3, text))
 		select {
-		case got := <-b.inbox: // also those that waited for the next connection
+		case got := <-b.inbox: // may also be an earlier message that waited for the new connection
 			if again = got.msg.Call.ID == 3; string(got.msg.Call.Body) != text {
 				t.Errorf("got call %d: %q", got.msg.Call.ID, got.msg.Call.Body)
 			}
@@ -300,7 +300,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	}
 }
 
-// If a node cannot connect, it says whether nothing listens at the address, or the network is the
+// If a node cannot connect, it reports whether nothing listens at the address or the network is the
 // problem.
 func testUnreachable(t *testing.T, p *Peers) {
 	for cause, refused := range map[error]bool{syscall.ECONNREFUSED: true, syscall.EHOSTUNREACH: false} {
@@ -329,15 +329,15 @@ func testUnreachable(t *testing.T, p *Peers) {
 	}
 }
 
-// A peer that has connected to this node gets its answers, although the link to it had given up:
-// they wait for the connection that the link makes now.
+// After Kick, a link that was backing off accepts messages again, and they wait for the new
+// connection. So replies to a peer that has connected to this node are not dropped.
 func testKickReopensQueue(t *testing.T, p *Peers) {
 	var failed atomic.Bool
 	a := p.start(1, func(o *transport.Options) {
 		o.Rand = func() float64 { return 1 }
 		o.Dial = func(context.Context, string) (net.Conn, error) {
 			if !failed.CompareAndSwap(false, true) {
-				<-p.flows // it takes its time
+				<-p.flows // later dials block
 			}
 			return nil, errRefused
 		}
@@ -346,17 +346,17 @@ func testKickReopensQueue(t *testing.T, p *Peers) {
 	await(t, a.unreachable)
 	a.Kick(2)
 	if !a.Send(2, calls, call(2, "")) {
-		t.Error("an answer was dropped")
+		t.Error("a reply was dropped")
 	}
 }
 
-// blockedHandler is a Handler that accepts nothing until its channel is closed.
+// blockedHandler is a Handler that blocks until its channel is closed.
 type blockedHandler chan struct{}
 
 // Receive implements transport.Handler.
 func (s blockedHandler) Receive(base.NodeID, []wire.Message) { <-s }
 
-// The connection breaks if the peer accepts no more data.
+// A link closes its connection if the peer stops accepting data.
 func testStall(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) { o.Stall = 50 * time.Millisecond })
 	free := make(blockedHandler)
@@ -366,7 +366,7 @@ func testStall(t *testing.T, p *Peers) {
 		a.Send(2, transport.ClassBulk, call(1, body))
 		select {
 		case err := <-a.disconnected:
-			if !strings.Contains(err.Error(), "took no data") {
+			if !strings.Contains(err.Error(), "did not accept any data") {
 				t.Errorf("the connection broke because of %v", err)
 			}
 			return
@@ -375,7 +375,7 @@ func testStall(t *testing.T, p *Peers) {
 	}
 }
 
-// shortDeadlineConn is a connection whose deadlines come early.
+// shortDeadlineConn is a connection that shortens every deadline to 50 ms.
 type shortDeadlineConn struct{ net.Conn }
 
 // SetDeadline implements net.Conn.
@@ -386,7 +386,7 @@ func (h shortDeadlineConn) SetDeadline(at time.Time) error {
 	return h.Conn.SetDeadline(at)
 }
 
-// A link does not wait for ever for a peer that accepts the connection and does not answer.
+// A link does not wait forever for a peer that accepts the connection but never responds.
 func testHandshakeTimeout(t *testing.T, p *Peers) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -407,9 +407,9 @@ func testHandshakeTimeout(t *testing.T, p *Peers) {
 	}
 	defer conn.Close()
 	if refused := await(t, a.unreachable); refused {
-		t.Error("the node says that nothing listens there")
+		t.Error("the node reported that nothing listens at the address")
 	}
 	if _, err := io.Copy(io.Discard, conn); err != nil {
-		t.Logf("the connection ended with %v", err) // it did end
+		t.Logf("the connection ended with %v", err) // an error also means that the connection ended
 	}
 }

@@ -19,7 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 )
 
-// Peers are nodes with peer ports on this machine. As a Net, they have queues of Bound messages.
+// Peers is a set of nodes with real peer ports on the loopback interface. As a Net, it gives them
+// queues of Bound messages.
 type Peers struct {
 	t       testing.TB
 	carrier transport.Carrier
@@ -49,14 +50,14 @@ func (p *Peers) Start(id base.NodeID, h transport.Handler) transport.Transport {
 		}
 		o.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			<-p.flows
-			return p.dial(p.t.Context(), addr) // ctx may have ended meanwhile
+			return p.dial(p.t.Context(), addr) // ctx may have expired while waiting for Flow
 		}
 	})
 }
 
 func name(n base.NodeID) string { return "node-" + string(rune('0'+n)) + ":7401" }
 
-// errRefused is the answer of an address where nobody listens.
+// errRefused is the result of dialing an address on which nothing listens.
 var errRefused = fault.New(fault.Unavailable, "connection refused")
 
 func (p *Peers) dial(ctx context.Context, addr string) (net.Conn, error) {
@@ -70,7 +71,7 @@ func (p *Peers) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return d.DialContext(ctx, "tcp", at)
 }
 
-// peer is a running node. Its channels report what its transport tells its listener.
+// peer is a running node. Its channels receive the callbacks of its transport's listeners.
 type peer struct {
 	*transport.Links
 	inbox          inbox
@@ -78,10 +79,10 @@ type peer struct {
 	disconnected   chan error
 	dropped        chan int // numbers of messages
 	unsent         chan wire.Message
-	unreachable    chan bool  // whether nothing listens there
-	rejectedByPeer chan error // why another node refuses this one
-	rejectedPeer   chan error // why this node refuses another one
-	broke          chan error // why this node ended a stream
+	unreachable    chan bool  // true if the dial failed with ECONNREFUSED
+	rejectedByPeer chan error // errors with which other nodes rejected this one
+	rejectedPeer   chan error // errors with which this node rejected others
+	broke          chan error // errors with which this node ended incoming streams
 	stop           func()
 }
 
@@ -117,7 +118,7 @@ func (p *Peers) start(id base.NodeID, change func(*transport.Options)) *peer {
 	n.Links = links
 	n.stop = p.listen(name(id), links)
 	p.t.Cleanup(func() {
-		p.Flow() // nothing waits for it any more
+		p.Flow() // releases any dial that still waits for Flow
 		n.stop()
 	})
 	return n
@@ -169,7 +170,7 @@ func checkLeaks(t *testing.T) {
 	t.Cleanup(func() { leaktest.None(t) })
 }
 
-// logBuffer keeps what a node logs.
+// logBuffer collects a node's log output.
 type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer

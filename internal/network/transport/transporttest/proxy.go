@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// RunProxied tests that a carrier works through a proxy for HTTP, and that a link says which page
-// the proxy showed instead.
+// RunProxied tests that a carrier works through an HTTP proxy, and that a link logs the status of a
+// proxy's error page.
 func RunProxied(t *testing.T, c transport.Carrier) {
 	t.Run("Proxy", func(t *testing.T) {
 		checkLeaks(t)
@@ -57,7 +57,7 @@ func testProxy(t *testing.T, p *Peers) {
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: p.addresses[name(2)]})
 	forward.Transport, forward.FlushInterval, forward.ErrorLog = behind, -1, log.New(io.Discard, "", 0)
 	p.proxy(name(2), http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		_ = http.NewResponseController(w).EnableFullDuplex() // HTTP/2 has no need of it
+		_ = http.NewResponseController(w).EnableFullDuplex() // HTTP/2 does not need this
 		forward.ServeHTTP(w, r)
 	}))
 	a := p.start(1, nil)
@@ -67,7 +67,7 @@ func testProxy(t *testing.T, p *Peers) {
 			t.Fatalf("got call %d, want %d", got.msg.Call.ID, i)
 		}
 	}
-	a.stop() // first, because not every proxy ends a request when the node behind it is gone
+	a.stop() // stop the sender first, because some proxies keep a request open after its backend is gone
 }
 
 func testErrorPage(t *testing.T, p *Peers) {

@@ -1,8 +1,10 @@
-// Package transporttest has the tests that each implementation of transport.Transport must pass.
+// Package transporttest has the conformance tests that each implementation of transport.Transport
+// must pass.
 //
 // To add an implementation, write a Net for it, and call Run from a test of package transport. A
-// new carrier of transport.Links needs no Net: name it in that package's TestCarriers, which calls
-// RunCarrier. That also tests what only connections have: handshakes, restarts, damage.
+// new carrier of transport.Links needs no Net: add it to TestCarriers in that package, which calls
+// RunCarrier. RunCarrier also tests the behaviour that only connections have, such as handshakes,
+// restarts and corruption.
 package transporttest
 
 import (
@@ -18,10 +20,10 @@ import (
 // Net is a network without faults. Messages wait in their queues until Flow is called for the first
 // time.
 type Net interface {
-	// Start connects a node until the test ends. For each other node and class, a queue holds
+	// Start connects a node until the test ends. Its queue for each other node and class holds
 	// Bound messages.
 	Start(node base.NodeID, h transport.Handler) transport.Transport
-	// Flow lets the messages that were sent arrive, now or soon.
+	// Flow lets the queued messages be delivered, immediately or asynchronously.
 	Flow()
 }
 
@@ -33,7 +35,11 @@ const waitTimeout = time.Minute // only a failing test waits this long
 // Run tests an implementation. open returns a new Net.
 func Run(t *testing.T, open func(t *testing.T) Net) {
 	for name, test := range map[string]func(t *testing.T, n Net){
-		"Order": testOrder, "Sizes": testSizes, "Refusals": testInvalidSends, "Bounds": testBounds, "Memory": testMemory,
+		"Order":        testOrder,
+		"Sizes":        testSizes,
+		"InvalidSends": testInvalidSends,
+		"Bounds":       testBounds,
+		"Memory":       testMemory,
 	} {
 		t.Run(name, func(t *testing.T) {
 			checkLeaks(t)
@@ -62,7 +68,7 @@ func await[T any](t testing.TB, c <-chan T) (v T) {
 	select {
 	case v = <-c:
 	case <-time.After(waitTimeout):
-		t.Fatal("nothing came")
+		t.Fatal("timed out waiting for a value on the channel")
 	}
 	return v
 }
@@ -92,7 +98,7 @@ func testOrder(t *testing.T, n Net) {
 	for i := uint64(0); i < calls; i += 2 {
 		for class := transport.ClassReplication; class <= transport.ClassBulk; class++ {
 			for !a.Send(2, class, call(i, class.String()), call(i+1, class.String())) {
-				check() // the queue is full, so something arrives
+				check() // the queue is full, so a message must be about to arrive
 			}
 		}
 	}
@@ -101,7 +107,7 @@ func testOrder(t *testing.T, n Net) {
 	}
 }
 
-// The largest message arrives, and Send refuses a larger one.
+// A message of nearly the maximum size arrives, and Send rejects one above it.
 func testSizes(t *testing.T, n Net) {
 	in := make(inbox, 10)
 	a := n.Start(1, make(inbox))
@@ -113,7 +119,7 @@ func testSizes(t *testing.T, n Net) {
 		t.Fatal("a message above the limit was accepted")
 	}
 	if !a.Send(2, transport.ClassBulk, wire.Message{Reply: &wire.Reply{Body: body}}) {
-		t.Fatal("the largest message was refused")
+		t.Fatal("the largest message was rejected")
 	}
 	n.Flow()
 	if got := await(t, in); got.msg.Reply == nil || !bytes.Equal(got.msg.Reply.Body, body) {
@@ -131,7 +137,7 @@ func testInvalidSends(t *testing.T, n Net) {
 	}
 }
 
-// A full queue refuses all messages of a Send. An empty one accepts any number. Each class has its
+// A full queue rejects all messages of a Send. An empty one accepts any number. Each class has its
 // own queue.
 func testBounds(t *testing.T, n Net) {
 	in := make(inbox, 100)
@@ -164,7 +170,7 @@ func testBounds(t *testing.T, n Net) {
 	}
 }
 
-// The receiver may change messages, and the sender does not notice.
+// The receiver may modify a message without affecting the sender's copy.
 func testMemory(t *testing.T, n Net) {
 	in := make(inbox, 10)
 	a := n.Start(1, make(inbox))
