@@ -105,45 +105,45 @@ func (c *Chunk) path() string { return chunks + c.Backup + "/" + c.Sum + ".zst" 
 
 // Archive is a place with backups. Safe for concurrent use.
 type Archive struct {
-	place  string // as the user names it
-	files  files
-	packer *zstd.Encoder
-	opener *zstd.Decoder
+	location string // as the user names it
+	files    files
+	encoder  *zstd.Encoder
+	decoder  *zstd.Decoder
 }
 
 // Open returns the archive in a directory, which need not exist yet, or in S3 at
 // s3://BUCKET/PREFIX.
-func Open(place string) (*Archive, error) {
-	at, err := openFiles(place)
+func Open(location string) (*Archive, error) {
+	at, err := openFiles(location)
 	if err != nil {
 		return nil, err
 	}
 	// chunks have their SHA-256
-	packer, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderCRC(false))
+	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
 	}
-	opener, err := zstd.NewReader(nil, zstd.WithDecoderMaxMemory(maxChunk))
-	return &Archive{place: place, files: at, packer: packer, opener: opener}, err
+	decoder, err := zstd.NewReader(nil, zstd.WithDecoderMaxMemory(maxChunkBytes))
+	return &Archive{location: location, files: at, encoder: encoder, decoder: decoder}, err
 }
 
-func openFiles(place string) (files, error) {
+func openFiles(location string) (files, error) {
 	const remedy = "name a directory on this machine, or s3://BUCKET/PREFIX"
 	switch {
-	case strings.TrimSpace(place) == "": // This is typically an unset variable.
+	case strings.TrimSpace(location) == "": // This is typically an unset variable.
 		return nil, fault.New(fault.Invalid, "the backup location is empty").WithRemedy(remedy)
-	case strings.HasPrefix(strings.ToLower(place), "s3:"):
-		return openBucket(place)
-	case strings.Contains(place, "://"):
-		return nil, fault.New(fault.Invalid, "%q is neither a directory nor an S3 location", place).WithRemedy(remedy)
+	case strings.HasPrefix(strings.ToLower(location), "s3:"):
+		return openBucket(location)
+	case strings.Contains(location, "://"):
+		return nil, fault.New(fault.Invalid, "%q is neither a directory nor an S3 location", location).WithRemedy(remedy)
 	}
-	path, err := datadir.LocalPath(place)
+	path, err := datadir.LocalPath(location)
 	return &dir{path}, err
 }
 
-// maxChunk bounds the records of a chunk, so that a damaged one takes no more memory. A record can
+// maxChunkBytes bounds the records of a chunk, so that a damaged one takes no more memory. A record can
 // be as large as a request.
-const maxChunk = 64 << 20
+const maxChunkBytes = 64 << 20
 
 // Name returns the name of a backup that begins at a time. Later ones have higher names, and the
 // number tells two of one moment apart.
@@ -160,7 +160,7 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	records, err := a.opener.DecodeAll(packed, nil)
+	records, err := a.decoder.DecodeAll(packed, nil)
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
 		return nil, fault.New(fault.Corrupt, "chunk %s of the backup has changed since it was written", c.path()).
 			WithRemedy("restore an earlier backup; almanac backup verify says which are whole; move that file away, " +
@@ -222,7 +222,7 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	text, err := a.files.read(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound, "there is no backup %q in %s",
-			name, a.place).WithRemedy("see almanac backup list %s", fault.Word(a.place))
+			name, a.location).WithRemedy("see almanac backup list %s", fault.Word(a.location))
 	}
 	if err != nil {
 		return nil, err
@@ -231,20 +231,20 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 }
 
 func (a *Archive) noBackup() error {
-	return fault.New(fault.NotFound, "there is no backup in %s", a.place).
-		WithRemedy("check the location, or create a backup: almanac backup create %s", fault.Word(a.place))
+	return fault.New(fault.NotFound, "there is no backup in %s", a.location).
+		WithRemedy("check the location, or create a backup: almanac backup create %s", fault.Word(a.location))
 }
 
 func decode(name string, text []byte) (*Manifest, error) {
-	damaged := fault.New(fault.Corrupt, "the manifest of backup %s has changed since it was written",
+	corrupt := fault.New(fault.Corrupt, "the manifest of backup %s has changed since it was written",
 		name).WithRemedy("restore another backup")
 	text, rest, _ := bytes.Cut(text, []byte("\n"))
 	if sum := sha256.Sum256(text); hex.EncodeToString(sum[:]) != strings.TrimSpace(string(rest)) {
-		return nil, damaged
+		return nil, corrupt
 	}
 	m := &Manifest{}
 	if err := json.Unmarshal(text, m); err != nil {
-		return nil, damaged
+		return nil, corrupt
 	}
 	if m.Format > Format {
 		return nil, fault.New(fault.Unimplemented,
@@ -253,7 +253,7 @@ func decode(name string, text []byte) (*Manifest, error) {
 	}
 	for c := range m.Chunks() {
 		if strings.ContainsAny(c.Backup+c.Sum, "/\\.") { // they are names of files
-			return nil, damaged
+			return nil, corrupt
 		}
 	}
 	return m, nil

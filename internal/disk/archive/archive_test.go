@@ -44,7 +44,7 @@ func made(t testing.TB) (*Archive, string, *Manifest) {
 	return a, path, m
 }
 
-func TestABackupComesBack(t *testing.T) {
+func TestBackupRoundTrip(t *testing.T) {
 	a, _, m := made(t)
 	got, err := a.Read(t.Context(), "")
 	if err != nil || !reflect.DeepEqual(got, m) {
@@ -63,7 +63,7 @@ func TestABackupComesBack(t *testing.T) {
 }
 
 // Whatever is missing, damaged or unknown is named.
-func TestDamage(t *testing.T) {
+func TestArchiveReportsCorruption(t *testing.T) {
 	for name, test := range map[string]struct {
 		spoil func(t *testing.T, path string, chunk string)
 		kind  fault.Kind
@@ -108,14 +108,14 @@ func TestDamage(t *testing.T) {
 }
 
 // Errors of the disk say what to do.
-func TestDirFails(t *testing.T) {
+func TestDirErrorsHaveRemedies(t *testing.T) {
 	d := &dir{"/mnt/backups"}
 	for cause, kind := range map[error]fault.Kind{
 		syscall.EACCES: fault.PermissionDenied, syscall.EROFS: fault.PermissionDenied, syscall.ENOSPC: fault.DiskFull,
 		syscall.EDQUOT:  fault.DiskFull,
 		syscall.ENOTDIR: fault.Invalid, syscall.EIO: fault.Unavailable,
 	} {
-		err := d.explained(&os.PathError{Op: "write", Path: d.path, Err: cause})
+		err := d.explain(&os.PathError{Op: "write", Path: d.path, Err: cause})
 		if fault.KindOf(err) != kind || fault.As(err).Remedy == "" || !strings.Contains(err.Error(), d.path) {
 			t.Errorf("%v: %v", cause, err)
 		}

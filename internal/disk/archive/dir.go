@@ -20,7 +20,7 @@ type dir struct{ path string }
 func (d *dir) at(name string) string { return filepath.Join(d.path, filepath.FromSlash(name)) }
 
 func (d *dir) write(_ context.Context, name string, data []byte) error {
-	return d.explained(d.replace(name, data))
+	return d.explain(d.replace(name, data))
 }
 
 func (d *dir) replace(name string, data []byte) error {
@@ -65,7 +65,7 @@ func (d *dir) read(_ context.Context, name string) ([]byte, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
-	return data, d.explained(err)
+	return data, d.explain(err)
 }
 
 // list follows symbolic links as read does, so that both see the same files. It does not enter
@@ -73,7 +73,7 @@ func (d *dir) read(_ context.Context, name string) ([]byte, error) {
 func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 	entries, err := os.ReadDir(d.at(folder))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, d.explained(err)
+		return nil, d.explain(err)
 	}
 	for _, entry := range entries {
 		name := folder + entry.Name()
@@ -82,7 +82,7 @@ func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 		case errors.Is(err, fs.ErrNotExist): // Another process has just removed it.
 		case err != nil:
 			if ownFile.MatchString(name) || chunkFolder.MatchString(name) {
-				return nil, d.explained(err)
+				return nil, d.explain(err)
 			}
 		case info.Mode().IsRegular():
 			all = append(all, file{name, info.Size(), info.ModTime()})
@@ -107,11 +107,11 @@ func (d *dir) remove(_ context.Context, name string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return d.explained(err)
+	return d.explain(err)
 }
 
-// explained says what users can do about an error.
-func (d *dir) explained(err error) error {
+// explain says what users can do about an error.
+func (d *dir) explain(err error) error {
 	switch {
 	case err == nil:
 		return nil

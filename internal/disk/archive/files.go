@@ -24,7 +24,7 @@ type files interface {
 type file struct {
 	name    string // with the folder
 	bytes   int64
-	changed time.Time
+	modTime time.Time
 }
 
 // namePattern matches the results of Name.

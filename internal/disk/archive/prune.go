@@ -50,7 +50,7 @@ func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (done Pruned
 		return done, err
 	}
 	for _, f := range p.candidates {
-		if p.needed[f.name] || now.Sub(f.changed) <= unnamed {
+		if p.needed[f.name] || now.Sub(f.modTime) <= gracePeriod {
 			continue
 		}
 		if err := a.files.remove(ctx, f.name); err != nil {
@@ -108,7 +108,7 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (reason string, err error) {
 	reason = "it is the latest backup of cluster " + old.Manifest.Cluster
 	for _, e := range slices.Backward(later) {
-		if o := lacks(e.Manifest, old.Manifest); o != nil {
+		if o := omittedOwner(e.Manifest, old.Manifest); o != nil {
 			reason = fmt.Sprintf("the later backup %s does not contain %s", e.Name, o)
 			continue
 		}
@@ -124,9 +124,9 @@ func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (r
 	return reason, nil
 }
 
-// lacks returns a keyspace or topic that a later backup omits and an old one does not, or nil. If
+// omittedOwner returns a keyspace or topic that a later backup omits and an old one does not, or nil. If
 // the later one does not record its omissions, a deleted keyspace or topic counts as omitted.
-func lacks(later, old *Manifest) *Owner {
+func omittedOwner(later, old *Manifest) *Owner {
 	if old.Complete && len(later.Omitted) > 0 {
 		return &later.Omitted[0]
 	}
@@ -190,7 +190,7 @@ func (p *pruning) markNeeded(ctx context.Context) error {
 		}
 		for _, f := range files {
 			switch {
-			case f.isOwn() && folder == drafts && p.now.Sub(f.changed) > unnamed: // Its backup was abandoned.
+			case f.isOwn() && folder == drafts && p.now.Sub(f.modTime) > gracePeriod: // Its backup was abandoned.
 				p.candidates = append(p.candidates, f)
 			case f.isOwn():
 				if err := p.markChunks(ctx, f); err != nil {

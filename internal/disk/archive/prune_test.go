@@ -98,7 +98,7 @@ func opened(t *testing.T) (*Archive, string) {
 }
 
 // A backup stores what the last one has not, and that is all.
-func TestABackupBuildsOnTheLastOne(t *testing.T) {
+func TestBackupIsIncremental(t *testing.T) {
 	a, path := opened(t)
 	saved(t, a, b1, time.Now(), "abc")
 	saved(t, a, b2, time.Now(), "axc")
@@ -115,7 +115,7 @@ func TestABackupBuildsOnTheLastOne(t *testing.T) {
 }
 
 // A range without new entries is as it was, unless it belongs to another cluster.
-func TestUnchangedRanges(t *testing.T) {
+func TestSavingReusesUnchangedRanges(t *testing.T) {
 	a, path := opened(t)
 	s, err := a.Begin(t.Context(), b1, time.Now())
 	must(t, err)
@@ -176,7 +176,7 @@ func TestPrune(t *testing.T) {
 }
 
 // Nothing is deleted while it is unknown what a backup needs.
-func TestPruneWithoutAManifest(t *testing.T) {
+func TestPruneStopsAtUnreadableManifest(t *testing.T) {
 	a, path := opened(t)
 	now := time.Now()
 	saved(t, a, b1, now.Add(-50*day), "abc")

@@ -35,14 +35,14 @@ type bucket struct {
 }
 
 // openBucket opens s3://BUCKET/PREFIX. The environment and the AWS profile specify the store.
-func openBucket(place string) (*bucket, error) {
-	u, err := url.Parse(strings.ReplaceAll(place, "#", "%23")) // In S3, # is an ordinary character.
+func openBucket(location string) (*bucket, error) {
+	u, err := url.Parse(strings.ReplaceAll(location, "#", "%23")) // In S3, # is an ordinary character.
 	if err == nil && u.User != nil {
 		return nil, fault.New(fault.Invalid, "an S3 location must not contain credentials").
 			WithRemedy("write s3://BUCKET/PREFIX, and set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	}
 	if err != nil || u.Host == "" || u.RawQuery != "" && u.RawQuery != "credentials=machine" {
-		return nil, fault.New(fault.Invalid, "%q is not a valid S3 location", place).
+		return nil, fault.New(fault.Invalid, "%q is not a valid S3 location", location).
 			WithRemedy(
 				"write s3://BUCKET/PREFIX, with %%25 for %% and %%3F for ?; the only option is ?credentials=machine")
 	}
@@ -69,7 +69,7 @@ func openBucket(place string) (*bucket, error) {
 	}
 	b.credentials = credentials.NewChainCredentials(providers(u.RawQuery != ""))
 	if keys, err := b.credentials.GetWithContext(nil); err != nil || keys.SignerType.IsAnonymous() {
-		return nil, fault.Wrap(fault.Unauthenticated, err, "there are no credentials for %s", place).
+		return nil, fault.Wrap(fault.Unauthenticated, err, "there are no credentials for %s", location).
 			WithRemedy("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE; " +
 				"?credentials=machine asks the cloud for those of this machine")
 	}
@@ -192,14 +192,14 @@ func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) e
 			continue
 		}
 		if ctx.Err() != nil || !isTransient(err) || attempt >= maxFirstAttempts && !b.reached.Load() {
-			return b.explained(ctx, err)
+			return b.explain(ctx, err)
 		}
 		if expired == nil {
 			expired = time.After(retryTimeout)
 		}
 		select {
 		case <-expired:
-			return b.explained(ctx, err)
+			return b.explain(ctx, err)
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-time.After(delay):
@@ -237,36 +237,36 @@ func isWrongRegion(response minio.ErrorResponse) bool {
 
 func isUntrusted(err error) bool { return errors.As(err, new(*tls.CertificateVerificationError)) }
 
-func isFull(answer minio.ErrorResponse) bool {
-	return answer.StatusCode == http.StatusInsufficientStorage || answer.Code == "XMinioStorageFull" ||
-		strings.Contains(answer.Code, "Quota")
+func isFull(response minio.ErrorResponse) bool {
+	return response.StatusCode == http.StatusInsufficientStorage || response.Code == "XMinioStorageFull" ||
+		strings.Contains(response.Code, "Quota")
 }
 
-// explained says what users can do about an error.
-func (b *bucket) explained(ctx context.Context, err error) error {
-	var answer minio.ErrorResponse
-	errors.As(err, &answer)
+// explain says what users can do about an error.
+func (b *bucket) explain(ctx context.Context, err error) error {
+	var response minio.ErrorResponse
+	errors.As(err, &response)
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
-	case answer.Code == minio.NoSuchKey:
+	case response.Code == minio.NoSuchKey:
 		return fmt.Errorf("%w: %w", fs.ErrNotExist, err)
-	case answer.Code == minio.NoSuchBucket:
+	case response.Code == minio.NoSuchBucket:
 		return fault.New(fault.NotFound, "there is no bucket %q at %s",
 			b.name, b.server).WithRemedy("make it, or name another one")
-	case answer.StatusCode == http.StatusForbidden, answer.StatusCode == http.StatusUnauthorized:
+	case response.StatusCode == http.StatusForbidden, response.StatusCode == http.StatusUnauthorized:
 		return fault.Wrap(fault.PermissionDenied, err, "no access to bucket %q at %s", b.name, b.server).
 			WithRemedy("look at the credentials, and whether they may list, read, write and delete there")
-	case isFull(answer):
+	case isFull(response):
 		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
 			b.name, b.server).WithRemedy("make room there; almanac backup prune deletes old backups")
-	case strings.HasPrefix(answer.Code, "ExpiredToken"):
+	case strings.HasPrefix(response.Code, "ExpiredToken"):
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
 			WithRemedy("renew them, and run the command again")
 	case isUntrusted(err):
 		return fault.Wrap(fault.Unavailable, err, "the certificate of %s is not trusted", b.server).
 			WithRemedy("check the endpoint's host name, or set AWS_CA_BUNDLE to a file with the certificate of its CA")
-	case isThrottled(answer):
+	case isThrottled(response):
 		return fault.Wrap(fault.Unavailable, err, "%s keeps throttling requests", b.server).WithRemedy("retry later")
 	case isTransient(err):
 		return fault.Wrap(fault.Unavailable, err, "%s does not answer",

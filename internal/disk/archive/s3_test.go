@@ -51,7 +51,7 @@ func TestS3(t *testing.T) {
 }
 
 // While the store fails now and then, everything goes on.
-func TestS3Fails(t *testing.T) {
+func TestS3SurvivesIntermittentFailures(t *testing.T) {
 	a, store := inS3(t)
 	var n atomic.Int64
 	store.Spoil(func(w http.ResponseWriter, r *http.Request) {
@@ -72,7 +72,7 @@ func TestS3Fails(t *testing.T) {
 }
 
 // Whatever a user can do about an error is said.
-func TestS3Refuses(t *testing.T) {
+func TestS3ErrorsHaveRemedies(t *testing.T) {
 	for name, test := range map[string]struct {
 		status int
 		code   string
@@ -107,7 +107,7 @@ func TestS3Refuses(t *testing.T) {
 }
 
 // Whoever interrupts a command does not wait for the store.
-func TestS3Interrupted(t *testing.T) {
+func TestS3StopsWhenCancelled(t *testing.T) {
 	a, store := inS3(t)
 	s, err := a.Begin(t.Context(), b1, time.Now())
 	must(t, err)
@@ -121,7 +121,7 @@ func TestS3Interrupted(t *testing.T) {
 	}
 }
 
-func TestPlaces(t *testing.T) {
+func TestOpenValidatesLocations(t *testing.T) {
 	fakes3.New(t)
 	for _, place := range []string{
 		"", "s3:/bucket/a", "s3:bucket", "s3://", "s3:///a", "s3://b/a", "gs://bucket/a", "https://bucket.example.com",

@@ -17,11 +17,11 @@ import (
 // for concurrent use until Finish.
 type Saving struct {
 	*Archive
-	name  string
-	began time.Time
-	base  string           // the last backup; empty if there is none, or if this one does not build on it any more
-	of    string           // the last backup's cluster
-	same  map[uint64]Range // its ranges
+	name        string
+	began       time.Time
+	base        string           // the last backup; empty if there is none, or if this one does not build on it any more
+	baseCluster string           // the last backup's cluster
+	baseRanges  map[uint64]Range // its ranges
 
 	clusters []string // the clusters that had backups in the archive at the start
 
@@ -30,13 +30,13 @@ type Saving struct {
 	sent  uint64
 }
 
-// unnamed is how long files stay that no backup needs. One that is being made may name them at its
+// gracePeriod is how long files stay that no backup needs. One that is being made may name them at its
 // end.
-const unnamed = 7 * 24 * time.Hour
+const gracePeriod = 7 * 24 * time.Hour
 
 // Begin begins to make a backup.
 func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Saving, error) {
-	s := &Saving{Archive: a, name: name, began: now, same: make(map[uint64]Range), known: make(map[string]Chunk)}
+	s := &Saving{Archive: a, name: name, began: now, baseRanges: make(map[uint64]Range), known: make(map[string]Chunk)}
 	entries, err := a.Entries(ctx)
 	if err != nil || len(entries) == 0 {
 		return s, err
@@ -55,19 +55,19 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	if err != nil {
 		return nil, err
 	}
-	there := sizes(files)
-	s.base, s.of = latest, last.Cluster
+	stored := sizes(files)
+	s.base, s.baseCluster = latest, last.Cluster
 	for _, r := range last.Ranges {
-		whole := true
+		intact := true
 		for _, c := range r.Chunks {
-			if there[c.path()] != c.Stored { // it would be missing in this backup, too
-				whole = false
+			if stored[c.path()] != c.Stored { // it would be missing in this backup, too
+				intact = false
 				continue
 			}
-			s.known[beginning(r.ID, c.From)] = c
+			s.known[chunkKey(r.ID, c.From)] = c
 		}
-		if whole {
-			s.same[r.ID] = r
+		if intact {
+			s.baseRanges[r.ID] = r
 		}
 	}
 	return s, nil
@@ -86,9 +86,9 @@ func sizes(files []file) map[string]int64 {
 	return all
 }
 
-// beginning names the place where a chunk begins. A range that was split has the chunks of the
+// chunkKey names the place where a chunk begins. A range that was split has the chunks of the
 // whole from the next such place on.
-func beginning(r uint64, from []byte) string {
+func chunkKey(r uint64, from []byte) string {
 	if len(from) == 0 {
 		return strconv.FormatUint(r, 10)
 	}
@@ -97,8 +97,8 @@ func beginning(r uint64, from []byte) string {
 
 // Same returns a range as the last backup has it, if nothing was written there since.
 func (s *Saving) Same(cluster string, now Range) (r Range, ok bool) {
-	r, ok = s.same[now.ID]
-	return r, ok && s.of == cluster && r.Index == now.Index && r.Term == now.Term
+	r, ok = s.baseRanges[now.ID]
+	return r, ok && s.baseCluster == cluster && r.Index == now.Index && r.Term == now.Term
 }
 
 // Known returns the chunk that an earlier backup, or an earlier attempt, has from a key of a range
@@ -106,7 +106,7 @@ func (s *Saving) Same(cluster string, now Range) (r Range, ok bool) {
 func (s *Saving) Known(r uint64, from []byte) (c Chunk, sum []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c = s.known[beginning(r, from)]
+	c = s.known[chunkKey(r, from)]
 	sum, _ = hex.DecodeString(c.Sum)
 	return c, sum
 }
@@ -114,7 +114,7 @@ func (s *Saving) Known(r uint64, from []byte) (c Chunk, sum []byte) {
 // Put stores the records of a range from a key on as a chunk.
 func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk, error) {
 	sum := sha256.Sum256(records)
-	packed := s.packer.EncodeAll(records, make([]byte, 0, s.packer.MaxEncodedSize(len(records))))
+	packed := s.encoder.EncodeAll(records, make([]byte, 0, s.encoder.MaxEncodedSize(len(records))))
 	c := Chunk{
 		Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records), Stored: int64(len(packed)),
 	}
@@ -123,7 +123,7 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.known[beginning(r, from)] = c
+	s.known[chunkKey(r, from)] = c
 	s.sent += uint64(len(packed))
 	return c, nil
 }
@@ -139,7 +139,7 @@ func (s *Saving) Sent() uint64 {
 // deleted meanwhile, and perhaps chunks with it: then Finish returns false, and the caller saves
 // all ranges again. Only what came from the last backup is sent.
 func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, error) {
-	if now.Sub(s.began) > unnamed {
+	if now.Sub(s.began) > gracePeriod {
 		return false, fault.New(fault.Deadline,
 			"the backup has taken more than a week, and chunks of it may have been pruned").
 			WithRemedy("make another one, from a machine that is nearer to the store")
@@ -159,7 +159,7 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 		}
 		if !slices.Contains(names, s.base) {
 			s.base = ""
-			clear(s.same)
+			clear(s.baseRanges)
 			maps.DeleteFunc(s.known, func(_ string, c Chunk) bool { return c.Backup != s.name })
 			return false, nil
 		}

@@ -43,10 +43,10 @@ type line struct {
 }
 
 const (
-	// mostKinds is how many different failures a minute have lines of their own.
-	mostKinds = 1000
-	// mostBytes limits each text in an entry that a caller chooses.
-	mostBytes = 4 << 10
+	// maxFailureKinds is how many different failures a minute have lines of their own.
+	maxFailureKinds = 1000
+	// maxFieldBytes limits each text in an entry that a caller chooses.
+	maxFieldBytes = 4 << 10
 	// maxFailureBytes limits the memory of the failures that are kept to count their repetitions.
 	maxFailureBytes = 8 << 20
 )
@@ -69,24 +69,24 @@ func New(out io.Writer, now func() time.Time) *Log {
 // Add adds a call. One that failed like another before gets no line before Repeat.
 func (l *Log) Add(e Entry) {
 	for _, text := range [...]*string{&e.User, &e.Method, &e.Needs} {
-		*text = strings.Clone((*text)[:min(len(*text), mostBytes)]) // a slice would keep the whole text in memory
+		*text = strings.Clone((*text)[:min(len(*text), maxFieldBytes)]) // a slice would keep the whole text in memory
 	}
-	if e.Outcome == Done || l.first(e) {
+	if e.Outcome == Done || l.isFirstFailure(e) {
 		l.write(line{Entry: e})
 	}
 }
 
-// first says whether a failure is the first of its kind. Else it is counted.
-func (l *Log) first(e Entry) bool {
+// isFirstFailure says whether a failure is the first of its kind. Else it is counted.
+func (l *Log) isFirstFailure(e Entry) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	_, again := l.failed[e]
-	if !again && len(l.failed) < mostKinds && l.bytes+e.size() <= maxFailureBytes {
+	_, seen := l.failed[e]
+	if !seen && len(l.failed) < maxFailureKinds && l.bytes+e.size() <= maxFailureBytes {
 		l.failed[e] = 0
 		l.bytes += e.size()
 		return true
 	}
-	if !again { // what is not in a line of its own is at least counted
+	if !seen { // what is not in a line of its own is at least counted
 		e = Entry{Outcome: e.Outcome}
 	}
 	l.failed[e]++
@@ -97,17 +97,17 @@ func (l *Log) first(e Entry) bool {
 // minute.
 func (l *Log) Repeat() {
 	l.mu.Lock()
-	again := make(map[Entry]int)
+	repeated := make(map[Entry]int)
 	for e, times := range l.failed {
 		if times == 0 {
 			delete(l.failed, e)
 			l.bytes -= e.size()
 			continue
 		}
-		again[e], l.failed[e] = times, 0
+		repeated[e], l.failed[e] = times, 0
 	}
 	l.mu.Unlock()
-	for e, times := range again {
+	for e, times := range repeated {
 		l.write(line{Entry: e, Times: times})
 	}
 }

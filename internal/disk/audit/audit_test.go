@@ -22,7 +22,7 @@ func want(t *testing.T, got, lines string) {
 	}
 }
 
-func TestEqualRefusalsAreCounted(t *testing.T) {
+func TestLogCountsIdenticalDenials(t *testing.T) {
 	var out strings.Builder
 	l := New(&out, now)
 	ann := Entry{User: "ann", Needs: "read:shop/a", Outcome: Refused}
@@ -42,13 +42,13 @@ func TestEqualRefusalsAreCounted(t *testing.T) {
 }
 
 // Somebody who tries all names fills neither memory nor disk.
-func TestManyRefusalsShareALine(t *testing.T) {
+func TestLogAggregatesExcessDenials(t *testing.T) {
 	var out strings.Builder
 	l := New(&out, now)
-	for i := range mostKinds + 5 {
-		l.Add(Entry{User: fmt.Sprint(i, strings.Repeat("x", 2*mostBytes)), Outcome: Refused})
+	for i := range maxFailureKinds + 5 {
+		l.Add(Entry{User: fmt.Sprint(i, strings.Repeat("x", 2*maxFieldBytes)), Outcome: Refused})
 	}
-	if lines := strings.Count(out.String(), "\n"); lines != mostKinds || out.Len() > lines*(mostBytes+100) {
+	if lines := strings.Count(out.String(), "\n"); lines != maxFailureKinds || out.Len() > lines*(maxFieldBytes+100) {
 		t.Errorf("%d lines with %d bytes", lines, out.Len())
 	}
 	out.Reset()
@@ -57,7 +57,7 @@ func TestManyRefusalsShareALine(t *testing.T) {
 }
 
 // A file may be renamed at any time. While it cannot be written, its owner hears of that once.
-func TestFile(t *testing.T) {
+func TestFileSurvivesRotationAndWriteErrors(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "audit")
 	failures := 0
 	f := &File{Path: path, Failed: func(error) { failures++ }}

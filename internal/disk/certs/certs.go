@@ -143,7 +143,7 @@ func (d Dir) loadPair(s *Set) error {
 			WithRemedy("copy both again from the same place; the owner's certificate must come first in %s", pairFile)
 	}
 	s.Pair.Leaf = chain[0]
-	if err := counts(chain[0], path, d.Now()); err != nil {
+	if err := checkValidity(chain[0], path, d.Now()); err != nil {
 		return err
 	}
 	if s.NotAfter, err = s.validUntil(chain, d.Now()); err != nil {
@@ -163,25 +163,25 @@ func checkUnencrypted(path string, key []byte) error {
 		WithRemedy("replace the file with the output of `openssl pkey -in %s`", fault.Word(path))
 }
 
-// counts returns an error if a certificate has ended, or not begun. Who reads it can't know whether
+// checkValidity returns an error if a certificate has ended, or not begun. Who reads it can't know whether
 // the certificate or the clock is wrong.
-func counts(c *x509.Certificate, path string, now time.Time) error {
+func checkValidity(c *x509.Certificate, path string, now time.Time) error {
 	switch {
 	case now.After(c.NotAfter):
 		return fault.New(fault.Invalid, "%s has a certificate that ended on %s, and now it is %s",
-			path, stamp(c.NotAfter), stamp(now)).
+			path, formatTime(c.NotAfter), formatTime(now)).
 			WithRemedy(
 				"set the clock of this machine if that is wrong; else make a new certificate with `almanac cert`")
 	case now.Before(c.NotBefore):
 		return fault.New(fault.Invalid, "%s has a certificate that begins on %s, and now it is %s",
-			path, stamp(c.NotBefore), stamp(now)).
+			path, formatTime(c.NotBefore), formatTime(now)).
 			WithRemedy("set the clock of this machine if that is wrong; else the one of the machine that made the " +
 				"certificate, and make a new one")
 	}
 	return nil
 }
 
-func stamp(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
+func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
 // Verify returns an error if a chain of certificates leads to none of the CAs.
 func (s *Set) Verify(chain []*x509.Certificate, now time.Time) error {

@@ -38,7 +38,7 @@ func move(t *testing.T, from, to Dir, names ...string) {
 
 var now = time.Date(2026, 12, 21, 12, 0, 0, 0, time.UTC)
 
-func TestACertificateCountsInItsTimeForItsHosts(t *testing.T) {
+func TestCertificateIsValidForItsPeriodAndHosts(t *testing.T) {
 	d := at(t, now)
 	for _, x := range []struct {
 		after time.Duration
@@ -63,7 +63,7 @@ func TestACertificateCountsInItsTimeForItsHosts(t *testing.T) {
 	}
 }
 
-func TestFilesThatDoNotFit(t *testing.T) {
+func TestLoadRejectsMismatchedFiles(t *testing.T) {
 	other := at(t, now)
 	for what, x := range map[string]struct {
 		spoil func(Dir) error
@@ -100,7 +100,7 @@ func TestFilesThatDoNotFit(t *testing.T) {
 	}
 }
 
-func TestWhatAnAuthorityRefuses(t *testing.T) {
+func TestCARejectsInvalidRequests(t *testing.T) {
 	d, other := at(t, now), at(t, now)
 	if err := d.NewAuthority(); fault.KindOf(err) != fault.AlreadyExists {
 		t.Errorf("a second CA in its place: %v", err)
@@ -118,7 +118,7 @@ func TestWhatAnAuthorityRefuses(t *testing.T) {
 
 // A machine whose clock is wrong makes no certificate that counts nowhere, and leaves the one that
 // it has.
-func TestAWrongClockIsNamed(t *testing.T) {
+func TestWrongClockIsReported(t *testing.T) {
 	for what, off := range map[string]time.Duration{"behind": -48 * time.Hour, "ahead": 11 * 365 * 24 * time.Hour} {
 		d := at(t, now)
 		before, err := d.read(pairFile)
@@ -137,7 +137,7 @@ func TestAWrongClockIsNamed(t *testing.T) {
 }
 
 // A node replaces its certificate in time and when it has to, but not again and again.
-func TestANodeKeepsItsCertificate(t *testing.T) {
+func TestKeepNodeRenewsOnlyWhenNeeded(t *testing.T) {
 	d, other := at(t, now), at(t, now)
 	clock := now
 	d.Now = func() time.Time { return clock }
@@ -176,7 +176,7 @@ func TestANodeKeepsItsCertificate(t *testing.T) {
 
 // A certificate begins before it is made, and still says when that was. Those of others say when
 // they begin.
-func TestWhenACertificateWasMade(t *testing.T) {
+func TestMadeReturnsIssueTime(t *testing.T) {
 	made := now.Add(123 * time.Millisecond)
 	list, err := Read(filepath.Join(at(t, made).Path, pairFile))
 	if err != nil {
@@ -186,7 +186,7 @@ func TestWhenACertificateWasMade(t *testing.T) {
 		t.Errorf("made %v, and says %v", made, got)
 	}
 	list[0].SerialNumber = big.NewInt(1)
-	if got := Made(list[0]); !got.Equal(now.Add(-early)) {
+	if got := Made(list[0]); !got.Equal(now.Add(-backdate)) {
 		t.Errorf("one of another tool says %v", got)
 	}
 }

@@ -129,7 +129,7 @@ func TestKeepNodeAcceptsCommonKeyFormats(t *testing.T) {
 	}
 }
 
-func TestEncryptedKeyIsNamed(t *testing.T) {
+func TestEncryptedKeyIsReported(t *testing.T) {
 	d, encrypted := at(t, now), pemBlock("ENCRYPTED PRIVATE KEY", []byte("x"))
 	move(t, dirWith(t, map[string][]byte{authorityKeyFile: encrypted, pairKeyFile: encrypted}), d, authorityKeyFile,
 		pairKeyFile)

@@ -24,7 +24,7 @@ import (
 const (
 	authorityYears = 10
 	pairYears      = 2
-	early          = time.Hour // how much earlier they begin, because clocks differ
+	backdate       = time.Hour // how much earlier they begin, because clocks differ
 
 	renewBefore = 60 * 24 * time.Hour // how long before its end a node replaces its certificate
 )
@@ -42,7 +42,7 @@ func (d Dir) NewAuthority() error {
 	now := d.Now()
 	c := &x509.Certificate{
 		Subject:               pkix.Name{CommonName: "almanac CA of " + now.UTC().Format(time.DateOnly)},
-		NotBefore:             now.Add(-early),
+		NotBefore:             now.Add(-backdate),
 		NotAfter:              now.AddDate(authorityYears, 0, 0),
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 		IsCA:                  true,
@@ -89,16 +89,16 @@ func (d Dir) KeepNode(hosts ...string) error {
 			filepath.Join(d.Path, pairFile), authorityKeyFile).
 			WithRemedy("replace %s with the key of that CA, or delete it", authorityKeyFile)
 	}
-	if set, err := d.Load(); err == nil && set.Is(Node, hosts) && d.comesFrom(ca) {
-		if ends := set.Pair.Leaf.NotAfter; ends.Sub(d.Now()) > renewBefore || !ends.Before(ca.cert.NotAfter) {
+	if set, err := d.Load(); err == nil && set.Is(Node, hosts) && d.issuedBy(ca) {
+		if expiry := set.Pair.Leaf.NotAfter; expiry.Sub(d.Now()) > renewBefore || !expiry.Before(ca.cert.NotAfter) {
 			return nil
 		}
 	}
 	return d.issueNode(d.Path, hosts)
 }
 
-// comesFrom reports whether ca signed the certificate in tls.crt, or an intermediate CA in there.
-func (d Dir) comesFrom(ca *issuer) bool {
+// issuedBy reports whether ca signed the certificate in tls.crt, or an intermediate CA in there.
+func (d Dir) issuedBy(ca *issuer) bool {
 	chain, _ := Read(filepath.Join(d.Path, pairFile)) // an unreadable file comes from no CA
 	return slices.ContainsFunc(chain, func(c *x509.Certificate) bool { return c.CheckSignatureFrom(ca.cert) == nil })
 }
@@ -108,7 +108,7 @@ func (d Dir) comesFrom(ca *issuer) bool {
 // The two files then disagree, and only their modification times show which one is the new one.
 func (d Dir) hasReplacement(ca *issuer) bool {
 	chain, err := Read(filepath.Join(d.Path, pairFile))
-	if err != nil || d.Now().After(chain[0].NotAfter) || d.comesFrom(ca) || d.newer(authorityKeyFile, pairFile) {
+	if err != nil || d.Now().After(chain[0].NotAfter) || d.issuedBy(ca) || d.newer(authorityKeyFile, pairFile) {
 		return false
 	}
 	// If its CA is not in ca.crt, that was either removed, or is still to be added.
@@ -141,7 +141,7 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 			WithRemedy("move that directory away first")
 	}
 	now := d.Now()
-	if err := counts(ca.cert, filepath.Join(d.Path, authorityFile), now); err != nil {
+	if err := checkValidity(ca.cert, filepath.Join(d.Path, authorityFile), now); err != nil {
 		return err // what it signs now would not count either
 	}
 	key, text, err := newKey()
@@ -150,7 +150,7 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 	}
 	c := &x509.Certificate{
 		Subject:   pkix.Name{CommonName: name},
-		NotBefore: now.Add(-early), NotAfter: now.AddDate(pairYears, 0, 0),
+		NotBefore: now.Add(-backdate), NotAfter: now.AddDate(pairYears, 0, 0),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: uses, BasicConstraintsValid: true,
 	}
 	if c.NotAfter.After(ca.cert.NotAfter) {
@@ -218,27 +218,27 @@ func newKey() (key *ecdsa.PrivateKey, text string, err error) {
 	return key, string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: b})), err
 }
 
-// serialRandom is how many bits of a serial number are random. Those before say when the
+// serialRandomBits is how many bits of a serial number are random. Those before say when the
 // certificate was made, in ms since 1970, as in a UUID of version 7.
-const serialRandom = 79
+const serialRandomBits = 79
 
 // Made returns when a certificate was made. One of ours begins earlier than that, and says it in
 // its serial number. Of others nothing is known but their beginning.
 func Made(c *x509.Certificate) time.Time {
-	made := time.UnixMilli(new(big.Int).Rsh(c.SerialNumber, serialRandom).Int64())
-	if made.Add(-early).Truncate(time.Second).Equal(c.NotBefore) {
+	made := time.UnixMilli(new(big.Int).Rsh(c.SerialNumber, serialRandomBits).Int64())
+	if made.Add(-backdate).Truncate(time.Second).Equal(c.NotBefore) {
 		return made
 	}
 	return c.NotBefore
 }
 
 func sign(c, by *x509.Certificate, public *ecdsa.PublicKey, signer crypto.Signer) (*x509.Certificate, error) {
-	random, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), serialRandom))
+	random, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), serialRandomBits))
 	if err != nil {
 		return nil, err
 	}
-	made := big.NewInt(c.NotBefore.Add(early).UnixMilli())
-	c.SerialNumber = random.Add(random, made.Lsh(made, serialRandom))
+	made := big.NewInt(c.NotBefore.Add(backdate).UnixMilli())
+	c.SerialNumber = random.Add(random, made.Lsh(made, serialRandomBits))
 	b, err := x509.CreateCertificate(rand.Reader, c, by, public, signer)
 	if err != nil {
 		return nil, err

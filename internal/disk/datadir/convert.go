@@ -15,15 +15,15 @@ import (
 const (
 	// First is the format of the first release, which Convert replaces.
 	First = 1
-	// withOldLog is the last format in which the log store was of another kind, in another place.
+	// lastPebbleLogFormat is the last format in which the log store was of another kind, in another place.
 	// ReplaceLog ends it.
-	withOldLog = 8
+	lastPebbleLogFormat = 8
 )
 
 const (
-	convertingDir = "converting" // the new directory while it is being written
-	convertedDir  = "converted"  // the same once it is complete
-	formerDir     = "format-"    // what was replaced, a whole directory of its format
+	convertingDir   = "converting" // the new directory while it is being written
+	convertedDir    = "converted"  // the same once it is complete
+	formerDirPrefix = "format-"    // what was replaced, a whole directory of its format
 )
 
 // OldLog returns where the log store was before format 9.
@@ -48,7 +48,7 @@ func (d *Dir) HasOldLog() bool { return isPebbleStore(d.OldLog()) }
 // checkOldLog fails if the directory has a state store, but the log store of its format is absent.
 // Converting it would produce an empty log, which would later hide the real one.
 func (d *Dir) checkOldLog() error {
-	if d.format > withOldLog || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
+	if d.format > lastPebbleLogFormat || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
 		return nil
 	}
 	return fault.New(fault.Corrupt, "data directory %s has format %d, but its log store %s is missing",
@@ -139,7 +139,7 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 	}
 	path := filepath.Join(d.path, convertingDir)
 	if exists(path) {
-		if err := (&Dir{path: path}).refuseForeign(); err != nil {
+		if err := (&Dir{path: path}).rejectForeign(); err != nil {
 			return fault.As(err).WithRemedy("move %s elsewhere: the conversion needs this name", path)
 		}
 	}
@@ -160,15 +160,15 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 	if err := os.Rename(path, filepath.Join(d.path, convertedDir)); err != nil {
 		return ioFault(err, "cannot rename %s", path)
 	}
-	return d.takeOver()
+	return d.finishConversion()
 }
 
 // Former returns the directory that has what Convert replaced.
-func (d *Dir) Former() string { return filepath.Join(d.path, formerDir+strconv.Itoa(First)) }
+func (d *Dir) Former() string { return filepath.Join(d.path, formerDirPrefix+strconv.Itoa(First)) }
 
-// takeOver moves a complete new directory to its place, if there is one. FORMAT comes first, so
+// finishConversion moves a complete new directory to its place, if there is one. FORMAT comes first, so
 // that the old release refuses a mixture of both.
-func (d *Dir) takeOver() error {
+func (d *Dir) finishConversion() error {
 	from := filepath.Join(d.path, convertedDir)
 	former := &Dir{path: d.Former()}
 	// A directory of this name is the result of Convert only if a conversion is in progress.

@@ -74,7 +74,7 @@ func TestConvert(t *testing.T) {
 }
 
 // A crash may come between any two steps once the new directory is complete.
-func TestConvertGoesOnAfterACrash(t *testing.T) {
+func TestConvertResumesAfterCrash(t *testing.T) {
 	move := func(from, to string) func(path string) error {
 		return func(path string) error { return os.Rename(filepath.Join(path, from), filepath.Join(path, to)) }
 	}
@@ -114,14 +114,14 @@ func TestConvertGoesOnAfterACrash(t *testing.T) {
 // ReplaceLog deletes the files of the old log store, and nothing else in its directory.
 func TestReplaceLog(t *testing.T) {
 	path := outdated(t)
-	if err := (&Dir{path: path}).writeFile(formatFile, formatText(withOldLog)); err != nil {
+	if err := (&Dir{path: path}).writeFile(formatFile, formatText(lastPebbleLogFormat)); err != nil {
 		t.Fatal(err)
 	}
 	d := open(t, path)
 	if d.Outdated() || !d.HasOldLog() {
 		t.Fatal("the directory should have an old log")
 	}
-	isWhole(t, path, "old", withOldLog)
+	isWhole(t, path, "old", lastPebbleLogFormat)
 	from := filepath.Join(path, "copy")
 	if err := errors.Join(os.Mkdir(from, 0o750), d.writeFile("copy/file", "old"), d.ReplaceLog(from)); err != nil {
 		t.Fatal(err)

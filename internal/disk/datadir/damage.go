@@ -13,13 +13,13 @@ import (
 )
 
 const (
-	identityFile  = "IDENTITY"
-	damagedFile   = "DAMAGED"
-	refusedFile   = "REFUSED"
-	asideWord     = ".damaged-"
-	identityWord  = "almanac identity, crc32c "
-	asideTime     = "20060102T150405.000Z"
-	identityStyle = identityWord + "%08x\n%s\n"
+	identityFile         = "IDENTITY"
+	corruptionFile       = "DAMAGED"
+	rejectedFile         = "REFUSED"
+	quarantineInfix      = ".damaged-"
+	identityPrefix       = "almanac identity, crc32c "
+	quarantineTimeLayout = "20060102T150405.000Z"
+	identityTemplate     = identityPrefix + "%08x\n%s\n"
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -27,7 +27,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // SaveIdentity stores the identity of the node durably, outside of the stores. So the node
 // still knows it if both stores are lost.
 func (d *Dir) SaveIdentity(record []byte) error {
-	return d.writeFile(identityFile, fmt.Sprintf(identityStyle, crc32.Checksum(record, castagnoli), record))
+	return d.writeFile(identityFile, fmt.Sprintf(identityTemplate, crc32.Checksum(record, castagnoli), record))
 }
 
 // Identity returns the saved identity. ok is false if there is none. It fails with Corrupt if
@@ -40,7 +40,7 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 	var sum uint32
 	head, body, _ := strings.Cut(text, "\n")
 	record = []byte(strings.TrimSuffix(body, "\n"))
-	if n, err := fmt.Sscanf(head, identityWord+"%x", &sum); n != 1 ||
+	if n, err := fmt.Sscanf(head, identityPrefix+"%x", &sum); n != 1 ||
 		err != nil || sum != crc32.Checksum(record, castagnoli) {
 		return nil, false, fault.New(fault.Corrupt, "data directory %s: its IDENTITY file is damaged", d.path).
 			WithRemedy("restore %s from a copy", filepath.Join(d.path, identityFile))
@@ -50,18 +50,18 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 
 // MarkCorrupt records durably that a store cannot be used any more, and why. The next start
 // sets both stores aside. If there is a record already, it stays.
-func (d *Dir) MarkCorrupt(what string, now time.Time) error {
+func (d *Dir) MarkCorrupt(reason string, now time.Time) error {
 	if _, ok, err := d.Corruption(); ok || err != nil {
 		return err
 	}
-	return d.writeFile(damagedFile, now.UTC().Format(asideTime)+"\n"+what+"\n")
+	return d.writeFile(corruptionFile, now.UTC().Format(quarantineTimeLayout)+"\n"+reason+"\n")
 }
 
 // Corruption returns the record of MarkCorrupt, until Renewed removes it.
-func (d *Dir) Corruption() (what string, ok bool, err error) {
-	text, ok, err := d.readFile(damagedFile)
+func (d *Dir) Corruption() (reason string, ok bool, err error) {
+	text, ok, err := d.readFile(corruptionFile)
 	head, rest, _ := strings.Cut(strings.TrimSpace(text), "\n")
-	if _, err := time.Parse(asideTime, head); err != nil {
+	if _, err := time.Parse(quarantineTimeLayout, head); err != nil {
 		rest = strings.TrimSpace(text) // an operator wrote the file
 	}
 	return rest, ok, err
@@ -70,17 +70,17 @@ func (d *Dir) Corruption() (what string, ok bool, err error) {
 // Quarantine renames both damaged stores, so that new ones can be created. Call Renewed when the
 // node has the identity for these. If that is interrupted, begin again. Nothing removes what was
 // set aside: it may hold the only copy of something.
-func (d *Dir) Quarantine(now time.Time) (aside []string, err error) {
-	text, ok, err := d.readFile(damagedFile)
+func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
+	text, ok, err := d.readFile(corruptionFile)
 	if err != nil || !ok {
 		return nil, err
 	}
 	at, _, _ := strings.Cut(text, "\n")
-	if _, err := time.Parse(asideTime, at); err != nil {
+	if _, err := time.Parse(quarantineTimeLayout, at); err != nil {
 		// An operator wrote the file. After an interruption, Quarantine must be called with the
 		// same time.
-		at = now.UTC().Format(asideTime)
-		if err := d.writeFile(damagedFile, at+"\n"+text); err != nil {
+		at = now.UTC().Format(quarantineTimeLayout)
+		if err := d.writeFile(corruptionFile, at+"\n"+text); err != nil {
 			return nil, err
 		}
 	}
@@ -89,20 +89,20 @@ func (d *Dir) Quarantine(now time.Time) (aside []string, err error) {
 		stores = append([]string{d.OldLog()}, stores...)
 	}
 	for _, store := range stores {
-		to := store + asideWord + at
+		to := store + quarantineInfix + at
 		switch err := os.Rename(store, to); {
 		case err == nil:
-			aside = append(aside, to)
+			quarantined = append(quarantined, to)
 		case !errors.Is(err, os.ErrNotExist):
 			return nil, ioFault(err, "cannot set %s aside", store)
 		}
 	}
-	return aside, syncDir(d.path)
+	return quarantined, syncDir(d.path)
 }
 
 // Renewed removes the record of MarkCorrupt durably.
 func (d *Dir) Renewed() error {
-	if err := os.Remove(filepath.Join(d.path, damagedFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
+	if err := os.Remove(filepath.Join(d.path, corruptionFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return ioFault(err, "cannot note in %s that its stores were set aside", d.path)
 	}
 	return syncDir(d.path)
@@ -110,11 +110,11 @@ func (d *Dir) Renewed() error {
 
 // MarkRefused records durably that the cluster continues with another data directory of this
 // node, and how the node found out.
-func (d *Dir) MarkRefused(why string) error { return d.writeFile(refusedFile, why+"\n") }
+func (d *Dir) MarkRefused(reason string) error { return d.writeFile(rejectedFile, reason+"\n") }
 
 // Refused returns the record of MarkRefused.
-func (d *Dir) Refused() (why string, ok bool, err error) {
-	text, ok, err := d.readFile(refusedFile)
+func (d *Dir) Refused() (reason string, ok bool, err error) {
+	text, ok, err := d.readFile(rejectedFile)
 	return strings.TrimSpace(text), ok, err
 }
 

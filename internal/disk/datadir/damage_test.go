@@ -75,19 +75,19 @@ func setAside(t *testing.T, d *Dir) []string {
 	return aside
 }
 
-func TestSetAside(t *testing.T) {
+func TestQuarantine(t *testing.T) {
 	d := open(t, filepath.Join(t.TempDir(), "data"))
 	fill(t, d, "first")
 	if aside := setAside(t, d); aside != nil {
 		t.Errorf("nothing is damaged, and set aside is %v", aside)
 	}
-	for _, what := range []string{"file 7 is damaged", "and another"} {
-		if err := d.MarkCorrupt(what, time.Now()); err != nil {
+	for _, reason := range []string{"file 7 is damaged", "and another"} {
+		if err := d.MarkCorrupt(reason, time.Now()); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if what, ok, err := d.Corruption(); !ok || err != nil || what != "file 7 is damaged" {
-		t.Errorf("%q %v %v", what, ok, err)
+	if reason, ok, err := d.Corruption(); !ok || err != nil || reason != "file 7 is damaged" {
+		t.Errorf("%q %v %v", reason, ok, err)
 	}
 	// Quarantine is interrupted after the first rename and called again.
 	mark, _, _ := strings.Cut(read(t, filepath.Join(d.Path(), "DAMAGED")), "\n")
@@ -118,15 +118,15 @@ func TestSetAside(t *testing.T) {
 }
 
 // An operator who distrusts a store can create the file by hand.
-func TestMarkWrittenByHand(t *testing.T) {
+func TestQuarantineAcceptsHandWrittenMarker(t *testing.T) {
 	for _, text := range []string{"", "I do not trust it\n"} {
 		d := open(t, filepath.Join(t.TempDir(), "data"))
 		fill(t, d, "x")
 		if err := os.WriteFile(filepath.Join(d.Path(), "DAMAGED"), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if what, ok, err := d.Corruption(); !ok || err != nil || what != strings.TrimSpace(text) {
-			t.Errorf("%q %v %v", what, ok, err)
+		if reason, ok, err := d.Corruption(); !ok || err != nil || reason != strings.TrimSpace(text) {
+			t.Errorf("%q %v %v", reason, ok, err)
 		}
 		if aside := setAside(t, d); len(aside) != 2 {
 			t.Errorf("set aside: %v", aside)

@@ -28,9 +28,9 @@ import (
 const Format = 10
 
 const (
-	lockFile   = "LOCK"
-	formatFile = "FORMAT"
-	formatWord = "almanac data directory, format "
+	lockFile     = "LOCK"
+	formatFile   = "FORMAT"
+	formatPrefix = "almanac data directory, format "
 
 	instanceFile = "INSTANCE"
 	certsDir     = "certs"
@@ -48,7 +48,7 @@ type Dir struct {
 // directory, Invalid if it is not a data directory, Unimplemented if this binary does not know
 // the format or the system, and Corrupt if FORMAT is damaged.
 func Open(path string) (*Dir, error) {
-	if err := runsHere(); err != nil {
+	if err := checkPlatform(); err != nil {
 		return nil, err
 	}
 	path, err := filepath.Abs(path)
@@ -64,7 +64,7 @@ func Open(path string) (*Dir, error) {
 	}
 	err = d.checkFormat()
 	if err == nil {
-		err = d.takeOver()
+		err = d.finishConversion()
 	}
 	if err != nil {
 		d.Close()
@@ -99,7 +99,7 @@ func ioFault(err error, format string, args ...any) error {
 }
 
 func (d *Dir) takeLock() error {
-	if err := d.refuseForeign(); err != nil {
+	if err := d.rejectForeign(); err != nil {
 		return err
 	}
 	f, err := os.OpenFile(filepath.Join(d.path, lockFile), os.O_RDWR|os.O_CREATE, 0o640)
@@ -118,9 +118,9 @@ func (d *Dir) takeLock() error {
 	return nil
 }
 
-// refuseForeign returns an error if a directory without FORMAT contains other files than those
+// rejectForeign returns an error if a directory without FORMAT contains other files than those
 // that an interrupted first start leaves, and certificates.
-func (d *Dir) refuseForeign() error {
+func (d *Dir) rejectForeign() error {
 	entries, err := os.ReadDir(d.path)
 	if err != nil {
 		return ioFault(err, "cannot read data directory %s", d.path)
@@ -163,7 +163,7 @@ func (d *Dir) checkFormat() error {
 			"data directory %s has format %d, says its FORMAT file; this binary knows up to %d", d.path, n, Format).
 			WithRemedy("start the version of Almanac that last used it, or a newer one; if none has that format the " +
 				"file is damaged: copy another node's")
-	case n < withOldLog && n != First:
+	case n < lastPebbleLogFormat && n != First:
 		return fault.New(fault.Unimplemented,
 			"data directory %s has format %d, says its FORMAT file, which no release of Almanac wrote", d.path, n).
 			WithRemedy("start the build of Almanac that wrote it, or give the node an empty --data-dir: it gets " +
@@ -191,11 +191,11 @@ func (d *Dir) Instance() (base.InstanceID, error) {
 	return base.InstanceID(id), nil
 }
 
-func formatText(format uint64) string { return formatWord + strconv.FormatUint(format, 10) + "\n" }
+func formatText(format uint64) string { return formatPrefix + strconv.FormatUint(format, 10) + "\n" }
 
 // parseFormat parses the content of FORMAT.
 func parseFormat(s string) (format uint64, ok bool) {
-	text, ok := strings.CutPrefix(strings.TrimSuffix(s, "\n"), formatWord)
+	text, ok := strings.CutPrefix(strings.TrimSuffix(s, "\n"), formatPrefix)
 	format, err := strconv.ParseUint(text, 10, 32)
 	return format, ok && err == nil
 }

@@ -47,8 +47,8 @@ func TestCreateAndReopen(t *testing.T) {
 	mustOpen(t, path).Close()
 }
 
-// TestSecondProcess runs this test again as another process while the directory is held.
-func TestSecondProcess(t *testing.T) {
+// TestOpenRejectsSecondProcess runs this test again as another process while the directory is held.
+func TestOpenRejectsSecondProcess(t *testing.T) {
 	if path := os.Getenv("ALMANAC_TEST_DATADIR"); path != "" {
 		refused(t, path, fault.Unavailable)
 		return
@@ -65,15 +65,15 @@ func TestSecondProcess(t *testing.T) {
 	mustOpen(t, path).Close()
 }
 
-func TestUnknownFormats(t *testing.T) {
+func TestOpenRejectsUnknownFormats(t *testing.T) {
 	path := t.TempDir()
 	mustOpen(t, path).Close()
 	for text, kind := range map[string]fault.Kind{
-		formatWord + "2\n":  fault.Unimplemented,
-		formatWord + "99\n": fault.Unimplemented,
-		formatWord + "one":  fault.Corrupt,
-		"":                  fault.Corrupt,
-		"1\n":               fault.Corrupt,
+		formatPrefix + "2\n":  fault.Unimplemented,
+		formatPrefix + "99\n": fault.Unimplemented,
+		formatPrefix + "one":  fault.Corrupt,
+		"":                    fault.Corrupt,
+		"1\n":                 fault.Corrupt,
 	} {
 		if err := os.WriteFile(filepath.Join(path, formatFile), []byte(text), 0o640); err != nil {
 			t.Fatal(err)
@@ -85,7 +85,7 @@ func TestUnknownFormats(t *testing.T) {
 	}
 }
 
-func TestForeignDirectories(t *testing.T) {
+func TestOpenRejectsForeignDirectories(t *testing.T) {
 	path := t.TempDir()
 	if err := os.WriteFile(filepath.Join(path, "thesis.tex"), nil, 0o640); err != nil {
 		t.Fatal(err)

@@ -15,16 +15,16 @@ func MakeDir(path string, mode fs.FileMode, sync func(dir string) error) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return os.MkdirAll(path, mode) // which says what is wrong, if anything is
 	}
-	above := filepath.Dir(path)
-	if above != path {
-		if err := MakeDir(above, mode, sync); err != nil {
+	parent := filepath.Dir(path)
+	if parent != path {
+		if err := MakeDir(parent, mode, sync); err != nil {
 			return err
 		}
 	}
 	if err := os.MkdirAll(path, mode); err != nil {
 		return err
 	}
-	return sync(above)
+	return sync(parent)
 }
 
 // SyncDir makes the names in a directory durable.

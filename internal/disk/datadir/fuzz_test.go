@@ -4,7 +4,7 @@ import "testing"
 
 func FuzzParseFormat(f *testing.F) {
 	f.Add(formatText(Format))
-	f.Add(formatWord + "4294967296")
+	f.Add(formatPrefix + "4294967296")
 	f.Add("")
 	f.Fuzz(func(t *testing.T, s string) {
 		n, ok := parseFormat(s)

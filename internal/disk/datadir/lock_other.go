@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// runsHere returns an error: nobody has tested on this system what nodes need of a disk.
-func runsHere() error {
+// checkPlatform returns an error: nobody has tested on this system what nodes need of a disk.
+func checkPlatform() error {
 	return fault.New(fault.Unimplemented, "nodes run on Linux and macOS, not on %s", runtime.GOOS).
 		WithRemedy("run the node there; every other command works here, with --endpoints")
 }

@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// runsHere returns an error if nodes cannot run on this system.
-func runsHere() error { return nil }
+// checkPlatform returns an error if nodes cannot run on this system.
+func checkPlatform() error { return nil }
 
 // lock locks a file. The lock ends with the process, even if the process is killed. held says
 // that another process has the lock.

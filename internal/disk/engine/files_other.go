@@ -2,4 +2,4 @@
 
 package engine
 
-func mayOpen() int { return manyFiles }
+func maxOpenFiles() int { return unlimitedFiles }

@@ -27,14 +27,14 @@ import (
 // written.
 
 const (
-	frameBlock      = 32 << 10
-	headerLegacy    = 7
-	headerNumbered  = headerLegacy + 4
-	headerSynced    = headerNumbered + 8
-	lastLegacyType  = 4
-	lastNumberType  = 8
-	lastSyncedType  = 12
-	smallestWritten = 512 // a disk writes at least this many bytes at once
+	frameBlock     = 32 << 10
+	headerLegacy   = 7
+	headerNumbered = headerLegacy + 4
+	headerSynced   = headerNumbered + 8
+	lastLegacyType = 4
+	lastNumberType = 8
+	lastSyncedType = 12
+	sectorBytes    = 512 // a disk writes at least this many bytes at once
 )
 
 // checkFiles returns an error of kind Corrupt if the newest options, the manifest or the newest
@@ -101,8 +101,8 @@ func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 	if err != nil {
 		return fault.Wrap(fault.Internal, err, "cannot read %s", name)
 	}
-	bad := framedUpTo(b, number)
-	if bad == len(b) || !syncedBeyond(b, bad, number) {
+	bad := firstBadChunk(b, number)
+	if bad == len(b) || !wasSynced(b, bad, number) {
 		return nil
 	}
 	return fault.New(fault.Corrupt, "file %s is damaged at offset %d of %d", fs.PathJoin(dir, name), bad, len(b))
@@ -145,8 +145,8 @@ func chunkAt(b []byte, at int, number uint32) (c chunk, ok bool) {
 	return c, binary.LittleEndian.Uint32(b[at:]) == (sum>>15|sum<<17)+0xa282ead8
 }
 
-// framedUpTo returns the offset of the first chunk with a wrong checksum, or the end.
-func framedUpTo(b []byte, number uint32) int {
+// firstBadChunk returns the offset of the first chunk with a wrong checksum, or the end.
+func firstBadChunk(b []byte, number uint32) int {
 	at := 0
 	for at < len(b) {
 		if c, ok := chunkAt(b, at, number); ok {
@@ -163,8 +163,8 @@ func framedUpTo(b []byte, number uint32) int {
 	return at
 }
 
-// syncedBeyond says whether the bad chunk at an offset was synced.
-func syncedBeyond(b []byte, bad int, number uint32) bool {
+// wasSynced says whether the bad chunk at an offset was synced.
+func wasSynced(b []byte, bad int, number uint32) bool {
 	for at := bad + 1; at < len(b); at++ {
 		c, ok := chunkAt(b, at, number)
 		// Pebble syncs each edit of a manifest before it writes the next one.
@@ -172,18 +172,18 @@ func syncedBeyond(b []byte, bad int, number uint32) bool {
 			return true
 		}
 	}
-	return number == 0 && wholeLast(b, bad)
+	return number == 0 && isCompleteLastChunk(b, bad)
 }
 
-// wholeLast says whether the last chunk of a manifest is complete but has a wrong checksum. A
+// isCompleteLastChunk says whether the last chunk of a manifest is complete but has a wrong checksum. A
 // write that was cut off leaves a chunk that is too short or contains sectors of zeros.
-func wholeLast(b []byte, at int) bool {
+func isCompleteLastChunk(b []byte, at int) bool {
 	if at+headerLegacy > len(b) || at+headerLegacy+int(binary.LittleEndian.Uint16(b[at+4:])) != len(b) {
 		return false
 	}
 	zeros := func(part []byte) bool { return len(bytes.Trim(part, "\x00")) == 0 }
-	next := min(len(b), (at/smallestWritten+1)*smallestWritten)
-	return !zeros(b[at:next]) && !slices.ContainsFunc(slices.Collect(slices.Chunk(b[next:], smallestWritten)), zeros)
+	next := min(len(b), (at/sectorBytes+1)*sectorBytes)
+	return !zeros(b[at:next]) && !slices.ContainsFunc(slices.Collect(slices.Chunk(b[next:], sectorBytes)), zeros)
 }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)

@@ -75,7 +75,7 @@ func opens(dir string, n int) (int, error) {
 
 // A flipped bit in synced data is found. The only exception is the very last write, because it
 // looks like an interrupted one.
-func TestDamageIsNotTakenForTheEnd(t *testing.T) {
+func TestCorruptionIsNotMistakenForTornWrite(t *testing.T) {
 	const n = 60
 	for _, size := range []int{20, 900} { // within a block, over several
 		dir := image(t, n, size)
@@ -124,7 +124,7 @@ func TestDamageIsNotTakenForTheEnd(t *testing.T) {
 }
 
 // An interrupted write is no damage, wherever it was cut off.
-func TestCutOffWriteIsNoDamage(t *testing.T) {
+func TestTornWriteIsNotCorruption(t *testing.T) {
 	const n = 60
 	dir := image(t, n, 20)
 	for _, pattern := range []string{"*.log", "MANIFEST-*"} {
@@ -156,7 +156,7 @@ func TestCutOffWriteIsNoDamage(t *testing.T) {
 	}
 }
 
-func TestSortedFileOfTheWrongSizeIsDamage(t *testing.T) {
+func TestSSTableOfWrongSizeIsCorrupt(t *testing.T) {
 	const n = 60
 	dir := image(t, n, 20)
 	path := newest(t, dir, "*.sst")
@@ -186,7 +186,7 @@ func checked(dir string) error {
 }
 
 // If a file of options has changed, the error is about a damaged file and not about the caller.
-func TestDamagedOptionsAreNamed(t *testing.T) {
+func TestCorruptOptionsFileIsReported(t *testing.T) {
 	for name, spoil := range map[string]func(b []byte) []byte{
 		"comparer": func(b []byte) []byte { return bytes.Replace(b, []byte("almanac.v1"), []byte("almanac.v3"), 1) },
 		"syntax":   func(b []byte) []byte { b[0] ^= 0x10; return b },

@@ -15,7 +15,7 @@ import (
 
 // Whatever is in memtables, being flushed or flushed, a batch reads the newest version of a key,
 // its own writes included.
-func TestBatchesReadTheNewestWhateverIsFlushed(t *testing.T) {
+func TestBatchReadsNewestVersionDuringFlushes(t *testing.T) {
 	for seed := range uint64(30) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { readAmidFlushes(t, rand.New(rand.NewPCG(seed, 0))) })
 	}
@@ -34,7 +34,7 @@ func readAmidFlushes(t *testing.T, r *rand.Rand) {
 	for at := base.Timestamp(1); at < 3000; {
 		b := p.NewBatch(true).(*pebbleBatch)
 		if r.IntN(3) == 0 {
-			p.flushOld() // while the batch is open
+			p.startFlush() // while the batch is open
 		}
 		for range r.IntN(20) {
 			i, version := r.IntN(300), at
@@ -62,7 +62,7 @@ func readAmidFlushes(t *testing.T, r *rand.Rand) {
 				lower := keys.AppendVersion(nil, key(i), base.MaxTimestamp)
 				upper := bytes.Clone(lower[:keys.Split(lower)])
 				upper[len(upper)-1]++
-				if b.sifted.onlyFlushed(lower) {
+				if b.filter.onlyFlushed(lower) {
 					avoided++
 				}
 				it, err := b.NewIter(lower, upper)

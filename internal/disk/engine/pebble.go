@@ -21,15 +21,15 @@ import (
 // Pebble is the engine on disk. Besides Pebble's own goroutines it has a timer, which flushes
 // old commits if there is no write-ahead log.
 type Pebble struct {
-	opts       Options
-	db         *pebble.DB
-	po         *pebble.Options
-	fs         vfs.FS
-	fsCloser   io.Closer
-	staging    string
-	version    atomic.Uint64 // number of commits and ingests
-	unsynced   atomic.Bool   // some commit was not synced to the write-ahead log
-	background chan error    // error of the last failed flush or compaction, for Flush
+	opts          Options
+	db            *pebble.DB
+	po            *pebble.Options
+	fs            vfs.FS
+	fsCloser      io.Closer
+	staging       string
+	version       atomic.Uint64 // number of commits and ingests
+	unsynced      atomic.Bool   // some commit was not synced to the write-ahead log
+	backgroundErr chan error    // error of the last failed flush or compaction, for Flush
 
 	flushFailed atomic.Bool // a flush or compaction failed, and none has been tried since
 	closing     chan struct{}
@@ -38,7 +38,7 @@ type Pebble struct {
 	flushDue atomic.Bool // flushByAge has set its timer
 
 	sequences *sequences
-	sieve     *sieve // nil if there is a write-ahead log, because nobody searches such an engine for new keys
+	memFilter *memtableFilter // nil if there is a write-ahead log, because nobody searches such an engine for new keys
 
 	// mu is read-locked while db is used. Only Close locks it, so that nobody has to wait for a
 	// long flush.
@@ -56,16 +56,16 @@ var _ Engine = (*Pebble)(nil)
 // staged files. It fails with fault.Corrupt if files are damaged.
 func OpenPebble(dir string, opts Options) (Engine, error) {
 	p := &Pebble{
-		opts: opts, background: make(chan error, 1), failed: make(chan struct{}), closing: make(chan struct{}),
+		opts: opts, backgroundErr: make(chan error, 1), failed: make(chan struct{}), closing: make(chan struct{}),
 		sequences: newSequences(),
 	}
 	if p.opts.FlushAge <= 0 {
 		p.opts.FlushAge = defaultFlushAge
 	}
 	p.fs, p.fsCloser = WatchedFS(opts.FS, opts.Listener)
-	p.fs = patientFS{p.fs, p}
+	p.fs = backoffFS{p.fs, p}
 	if !opts.WAL {
-		p.sieve = &sieve{}
+		p.memFilter = &memtableFilter{}
 	}
 	p.po = p.pebbleOptions(opts)
 	var db *pebble.DB
@@ -166,8 +166,8 @@ func (p *Pebble) err() error {
 	}
 }
 
-// use keeps the engine open until release. It fails if the engine is closed.
-func (p *Pebble) use() error {
+// acquire keeps the engine open until release. It fails if the engine is closed.
+func (p *Pebble) acquire() error {
 	p.mu.RLock()
 	if p.closed {
 		p.mu.RUnlock()
@@ -196,7 +196,7 @@ func get(r getter, key []byte) ([]byte, bool, error) {
 
 // Get implements Engine.
 func (p *Pebble) Get(key []byte) ([]byte, bool, error) {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return nil, false, err
 	}
 	defer p.release()
@@ -205,7 +205,7 @@ func (p *Pebble) Get(key []byte) ([]byte, bool, error) {
 
 // NewIter implements Engine.
 func (p *Pebble) NewIter(lower, upper []byte) (storage.Iterator, error) {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return nil, err
 	}
 	defer p.release()
@@ -219,7 +219,7 @@ func (p *Pebble) Scan(lower, upper []byte, visit func(key, value []byte) error) 
 
 // NewSnapshot implements Engine.
 func (p *Pebble) NewSnapshot() Snapshot {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return closedSnapshot{}
 	}
 	defer p.release()
@@ -244,7 +244,7 @@ func (closedSnapshot) Close() error                                  { return ni
 
 // DurableGet implements Engine. If there is a write-ahead log, it first syncs earlier commits.
 func (p *Pebble) DurableGet(key []byte) ([]byte, bool, error) {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return nil, false, err
 	}
 	defer p.release()
@@ -282,7 +282,7 @@ func (p *Pebble) DurableGet(key []byte) ([]byte, bool, error) {
 
 // Flush implements Engine. Pebble repeats a failed flush in the background.
 func (p *Pebble) Flush() error {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return err
 	}
 	defer p.release()
@@ -290,7 +290,7 @@ func (p *Pebble) Flush() error {
 		return err
 	}
 	select {
-	case <-p.background:
+	case <-p.backgroundErr:
 	default:
 	}
 	done, err := p.db.AsyncFlush()
@@ -300,7 +300,7 @@ func (p *Pebble) Flush() error {
 	select {
 	case <-done:
 		return p.err()
-	case err := <-p.background:
+	case err := <-p.backgroundErr:
 		return err
 	case <-p.failed:
 		return p.failure
@@ -313,32 +313,32 @@ func (p *Pebble) flushByAge() {
 		return
 	}
 	time.AfterFunc(p.opts.FlushAge, func() {
-		if p.use() != nil {
+		if p.acquire() != nil {
 			return
 		}
 		defer p.release()
 		p.flushDue.Store(false)
 		if p.err() == nil {
-			p.flushOld()
+			p.startFlush()
 		}
 	})
 }
 
-// flushOld starts a flush. The listener hears of a failure.
-func (p *Pebble) flushOld() {
-	wait := p.sieve.turn()
+// startFlush starts a flush. The listener hears of a failure.
+func (p *Pebble) startFlush() {
+	mustReport := p.memFilter.rotate()
 	done, err := p.db.AsyncFlush()
-	if !wait {
+	if !mustReport {
 		return
 	}
 	if err != nil {
-		p.sieve.flushed(false)
+		p.memFilter.flushed(false)
 		return
 	}
 	go func() {
 		select {
 		case <-done:
-			p.sieve.flushed(true)
+			p.memFilter.flushed(true)
 		case <-p.closing:
 		}
 	}()
@@ -346,7 +346,7 @@ func (p *Pebble) flushOld() {
 
 // DiskUsage implements Engine. It counts only sorted files.
 func (p *Pebble) DiskUsage(lower, upper []byte) (uint64, error) {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return 0, err
 	}
 	defer p.release()
@@ -359,7 +359,7 @@ func (p *Pebble) DiskUsage(lower, upper []byte) (uint64, error) {
 
 // Compact implements Engine.
 func (p *Pebble) Compact(lower, upper []byte) error {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return err
 	}
 	defer p.release()
@@ -377,7 +377,7 @@ func (p *Pebble) Compact(lower, upper []byte) error {
 
 // MemtableBytes returns the size of the memtables in memory.
 func (p *Pebble) MemtableBytes() int64 {
-	if p.use() != nil {
+	if p.acquire() != nil {
 		return 0
 	}
 	defer p.release()

@@ -19,9 +19,9 @@ type iterSource interface {
 // returns it to the batch, and the next NewIter uses it again.
 type pebbleIter struct {
 	*pebble.Iterator
-	b       *pebbleBatch // nil if the iterator is not used again
-	version uint64       // of the engine when the iterator was created
-	flushed bool         // it leaves out the memtables and the batch
+	b           *pebbleBatch // nil if the iterator is not used again
+	version     uint64       // of the engine when the iterator was created
+	flushedOnly bool         // it leaves out the memtables and the batch
 }
 
 func iterOptions(lower, upper []byte) pebble.IterOptions {
@@ -57,7 +57,7 @@ func (it *pebbleIter) Close() error {
 		return nil
 	}
 	if err := it.Iterator.Error(); err == nil && it.b != nil && it.b.b != nil {
-		if spare := it.b.spareFor(it.flushed); *spare == nil {
+		if spare := it.b.spareFor(it.flushedOnly); *spare == nil {
 			again := *it
 			*spare, it.Iterator = &again, nil
 			return nil
@@ -69,20 +69,20 @@ func (it *pebbleIter) Close() error {
 }
 
 type pebbleBatch struct {
-	p       *Pebble
-	b       *pebble.Batch // nil after Commit or Close
-	indexed bool
-	spare   *pebbleIter // closed iterator for the next NewIter
-	sifted  sifted
-	flushed *pebbleIter // the same, over what is flushed alone
-	last    *sequence   // of the last key that had one
+	p            *Pebble
+	b            *pebble.Batch // nil after Commit or Close
+	indexed      bool
+	spare        *pebbleIter // closed iterator for the next NewIter
+	filter       batchFilter
+	spareFlushed *pebbleIter // the same, over what is flushed alone
+	last         *sequence   // of the last key that had one
 }
 
 // NewBatch implements Engine.
 func (p *Pebble) NewBatch(indexed bool) Batch {
 	b := &pebbleBatch{p: p, indexed: indexed}
-	if p.sieve != nil {
-		b.sifted = p.sieve.begin()
+	if p.memFilter != nil {
+		b.filter = p.memFilter.begin()
 	}
 	if indexed {
 		b.b = p.db.NewIndexedBatch()
@@ -100,8 +100,8 @@ func (b *pebbleBatch) Set(key, value []byte) error {
 		q.bytes.Add(int64(len(key) + len(value)))
 		b.last = q
 	}
-	if b.p.sieve != nil {
-		b.sifted.add(key)
+	if b.p.memFilter != nil {
+		b.filter.add(key)
 	}
 	return MapError(b.b.Set(key, value, nil))
 }
@@ -110,8 +110,8 @@ func (b *pebbleBatch) Delete(key []byte) error {
 	if b.b == nil {
 		return ErrBatchDone
 	}
-	if b.p.sieve != nil {
-		b.sifted.add(key)
+	if b.p.memFilter != nil {
+		b.filter.add(key)
 	}
 	return MapError(b.b.Delete(key, nil))
 }
@@ -123,8 +123,8 @@ func (b *pebbleBatch) DeleteRange(lower, upper []byte) error {
 	if bytes.Compare(lower, upper) >= 0 {
 		return nil
 	}
-	if b.p.sieve != nil {
-		b.sifted.addSpan(lower, upper)
+	if b.p.memFilter != nil {
+		b.filter.addSpan(lower, upper)
 	}
 	return MapError(b.b.DeleteRange(lower, upper, nil))
 }
@@ -136,7 +136,7 @@ func (b *pebbleBatch) readable() error {
 	if !b.indexed {
 		return fault.New(fault.Internal, "read through a batch that is not indexed")
 	}
-	return b.p.use()
+	return b.p.acquire()
 }
 
 // Get does not use the spare iterator, which would look for the key everywhere. Pebble's Get stops
@@ -146,7 +146,7 @@ func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 		return nil, false, err
 	}
 	defer b.p.release()
-	if b.p.sieve == nil || !b.sifted.onlyFlushed(key) {
+	if b.p.memFilter == nil || !b.filter.onlyFlushed(key) {
 		return get(b.b, key)
 	}
 	it, err := b.flushedIter(key, nil)
@@ -176,7 +176,7 @@ func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 		return nil, err
 	}
 	defer b.p.release()
-	if b.p.sieve != nil && keys.OfOneKey(lower, upper) && b.sifted.onlyFlushed(lower) {
+	if b.p.memFilter != nil && keys.OfOneKey(lower, upper) && b.filter.onlyFlushed(lower) {
 		return b.flushedIter(lower, upper)
 	}
 	version := b.p.version.Load()
@@ -204,8 +204,8 @@ func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 func (b *pebbleBatch) flushedIter(lower, upper []byte) (*pebbleIter, error) {
 	o := iterOptions(lower, upper)
 	o.OnlyReadGuaranteedDurable = true
-	if it := b.flushed; it != nil {
-		b.flushed = nil
+	if it := b.spareFlushed; it != nil {
+		b.spareFlushed = nil
 		it.SetOptions(&o)
 		return it, nil
 	}
@@ -213,12 +213,12 @@ func (b *pebbleBatch) flushedIter(lower, upper []byte) (*pebbleIter, error) {
 	if err != nil {
 		return nil, MapError(err)
 	}
-	return &pebbleIter{Iterator: it, b: b, flushed: true}, nil
+	return &pebbleIter{Iterator: it, b: b, flushedOnly: true}, nil
 }
 
 func (b *pebbleBatch) spareFor(flushed bool) **pebbleIter {
 	if flushed {
-		return &b.flushed
+		return &b.spareFlushed
 	}
 	return &b.spare
 }
@@ -236,8 +236,8 @@ func (b *pebbleBatch) Commit(sync bool) error {
 	if sync && !b.p.opts.WAL {
 		return fault.New(fault.Internal, "synced commit on an engine without a write-ahead log")
 	}
-	if b.p.sieve != nil {
-		defer b.sifted.commit(b.b)()
+	if b.p.memFilter != nil {
+		defer b.filter.commit(b.b)()
 	}
 	if err := b.p.commit(b.b, sync); err != nil {
 		return err
@@ -247,7 +247,7 @@ func (b *pebbleBatch) Commit(sync bool) error {
 }
 
 func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return err
 	}
 	defer p.release()
@@ -272,7 +272,7 @@ func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
 
 func (b *pebbleBatch) dropSpares() error {
 	var err error
-	for _, spare := range []**pebbleIter{&b.spare, &b.flushed} {
+	for _, spare := range []**pebbleIter{&b.spare, &b.spareFlushed} {
 		if it := *spare; it != nil {
 			*spare = nil
 			err = cmp.Or(err, MapError(it.Iterator.Close()))

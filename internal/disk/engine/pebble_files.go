@@ -11,35 +11,35 @@ import (
 )
 
 const (
-	manyFiles = 1 << 20 // as good as no limit
-	tableOpen = 1024    // sorted files that an engine keeps open, if the process may open enough
-	alsoOpen  = 50      // logs, manifests, and files that are being written
+	unlimitedFiles = 1 << 20 // as good as no limit
+	maxOpenTables  = 1024    // sorted files that an engine keeps open, if the process may open enough
+	otherOpenFiles = 50      // logs, manifests, and files that are being written
 )
 
 // openTables returns how many sorted files an engine keeps open.
-func openTables() int { return min(tableOpen, mayOpen()/4) }
+func openTables() int { return min(maxOpenTables, maxOpenFiles()/4) }
 
 // SpareFiles returns how many files the process may open beside those of so many engines. A flush
 // fails that cannot open its file.
-func SpareFiles(engines int) int { return mayOpen() - engines*(openTables()+alsoOpen) }
+func SpareFiles(engines int) int { return maxOpenFiles() - engines*(openTables()+otherOpenFiles) }
 
-// flushAgain is the pause after a failed flush or compaction. Pebble itself tries again at once, a
+// flushRetryDelay is the pause after a failed flush or compaction. Pebble itself tries again at once, a
 // thousand times a second.
-const flushAgain = time.Second
+const flushRetryDelay = time.Second
 
-// patientFS keeps Pebble from writing sorted files until it is time to try again.
-type patientFS struct {
+// backoffFS keeps Pebble from writing sorted files until it is time to try again.
+type backoffFS struct {
 	vfs.FS
 	p *Pebble
 }
 
 // Unwrap implements vfs.FS.
-func (f patientFS) Unwrap() vfs.FS { return f.FS }
+func (f backoffFS) Unwrap() vfs.FS { return f.FS }
 
-func (f patientFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
+func (f backoffFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if strings.HasSuffix(path, ".sst") && f.p.flushFailed.Swap(false) {
 		select {
-		case <-time.After(flushAgain):
+		case <-time.After(flushRetryDelay):
 		case <-f.p.closing:
 		}
 	}
@@ -51,7 +51,7 @@ func (f patientFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error
 func WatchedFS(fs vfs.FS, l Listener) (vfs.FS, io.Closer) {
 	var closer io.Closer
 	if fs == nil {
-		fs, closer = vfs.WithDiskHealthChecks(vfs.Default, slowDisk, nil, func(i vfs.DiskSlowInfo) {
+		fs, closer = vfs.WithDiskHealthChecks(vfs.Default, slowDiskThreshold, nil, func(i vfs.DiskSlowInfo) {
 			if l.DiskSlow != nil {
 				l.DiskSlow(i.Path, i.OpType.String(), i.Duration)
 			}

@@ -67,29 +67,29 @@ type Listener struct {
 }
 
 const (
-	defaultMemtable = 16 << 20
-	maxMemtable     = 32 << 20
-	defaultFlushAge = 3 * time.Second
-	slowDisk        = 2 * time.Second
+	defaultMemtable   = 16 << 20
+	maxMemtable       = 32 << 20
+	defaultFlushAge   = 3 * time.Second
+	slowDiskThreshold = 2 * time.Second
 
 	// These are twice the numbers of flushed files that may overlap before Pebble compacts them.
 	// With random keys a compaction rewrites the whole level below, so compacting more at once
 	// costs less for each byte. But every flushed file is another place where reads must look.
-	compactAt = 8
+	l0CompactionThreshold = 8
 
 	// This is how many flushed files may rest beside each other before Pebble moves them down.
 	// Pebble drops deleted files as a whole only below the first level, so this bounds how much
 	// space events keep after they were deleted: about 128 MiB. With a smaller number, compactions
 	// rewrite more.
-	moveAt = 64
+	l0FileThreshold = 64
 
-	// These are the sizes of sorted files: flushedFile for flushed memtables, baseFile for the
+	// These are the sizes of sorted files: l0FileBytes for flushed memtables, baseFileBytes for the
 	// first level below. Each further level has files of twice the size. A compaction also takes
-	// flushed files that overlap nothing below, as long as it takes less than 25 times baseFile in
+	// flushed files that overlap nothing below, as long as it takes less than 25 times baseFileBytes in
 	// total. This must be less than the flushes that start a compaction, or compactions rewrite
 	// files that Pebble can just move.
-	flushedFile = 2 << 20
-	baseFile    = 512 << 10
+	l0FileBytes   = 2 << 20
+	baseFileBytes = 512 << 10
 
 	// This is the format of Pebble's files. Sorted files have a checksum in the footer, and the
 	// write-ahead log can tell damage from its end. Raise it only together with the format
@@ -136,7 +136,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 		Logger:                      pebbleLogger{p, o.Logger},
 		MemTableSize:                uint64(min(memtable, maxMemtable)),
 		MemTableStopWritesThreshold: cmp.Or(o.Memtables, 4),
-		L0CompactionThreshold:       compactAt,
+		L0CompactionThreshold:       l0CompactionThreshold,
 		L0StopWritesThreshold:       40,
 		LBaseMaxBytes:               64 << 20,
 		CompactionConcurrencyRange:  func() (int, int) { return 1, 2 },
@@ -145,8 +145,8 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 	po.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	po.Experimental.EnableColumnarBlocks = func() bool { return true }
 	po.Experimental.SpanPolicyFunc = p.sequences.policy
-	po.TargetFileSizes[0], po.TargetFileSizes[1] = flushedFile, baseFile
-	po.L0CompactionFileThreshold = moveAt
+	po.TargetFileSizes[0], po.TargetFileSizes[1] = l0FileBytes, baseFileBytes
+	po.L0CompactionFileThreshold = l0FileThreshold
 	for i := range po.Levels {
 		po.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		po.Levels[i].FilterType = pebble.TableFilter
@@ -163,7 +163,7 @@ func (p *Pebble) listener(o Options) *pebble.EventListener {
 			err = MapError(err)
 			p.flushFailed.Store(true)
 			select {
-			case p.background <- err:
+			case p.backgroundErr <- err:
 			default:
 			}
 			if l.BackgroundError != nil {
@@ -178,7 +178,7 @@ func (p *Pebble) listener(o Options) *pebble.EventListener {
 				l.Corruption(CorruptFile(i.Path, i.Details))
 			}
 		},
-		FlushBegin: func(pebble.FlushInfo) { p.sequences.flushing() },
+		FlushBegin: func(pebble.FlushInfo) { p.sequences.onFlush() },
 		FlushEnd: func(i pebble.FlushInfo) {
 			if i.Err == nil && l.Flushed != nil {
 				l.Flushed()

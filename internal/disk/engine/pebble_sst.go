@@ -32,16 +32,16 @@ type fileObject struct {
 	buf []byte // not written yet
 }
 
-// pieceBytes is how much of a staged file is written at once.
-const pieceBytes = 256 << 10
+// writeBufferBytes is how much of a staged file is written at once.
+const writeBufferBytes = 256 << 10
 
-var pieces = sync.Pool{New: func() any { b := make([]byte, 0, pieceBytes); return &b }}
+var writeBuffers = sync.Pool{New: func() any { b := make([]byte, 0, writeBufferBytes); return &b }}
 
 // Write copies what it is given, because a vfs.File may change the bytes that it writes.
 func (o *fileObject) Write(p []byte) error {
 	for len(p) > 0 {
-		n := min(len(p), pieceBytes-len(o.buf))
-		if o.buf, p = append(o.buf, p[:n]...), p[n:]; len(o.buf) == pieceBytes {
+		n := min(len(p), writeBufferBytes-len(o.buf))
+		if o.buf, p = append(o.buf, p[:n]...), p[n:]; len(o.buf) == writeBufferBytes {
 			if err := o.flush(); err != nil {
 				return err
 			}
@@ -121,7 +121,7 @@ func (p *Pebble) StageSST(name string, write func(SSTWriter) error) error {
 }
 
 func (p *Pebble) stage(name string, write func(*fileObject) error) error {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return err
 	}
 	defer p.release()
@@ -133,8 +133,8 @@ func (p *Pebble) stage(name string, write func(*fileObject) error) error {
 	if err != nil {
 		return MapError(err)
 	}
-	buf := pieces.Get().(*[]byte)
-	defer pieces.Put(buf)
+	buf := writeBuffers.Get().(*[]byte)
+	defer writeBuffers.Put(buf)
 	err = write(&fileObject{f, (*buf)[:0]})
 	if err = errors.Join(err, f.Close()); err != nil {
 		p.fs.Remove(path)
@@ -145,7 +145,7 @@ func (p *Pebble) stage(name string, write func(*fileObject) error) error {
 
 // Unstage implements Engine.
 func (p *Pebble) Unstage(names ...string) {
-	if p.use() != nil {
+	if p.acquire() != nil {
 		return
 	}
 	defer p.release()
@@ -157,7 +157,7 @@ func (p *Pebble) Unstage(names ...string) {
 // Ingest implements Engine. It is durable when it returns: Pebble first flushes memtables that
 // the files overlap, and syncs the links and the manifest.
 func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
-	if err := p.use(); err != nil {
+	if err := p.acquire(); err != nil {
 		return err
 	}
 	defer p.release()
@@ -175,8 +175,8 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 		return MapError(err)
 	}
 	p.version.Add(1)
-	if p.sieve != nil {
-		p.sieve.epoch.Add(1) // what batches have found out is outdated
+	if p.memFilter != nil {
+		p.memFilter.epoch.Add(1) // what batches have found out is outdated
 	}
 	for _, path := range paths {
 		p.fs.Remove(path) // Pebble removes the files itself, except empty ones
@@ -187,14 +187,14 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 // SSTOrder checks the order of keys and range deletes. Both engines use it.
 type SSTOrder struct {
 	lastKey, lastUpper []byte
-	any                bool
+	hasKey             bool
 }
 
 func (o *SSTOrder) Set(key []byte) error {
-	if o.any && bytes.Compare(key, o.lastKey) <= 0 {
+	if o.hasKey && bytes.Compare(key, o.lastKey) <= 0 {
 		return fault.New(fault.Internal, "sorted file: key %x is not above %x", key, o.lastKey)
 	}
-	o.any = true
+	o.hasKey = true
 	o.lastKey = append(o.lastKey[:0], key...)
 	return nil
 }

@@ -126,9 +126,9 @@ func writeFile(t *testing.T, fs vfs.FS, name string, b []byte) {
 	f.Close()
 }
 
-// TestDamagedTable flips bytes of a sorted file. Each read must fail with Corrupt or return the
+// TestCorruptSSTableIsDetected flips bytes of a sorted file. Each read must fail with Corrupt or return the
 // right value, and some must fail.
-func TestDamagedTable(t *testing.T) {
+func TestCorruptSSTableIsDetected(t *testing.T) {
 	fs := vfs.NewMem()
 	e := mustOpenPebble(t, Options{FS: fs})
 	want := map[string]string{}
@@ -192,7 +192,7 @@ func TestDamagedTable(t *testing.T) {
 }
 
 // Damage that nobody reads is found when a compaction rewrites the file.
-func TestDamageFoundByCompaction(t *testing.T) {
+func TestCompactionDetectsCorruption(t *testing.T) {
 	fs := vfs.NewMem()
 	write := func(e Engine) {
 		b := e.NewBatch(false)
@@ -227,10 +227,10 @@ func TestDamageFoundByCompaction(t *testing.T) {
 	}
 }
 
-// TestDamagedLog flips a byte of the write-ahead log. Synced writes after it must not be
+// TestCorruptWALIsDetected flips a byte of the write-ahead log. Synced writes after it must not be
 // dropped silently. The test leaves out the last blocks of 32 KiB, where damage looks like an
 // interrupted write.
-func TestDamagedLog(t *testing.T) {
+func TestCorruptWALIsDetected(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	e := mustOpenPebble(t, Options{WAL: true, FS: fs})
 	for i := range 50 {
@@ -259,9 +259,9 @@ func TestDamagedLog(t *testing.T) {
 	mustOpenPebble(t, Options{WAL: true, FS: clone}).Close()
 }
 
-// TestTornLog cuts the power when any part of the unsynced data may have reached the disk. The
+// TestTornWALKeepsSyncedWrites cuts the power when any part of the unsynced data may have reached the disk. The
 // store must open with all synced writes and the first of the others.
-func TestTornLog(t *testing.T) {
+func TestTornWALKeepsSyncedWrites(t *testing.T) {
 	for seed := range uint64(40) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		fs := vfs.NewCrashableMem()
@@ -409,7 +409,7 @@ func TestDiskFullFlush(t *testing.T) {
 }
 
 // A disk that stays full costs a try each second. The flush works by itself once there is room.
-func TestAFailedFlushIsNotRepeatedAtOnce(t *testing.T) {
+func TestFailedFlushIsRetriedAfterDelay(t *testing.T) {
 	var full atomic.Bool
 	var tries atomic.Int32
 	fs := faultfs.Wrap(vfs.NewMem(), func(op errorfs.Op) error {
@@ -427,9 +427,9 @@ func TestAFailedFlushIsNotRepeatedAtOnce(t *testing.T) {
 	if err := e.Flush(); fault.KindOf(err) != fault.DiskFull {
 		t.Fatalf("flush: %v", err)
 	}
-	<-time.After(flushAgain / 2)
+	<-time.After(flushRetryDelay / 2)
 	// Pebble's file system repeats each once
-	if n, took := tries.Load(), time.Since(began); n > 4+2*int32(took/flushAgain) {
+	if n, took := tries.Load(), time.Since(began); n > 4+2*int32(took/flushRetryDelay) {
 		t.Errorf("%d tries in %v", n, took)
 	}
 	full.Store(false)
@@ -570,9 +570,9 @@ func BenchmarkBatch(b *testing.B) {
 	}
 }
 
-// TestMachineFileSystem does a commit, an ingest, a close and a reopen on the real file system.
+// TestPebbleOnRealFileSystem does a commit, an ingest, a close and a reopen on the real file system.
 // Both kinds of engine share a cache.
-func TestMachineFileSystem(t *testing.T) {
+func TestPebbleOnRealFileSystem(t *testing.T) {
 	dir := t.TempDir()
 	cache := NewCache(1 << 20)
 	defer cache.Unref()

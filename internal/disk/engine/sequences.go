@@ -25,9 +25,9 @@ type sequences struct {
 
 // sequence counts the writes to one sequence.
 type sequence struct {
-	prefix string
-	bytes  atomic.Int64 // written since the last flush
-	lately int64        // bytes per flush: rises at once with the writes, and halves at each flush with fewer
+	prefix        string
+	bytes         atomic.Int64 // written since the last flush
+	bytesPerFlush int64        // bytes per flush: rises at once with the writes, and halves at each flush with fewer
 }
 
 // busyBytes is how much of a sequence a flush must contain to give the sequence its own file. A
@@ -56,42 +56,42 @@ func (s *sequences) of(key []byte, last *sequence) *sequence {
 	return q
 }
 
-// flushing chooses the sequences that get their own files, by how much was written to them
+// onFlush chooses the sequences that get their own files, by how much was written to them
 // recently.
-func (s *sequences) flushing() {
+func (s *sequences) onFlush() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.busy = nil
 	for prefix, q := range s.all {
 		now := q.bytes.Swap(0)
-		q.lately = max(now, (q.lately+now)/2)
+		q.bytesPerFlush = max(now, (q.bytesPerFlush+now)/2)
 		switch {
-		case q.lately >= busyBytes:
+		case q.bytesPerFlush >= busyBytes:
 			s.busy = append(s.busy, prefix)
-		case q.lately == 0:
+		case q.bytesPerFlush == 0:
 			delete(s.all, prefix)
 		}
 	}
 	slices.Sort(s.busy)
 }
 
-// cut returns where a sorted file must end that begins with start: before the first key of
+// fileLimit returns where a sorted file must end that begins with start: before the first key of
 // another busy sequence. An empty result means no limit.
-func (s *sequences) cut(start []byte) []byte {
+func (s *sequences) fileLimit(start []byte) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i := sort.Search(len(s.busy), func(i int) bool { return s.busy[i] > string(start) })
 	switch {
 	case i > 0 && strings.HasPrefix(string(start), s.busy[i-1]):
-		return end(s.busy[i-1])
+		return sequenceEnd(s.busy[i-1])
 	case i < len(s.busy):
 		return []byte(s.busy[i])
 	}
 	return nil
 }
 
-// end returns the first key after a sequence. Its prefix ends with a terminator.
-func end(prefix string) []byte {
+// sequenceEnd returns the first key after a sequence. Its prefix ends with a terminator.
+func sequenceEnd(prefix string) []byte {
 	e := []byte(prefix)
 	e[len(e)-1]++
 	return e
@@ -101,5 +101,5 @@ func end(prefix string) []byte {
 // because Pebble would hold blocks of old values in memory until their file is complete.
 func (s *sequences) policy(start []byte) (pebble.SpanPolicy, []byte, error) {
 	p := pebble.SpanPolicy{DisableValueSeparationBySuffix: true, ValueStoragePolicy: pebble.ValueStorageLowReadLatency}
-	return p, s.cut(start), nil
+	return p, s.fileLimit(start), nil
 }

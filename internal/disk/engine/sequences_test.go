@@ -18,7 +18,7 @@ func timeline(p base.Partition) []byte {
 	return keys.AppendPrefix(nil, keys.FamilyTimeline, keys.Partition(base.PartitionID{Topic: 7, Partition: p}))
 }
 
-func TestSequencesCut(t *testing.T) {
+func TestSequencesLimitSSTables(t *testing.T) {
 	s := newSequences()
 	write := func(p base.Partition, bytes int64) { s.of(append(timeline(p), 1), nil).bytes.Add(bytes) }
 	for round := range 8 {
@@ -28,8 +28,8 @@ func TestSequencesCut(t *testing.T) {
 		if round == 0 {
 			write(9, 2*busyBytes) // once
 		}
-		s.flushing()
-		after := func(p base.Partition) []byte { return []byte(end(string(timeline(p)))) }
+		s.onFlush()
+		after := func(p base.Partition) []byte { return []byte(sequenceEnd(string(timeline(p)))) }
 		nine := timeline(9)
 		if round > 1 {
 			nine = nil
@@ -47,7 +47,7 @@ func TestSequencesCut(t *testing.T) {
 			{timeline(10), nil},
 			{keys.AppendPrefix(nil, keys.FamilyMessageID, nil), nil},
 		} {
-			if got := s.cut(tc.start); !bytes.Equal(got, tc.want) {
+			if got := s.fileLimit(tc.start); !bytes.Equal(got, tc.want) {
 				t.Errorf("round %d: a file from %x ends at %x, want %x", round, tc.start, got, tc.want)
 			}
 		}
@@ -56,7 +56,7 @@ func TestSequencesCut(t *testing.T) {
 		t.Errorf("a user's key is of a sequence: %q", q.prefix)
 	}
 	for range 64 {
-		s.flushing()
+		s.onFlush()
 	}
 	if len(s.all) != 0 {
 		t.Errorf("%d sequences are remembered although nothing is written", len(s.all))
@@ -150,7 +150,7 @@ func TestSequencesAreHardlyRewritten(t *testing.T) {
 func TestDeletedSequencesFreeTheirFiles(t *testing.T) {
 	e := mustOpenPebble(t, Options{FlushAge: time.Hour, FS: vfs.NewMem()})
 	defer e.Close()
-	const flushes = 3 * moveAt
+	const flushes = 3 * l0FileThreshold
 	commit := func(change func(b Batch) error) {
 		t.Helper()
 		b := e.NewBatch(false)
@@ -173,7 +173,7 @@ func TestDeletedSequencesFreeTheirFiles(t *testing.T) {
 		m := e.(*Pebble).db.Metrics()
 		return m.Total().TablesCount
 	}
-	for end := time.Now().Add(time.Minute); files() > moveAt+moveAt/8; runtime.Gosched() {
+	for end := time.Now().Add(time.Minute); files() > l0FileThreshold+l0FileThreshold/8; runtime.Gosched() {
 		if time.Now().After(end) {
 			t.Fatalf("%d files are left of %d that were deleted", files(), flushes)
 		}

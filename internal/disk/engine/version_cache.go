@@ -23,21 +23,21 @@ func WithVersionCache(e Engine, bytes int) Engine {
 	if bytes <= 0 {
 		return e
 	}
-	h := &heads{limit: bytes / len(heads{}.shards) / 2}
+	h := &versionCache{limit: bytes / len(versionCache{}.shards) / 2}
 	for i := range h.shards {
-		h.shards[i].young = make(map[string]*head)
+		h.shards[i].young = make(map[string]*cachedVersion)
 	}
-	return &headed{e, h}
+	return &cachedEngine{e, h}
 }
 
-// headed is an engine with a cache of heads.
-type headed struct {
+// cachedEngine is an engine with a cache of heads.
+type cachedEngine struct {
 	Engine
-	heads *heads
+	cache *versionCache
 }
 
-// heads is the cache, divided into shards by prefix.
-type heads struct {
+// versionCache is the cache, divided into shards by prefix.
+type versionCache struct {
 	limit  int // bytes of one generation in one shard
 	shards [16]shard
 }
@@ -47,28 +47,28 @@ type heads struct {
 type shard struct {
 	mu         sync.RWMutex
 	bytes      int // size of the young generation
-	young, old map[string]*head
+	young, old map[string]*cachedVersion
 
-	moment uint64 // rises with every change of the engine, committed or not
-	open   int    // number of batches with changes that are not committed
+	changes     uint64 // rises with every change of the engine, committed or not
+	openBatches int    // number of batches with changes that are not committed
 }
 
-// head is a version. Its bytes never change, because readers hold them.
-type head struct{ suffix, value []byte }
+// cachedVersion is a version. Its bytes never change, because readers hold them.
+type cachedVersion struct{ suffix, value []byte }
 
-func (d *head) size(prefix []byte) int {
-	return headBytes + len(prefix) + len(d.suffix) + len(d.value)
+func (d *cachedVersion) size(prefix []byte) int {
+	return entryOverheadBytes + len(prefix) + len(d.suffix) + len(d.value)
 }
 
-// headBytes is about how much memory a head needs besides its key and value.
-const headBytes = 200
+// entryOverheadBytes is about how much memory a head needs besides its key and value.
+const entryOverheadBytes = 200
 
-func (h *heads) shard(prefix []byte) *shard {
+func (h *versionCache) shard(prefix []byte) *shard {
 	return &h.shards[xxhash.Sum64(prefix)%uint64(len(h.shards))]
 }
 
 // Head implements storage.Heads.
-func (h *heads) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
+func (h *versionCache) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
 	s := h.shard(prefix)
 	s.mu.RLock()
 	found := s.young[string(prefix)]
@@ -78,8 +78,8 @@ func (h *heads) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket,
 		return suffix, value, t, true
 	}
 	aged := s.old[string(prefix)] != nil
-	if !aged && s.open == 0 {
-		t.Moment = s.moment + 1
+	if !aged && s.openBatches == 0 {
+		t.Moment = s.changes + 1
 	}
 	s.mu.RUnlock()
 	if !aged {
@@ -87,15 +87,15 @@ func (h *heads) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket,
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if found = h.renew(s, prefix); found == nil {
+	if found = h.promote(s, prefix); found == nil {
 		return nil, nil, t, false // forgotten meanwhile
 	}
 	return found.suffix, found.value, t, true
 }
 
-// renew returns the head of a key, or nil. If the head is in the old generation, renew moves it
+// promote returns the head of a key, or nil. If the head is in the old generation, renew moves it
 // to the young one. s.mu is held.
-func (h *heads) renew(s *shard, prefix []byte) *head {
+func (h *versionCache) promote(s *shard, prefix []byte) *cachedVersion {
 	found := s.young[string(prefix)]
 	if found == nil {
 		if found = s.old[string(prefix)]; found != nil {
@@ -108,79 +108,79 @@ func (h *heads) renew(s *shard, prefix []byte) *head {
 
 // Learn implements storage.Heads. It keeps the version that a reader found, unless something
 // changed since the reader started, or was about to change then.
-func (h *heads) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
+func (h *versionCache) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
 	if t.Moment == 0 || len(suffix) == 0 {
 		return
 	}
-	made, ok := h.copy(prefix, suffix, value)
+	entry, ok := h.copy(prefix, suffix, value)
 	if !ok {
 		return
 	}
 	s := h.shard(prefix)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.moment+1 == t.Moment && s.young[string(prefix)] == nil {
-		h.add(s, prefix, &made)
+	if s.changes+1 == t.Moment && s.young[string(prefix)] == nil {
+		h.add(s, prefix, &entry)
 	}
 }
 
 // copy returns a copy of a head. ok is false if the head is too large for the cache.
-func (h *heads) copy(prefix, suffix, value []byte) (made head, ok bool) {
-	if made = (head{suffix, value}); made.size(prefix) > h.limit/2 {
-		return head{}, false
+func (h *versionCache) copy(prefix, suffix, value []byte) (entry cachedVersion, ok bool) {
+	if entry = (cachedVersion{suffix, value}); entry.size(prefix) > h.limit/2 {
+		return cachedVersion{}, false
 	}
 	n := len(suffix)
 	b := append(append(make([]byte, 0, n+len(value)), suffix...), value...)
-	return head{b[:n:n], b[n:]}, true
+	return cachedVersion{b[:n:n], b[n:]}, true
 }
 
 // add adds a head that the young generation does not have. s.mu is held.
-func (h *heads) add(s *shard, prefix []byte, made *head) {
-	size := made.size(prefix)
+func (h *versionCache) add(s *shard, prefix []byte, entry *cachedVersion) {
+	size := entry.size(prefix)
 	if s.bytes+size > h.limit {
-		s.young, s.old, s.bytes = make(map[string]*head), s.young, 0
+		s.young, s.old, s.bytes = make(map[string]*cachedVersion), s.young, 0
 	}
-	s.young[string(prefix)] = made
+	s.young[string(prefix)] = entry
 	s.bytes += size
 }
 
 // set records that a batch sets a version. touched is the set of shards that the batch has
 // changed.
-func (h *heads) set(key, value []byte, touched *uint16) {
+func (h *versionCache) set(key, value []byte, touched *uint16) {
 	n := keys.Split(key)
 	if n == len(key) {
 		return
 	}
 	prefix := key[:n]
-	made, ok := h.copy(prefix, key[n:], value)
+	entry, ok := h.copy(prefix, key[n:], value)
 	i := xxhash.Sum64(prefix) % uint64(len(h.shards))
 	s := &h.shards[i]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.change(i, touched)
-	known := h.renew(s, prefix)
+	known := h.promote(s, prefix)
 	switch {
 	case !ok && known != nil:
 		s.drop(string(prefix))
 	case ok && known != nil:
-		s.bytes += made.size(prefix) - known.size(prefix)
-		*known = made
+		s.bytes += entry.size(prefix) - known.size(prefix)
+		*known = entry
 	case ok:
-		h.add(s, prefix, &made)
+		h.add(s, prefix, &entry)
 	}
 }
 
 // change records that a batch changes shard i. s.mu is held.
 func (s *shard) change(i uint64, touched *uint16) {
-	s.moment++
+	s.changes++
 	if *touched&(1<<i) == 0 {
 		*touched |= 1 << i
-		s.open++
+		s.openBatches++
 	}
 }
 
-// forget forgets the head of a key, unless it is newer than the version that a batch deletes.
-func (h *heads) forget(prefix, suffix []byte, touched *uint16) {
+// invalidate forgets the head of a key, unless it is newer than the version that a batch deletes.
+func (h *versionCache) invalidate(prefix, suffix []byte, touched *uint16) {
 	i := xxhash.Sum64(prefix) % uint64(len(h.shards))
 	s := &h.shards[i]
 	s.mu.Lock()
@@ -195,16 +195,16 @@ func (h *heads) forget(prefix, suffix []byte, touched *uint16) {
 	}
 }
 
-// forgetSpan forgets the heads of the keys that have versions in [lower, upper), because a batch or
+// invalidateSpan forgets the heads of the keys that have versions in [lower, upper), because a batch or
 // an ingest may delete or replace these.
-func (h *heads) forgetSpan(lower, upper []byte, touched *uint16) {
+func (h *versionCache) invalidateSpan(lower, upper []byte, touched *uint16) {
 	from, to := string(lower), string(upper)
 	within := func(prefix string) bool { return prefix < to && (prefix >= from || strings.HasPrefix(from, prefix)) }
 	for i := range h.shards {
 		s := &h.shards[i]
 		s.mu.Lock()
 		s.change(uint64(i), touched)
-		for _, generation := range []map[string]*head{s.young, s.old} {
+		for _, generation := range []map[string]*cachedVersion{s.young, s.old} {
 			for prefix := range generation {
 				if within(prefix) {
 					s.drop(prefix)
@@ -224,103 +224,103 @@ func (s *shard) drop(prefix string) {
 	delete(s.old, prefix)
 }
 
-// end records that a batch has ended. held says whether it was committed.
-func (h *heads) end(touched uint16, held bool) {
+// endBatch records that a batch has ended. held says whether it was committed.
+func (h *versionCache) endBatch(touched uint16, committed bool) {
 	for i := range h.shards {
 		if touched&(1<<i) == 0 {
 			continue
 		}
 		s := &h.shards[i]
 		s.mu.Lock()
-		s.open--
-		s.moment++
-		if !held {
-			s.young, s.old, s.bytes = make(map[string]*head), nil, 0
+		s.openBatches--
+		s.changes++
+		if !committed {
+			s.young, s.old, s.bytes = make(map[string]*cachedVersion), nil, 0
 		}
 		s.mu.Unlock()
 	}
 }
 
 // Head implements storage.Heads.
-func (e *headed) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
-	return e.heads.Head(prefix)
+func (e *cachedEngine) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
+	return e.cache.Head(prefix)
 }
 
 // Learn implements storage.Heads.
-func (e *headed) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
-	e.heads.Learn(t, prefix, suffix, value)
+func (e *cachedEngine) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
+	e.cache.Learn(t, prefix, suffix, value)
 }
 
 // NewBatch implements Engine.
-func (e *headed) NewBatch(indexed bool) Batch {
-	return &headedBatch{Batch: e.Engine.NewBatch(indexed), heads: e.heads}
+func (e *cachedEngine) NewBatch(indexed bool) Batch {
+	return &cachedBatch{Batch: e.Engine.NewBatch(indexed), cache: e.cache}
 }
 
 // Ingest implements Engine.
-func (e *headed) Ingest(lower, upper []byte, names ...string) error {
+func (e *cachedEngine) Ingest(lower, upper []byte, names ...string) error {
 	var touched uint16
 	if bytes.Compare(lower, upper) < 0 {
-		e.heads.forgetSpan(lower, upper, &touched)
+		e.cache.invalidateSpan(lower, upper, &touched)
 	}
 	err := e.Engine.Ingest(lower, upper, names...)
-	e.heads.end(touched, err == nil)
+	e.cache.endBatch(touched, err == nil)
 	return err
 }
 
-// headedBatch is a batch that adds the versions that it sets to the cache before it is
+// cachedBatch is a batch that adds the versions that it sets to the cache before it is
 // committed.
-type headedBatch struct {
+type cachedBatch struct {
 	Batch
-	heads   *heads
+	cache   *versionCache
 	touched uint16 // set of the shards that the batch has changed
 }
 
 // Head implements storage.Heads. Reads through a batch teach the cache nothing.
-func (b *headedBatch) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
-	suffix, value, _, ok = b.heads.Head(prefix)
+func (b *cachedBatch) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
+	suffix, value, _, ok = b.cache.Head(prefix)
 	return suffix, value, t, ok
 }
 
 // Learn implements storage.Heads.
-func (b *headedBatch) Learn(storage.HeadTicket, []byte, []byte, []byte) {}
+func (b *cachedBatch) Learn(storage.HeadTicket, []byte, []byte, []byte) {}
 
 // Forget implements storage.Forgetter.
-func (b *headedBatch) Forget(lower, upper []byte) { b.heads.forgetSpan(lower, upper, &b.touched) }
+func (b *cachedBatch) Forget(lower, upper []byte) { b.cache.invalidateSpan(lower, upper, &b.touched) }
 
 // Set implements storage.View.
-func (b *headedBatch) Set(key, value []byte) error {
-	b.heads.set(key, value, &b.touched)
+func (b *cachedBatch) Set(key, value []byte) error {
+	b.cache.set(key, value, &b.touched)
 	return b.Batch.Set(key, value)
 }
 
 // Delete implements storage.View.
-func (b *headedBatch) Delete(key []byte) error {
+func (b *cachedBatch) Delete(key []byte) error {
 	if n := keys.Split(key); n < len(key) {
-		b.heads.forget(key[:n], key[n:], &b.touched)
+		b.cache.invalidate(key[:n], key[n:], &b.touched)
 	}
 	return b.Batch.Delete(key)
 }
 
 // DeleteRange implements storage.View.
-func (b *headedBatch) DeleteRange(lower, upper []byte) error {
+func (b *cachedBatch) DeleteRange(lower, upper []byte) error {
 	if bytes.Compare(lower, []byte{byte(keys.FamilyVersion) + 1}) < 0 &&
 		bytes.Compare(upper, []byte{byte(keys.FamilyVersion)}) > 0 {
-		b.heads.forgetSpan(lower, upper, &b.touched)
+		b.cache.invalidateSpan(lower, upper, &b.touched)
 	}
 	return b.Batch.DeleteRange(lower, upper)
 }
 
 // Commit implements Batch.
-func (b *headedBatch) Commit(sync bool) error {
+func (b *cachedBatch) Commit(sync bool) error {
 	err := b.Batch.Commit(sync)
-	b.heads.end(b.touched, err == nil)
+	b.cache.endBatch(b.touched, err == nil)
 	b.touched = 0
 	return err
 }
 
 // Close implements Batch.
-func (b *headedBatch) Close() error {
-	b.heads.end(b.touched, false)
+func (b *cachedBatch) Close() error {
+	b.cache.endBatch(b.touched, false)
 	b.touched = 0
 	return b.Batch.Close()
 }

@@ -49,7 +49,7 @@ func headPrefix(key string) []byte {
 
 // oneShard returns keys that share a shard.
 var oneShard = sync.OnceValue(func() (list []string) {
-	h := &heads{}
+	h := &versionCache{}
 	for i := 0; len(list) < 4; i++ {
 		if key := fmt.Sprint(i); h.shard(headPrefix(key)) == &h.shards[0] {
 			list = append(list, key)
@@ -195,7 +195,7 @@ func (w *headWorld) step(t *rapid.T) {
 
 // A cached head is always the newest version in the engine or in an open batch, whatever the
 // order of batches, ingests and reads.
-func TestHeadsAreTheNewest(t *testing.T) {
+func TestVersionCacheHoldsNewestVersion(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		w := &headWorld{newest: map[string]string{}}
 		w.e = WithVersionCache(NewInMemory(), rapid.SampledFrom([]int{32 * 600, 1 << 20}).Draw(t, "bytes"))
@@ -209,7 +209,7 @@ func TestHeadsAreTheNewest(t *testing.T) {
 }
 
 // The cache returns heads and learns them from reads. It does not learn old versions.
-func TestHeadsAreUsed(t *testing.T) {
+func TestVersionCacheLearnsFromReads(t *testing.T) {
 	e := WithVersionCache(NewInMemory(), 1<<20)
 	put := func(at base.Timestamp, value string) {
 		t.Helper()
@@ -244,18 +244,18 @@ func TestHeadsAreUsed(t *testing.T) {
 	}
 	var touched uint16
 	newest := keys.AppendVersion(nil, []byte("k"), 20)
-	e.(*headed).heads.forget(headPrefix("k"), newest[keys.Split(newest):], &touched)
+	e.(*cachedEngine).cache.invalidate(headPrefix("k"), newest[keys.Split(newest):], &touched)
 	if get(25) != "2" || known() != "nothing" {
 		t.Fatal("learned while a batch is open")
 	}
-	e.(*headed).heads.end(touched, true)
+	e.(*cachedEngine).cache.endBatch(touched, true)
 	if get(15) != "1" || known() != "2" {
 		t.Fatalf("a read of the past learned %s", known())
 	}
 }
 
 // Deletes and snapshots forget the heads of the keys that they touch, and no others.
-func TestOtherHeadsStay(t *testing.T) {
+func TestVersionCacheInvalidatesOnlyAffectedKeys(t *testing.T) {
 	e := WithVersionCache(NewInMemory(), 1<<20)
 	change := func(f func(b Batch) error) {
 		t.Helper()
@@ -307,10 +307,10 @@ func TestOtherHeadsStay(t *testing.T) {
 }
 
 // The cache stays within its size and keeps heads that are used.
-func TestHeadsAreBounded(t *testing.T) {
+func TestVersionCacheIsBounded(t *testing.T) {
 	const limit = 1 << 20
 	e := WithVersionCache(NewInMemory(), limit)
-	h := e.(*headed).heads
+	h := e.(*cachedEngine).cache
 	hot := headPrefix("hot")
 	for i := range 100_000 {
 		b := e.NewBatch(false)
@@ -327,9 +327,9 @@ func TestHeadsAreBounded(t *testing.T) {
 	}
 	total := 0
 	for i := range h.shards {
-		for _, generation := range []map[string]*head{h.shards[i].young, h.shards[i].old} {
+		for _, generation := range []map[string]*cachedVersion{h.shards[i].young, h.shards[i].old} {
 			for k, v := range generation {
-				total += headBytes + len(k) + len(v.suffix) + len(v.value)
+				total += entryOverheadBytes + len(k) + len(v.suffix) + len(v.value)
 			}
 		}
 	}

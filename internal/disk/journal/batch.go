@@ -12,15 +12,15 @@ import (
 // These are the writes in a frame, on disk for ever. Each is followed by byte strings with their
 // lengths.
 const (
-	writeBegin       = 1 // the only write in the first frame of a part: see partStart
+	writeBegin       = 1 // the only write in the first frame of a part: see segmentStart
 	writeSet         = 2 // key, value
 	writeDelete      = 3 // key
 	writeDeleteRange = 4 // lower, upper
 	writeNothing     = 5 // the frame is there for its header
 )
 
-// nothing returns a frame without writes.
-func nothing() []byte { return append(make([]byte, headerBytes), writeNothing) }
+// emptyFrame returns a frame without writes.
+func emptyFrame() []byte { return append(make([]byte, headerBytes), writeNothing) }
 
 // batch is a frame in the making: space for its header, then writes.
 type batch struct {
@@ -28,14 +28,14 @@ type batch struct {
 	frame *[]byte // nil once the batch is committed or closed
 }
 
-// frames are buffers for batches. Larger ones are not kept.
-var frames = sync.Pool{New: func() any { b := make([]byte, headerBytes, 4<<10); return &b }}
+// framePool are buffers for batches. Larger ones are not kept.
+var framePool = sync.Pool{New: func() any { b := make([]byte, headerBytes, 4<<10); return &b }}
 
-const largestSpareFrame = 4 << 20
+const maxPooledFrameBytes = 4 << 20
 
 // NewBatch implements KV. A journal has no indexed batches.
 func (j *Journal) NewBatch(indexed bool) engine.Batch {
-	b := &batch{j: j, frame: frames.Get().(*[]byte)}
+	b := &batch{j: j, frame: framePool.Get().(*[]byte)}
 	*b.frame = (*b.frame)[:headerBytes]
 	return b
 }
@@ -70,14 +70,14 @@ func (b *batch) Commit(sync bool) error {
 		return engine.ErrBatchDone
 	}
 	defer b.Close()
-	b.j.writing.Lock()
-	defer b.j.writing.Unlock()
+	b.j.writeMu.Lock()
+	defer b.j.writeMu.Unlock()
 	return b.j.commit(*b.frame, sync && engine.Syncs)
 }
 
 func (b *batch) Close() error {
-	if b.frame != nil && cap(*b.frame) <= largestSpareFrame {
-		frames.Put(b.frame)
+	if b.frame != nil && cap(*b.frame) <= maxPooledFrameBytes {
+		framePool.Put(b.frame)
 	}
 	b.frame = nil
 	return nil
@@ -106,14 +106,14 @@ func (j *Journal) write(frame []byte, sync bool) error {
 			return err
 		}
 		j.mu.Lock()
-		err = j.apply(j.head, at+headerBytes, frame[headerBytes:])
-		excess := j.excess()
+		err = j.apply(j.active, at+headerBytes, frame[headerBytes:])
+		compact := j.needsCompaction()
 		j.mu.Unlock()
 		if err != nil {
 			return err
 		}
-		if excess {
-			j.tidyLater()
+		if compact {
+			j.scheduleCompaction()
 		}
 	}
 	if !sync {
@@ -124,7 +124,7 @@ func (j *Journal) write(frame []byte, sync bool) error {
 
 // apply does the writes of a frame whose writes begin at an offset of p. mu is held, or nobody else
 // knows the journal yet.
-func (j *Journal) apply(p *part, at int64, writes []byte) error {
+func (j *Journal) apply(p *segment, at int64, writes []byte) error {
 	r := codec.NewReader(writes)
 	for r.Len() > 0 && !r.Failed() {
 		switch write := r.Byte(); write {
@@ -134,18 +134,18 @@ func (j *Journal) apply(p *part, at int64, writes []byte) error {
 			if r.Failed() {
 				break
 			}
-			now := place{p.number, uint32(at) + uint32(len(writes)-r.Len()-len(value)), uint32(len(value))}
-			if old, had := j.places.set(key, now); had {
-				j.forget(old)
+			now := location{p.number, uint32(at) + uint32(len(writes)-r.Len()-len(value)), uint32(len(value))}
+			if old, had := j.locations.set(key, now); had {
+				j.markDead(old)
 			}
 			j.live += now.weight()
 			p.live += now.weight()
 		case writeDelete:
 			key := r.Bytes()
-			j.places.remove(key, append(key[:len(key):len(key)], 0), j.forget)
+			j.locations.remove(key, append(key[:len(key):len(key)], 0), j.markDead)
 		case writeDeleteRange:
 			lower, upper := r.Bytes(), r.Bytes()
-			j.places.remove(lower, upper, j.forget)
+			j.locations.remove(lower, upper, j.markDead)
 		default:
 			r.Fail("there is no write %d", write)
 		}
@@ -153,8 +153,8 @@ func (j *Journal) apply(p *part, at int64, writes []byte) error {
 	return r.End("a commit")
 }
 
-// forget is told that a value is not needed any more.
-func (j *Journal) forget(at place) {
+// markDead is told that a value is not needed any more.
+func (j *Journal) markDead(at location) {
 	j.live -= at.weight()
-	j.partOf(at).live -= at.weight()
+	j.segmentOf(at).live -= at.weight()
 }

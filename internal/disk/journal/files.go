@@ -33,19 +33,19 @@ import (
 // corrupt. A part begins only after the previous one is durable.
 const (
 	headerBytes    = 24
-	journalFormat  = 2
+	currentFormat  = 2
 	unsaltedFormat = 1
 
-	partBytes = 4 << 20
+	defaultSegmentBytes = 4 << 20
 	// spareName is the file of a part that is gone, for the next one to use.
-	spareName  = "spare"
-	partSuffix = ".log"
+	spareName     = "spare"
+	segmentSuffix = ".log"
 )
 
 type header struct{ length, number, offset, synced, first uint32 }
 
-// seal fills in the header of a frame. The salt of a part's first frame is 0.
-func (h header) seal(frame []byte, salt uint32) {
+// encode fills in the header of a frame. The salt of a part's first frame is 0.
+func (h header) encode(frame []byte, salt uint32) {
 	for i, n := range []uint32{h.length, h.number, h.offset, h.synced, h.first} {
 		binary.BigEndian.PutUint32(frame[4+4*i:], n)
 	}
@@ -68,25 +68,25 @@ func frameAt(file []byte, number, salt uint32, at int) (h header, writes []byte,
 	return h, b[headerBytes:end], crc32.Update(salt, castagnoli, b[4:end]) == binary.BigEndian.Uint32(b)
 }
 
-// partStart is the content of a part's first frame.
-type partStart struct {
+// segmentStart is the content of a part's first frame.
+type segmentStart struct {
 	previousSize int64
 	salt         uint32
 }
 
-func (s partStart) frame() []byte {
+func (s segmentStart) frame() []byte {
 	frame := append(make([]byte, headerBytes, 64), writeBegin)
-	return codec.AppendNumbers(frame, journalFormat, uint64(s.previousSize), uint64(s.salt))
+	return codec.AppendNumbers(frame, currentFormat, uint64(s.previousSize), uint64(s.salt))
 }
 
-func readPartStart(writes []byte) (s partStart, err error) {
+func readSegmentStart(writes []byte) (s segmentStart, err error) {
 	r := codec.NewReader(writes)
 	if r.Byte() != writeBegin {
 		return s, fault.New(fault.Corrupt, "its first frame is not the start of a file")
 	}
 	format := r.Uvarint()
-	if format != journalFormat && format != unsaltedFormat && !r.Failed() {
-		return s, codec.UnknownFormat(byte(format), journalFormat, "the journal")
+	if format != currentFormat && format != unsaltedFormat && !r.Failed() {
+		return s, codec.UnknownFormat(byte(format), currentFormat, "the journal")
 	}
 	if s.previousSize = int64(r.Uvarint()); format != unsaltedFormat {
 		s.salt = r.Uint32()
@@ -94,22 +94,22 @@ func readPartStart(writes []byte) (s partStart, err error) {
 	return s, r.End("the start of a file")
 }
 
-// partContent summarizes the frames of a part.
-type partContent struct {
-	partStart
+// segmentContent summarizes the frames of a part.
+type segmentContent struct {
+	segmentStart
 	size  int64  // of all frames; 0 if the first one is missing or broken
 	first uint32 // the oldest needed part, according to the last frame
 }
 
 // readFrames calls visit, unless it is nil, with the writes of each frame after the first one.
-func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) error) (c partContent, err error) {
+func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) error) (c segmentContent, err error) {
 	for {
 		h, writes, ok := frameAt(file, number, c.salt, int(c.size))
 		switch {
 		case !ok:
 			return c, nil
 		case c.size == 0:
-			c.partStart, err = readPartStart(writes)
+			c.segmentStart, err = readSegmentStart(writes)
 		case visit != nil:
 			err = visit(c.size+headerBytes, writes)
 		}
@@ -122,7 +122,7 @@ func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) 
 }
 
 // checkTail fails if a frame after the readable ones shows that more of the part had been durable.
-func checkTail(file []byte, number uint32, c partContent) error {
+func checkTail(file []byte, number uint32, c segmentContent) error {
 	for at := int(c.size) + 1; at < len(file)-headerBytes; at++ {
 		if binary.BigEndian.Uint32(file[at+8:]) != number { // quick: nearly always
 			continue
@@ -135,18 +135,18 @@ func checkTail(file []byte, number uint32, c partContent) error {
 }
 
 func (j *Journal) path(number uint32) string {
-	return j.fs.PathJoin(j.dir, fmt.Sprintf("%09d%s", number, partSuffix))
+	return j.fs.PathJoin(j.dir, fmt.Sprintf("%09d%s", number, segmentSuffix))
 }
 
-// numbers returns the numbers of the parts in the directory, in order.
-func (j *Journal) numbers() ([]uint32, error) {
+// listSegments returns the numbers of the parts in the directory, in order.
+func (j *Journal) listSegments() ([]uint32, error) {
 	names, err := j.fs.List(j.dir)
 	if err != nil {
 		return nil, err
 	}
 	var list []uint32
 	for _, name := range names {
-		text, ok := strings.CutSuffix(name, partSuffix)
+		text, ok := strings.CutSuffix(name, segmentSuffix)
 		if n, err := strconv.ParseUint(text, 10, 32); ok && err == nil && j.fs.PathBase(j.path(uint32(n))) == name {
 			list = append(list, uint32(n))
 		}
@@ -191,17 +191,17 @@ func (j *Journal) openForWrite(old, path string) (vfs.File, error) {
 	return f, err
 }
 
-// begin begins the next part. It first makes the previous part durable, including data that an
+// startSegment begins the next part. It first makes the previous part durable, including data that an
 // earlier process left in the page cache.
-func (j *Journal) begin() error {
-	p, start := &part{number: 1}, partStart{}
-	if j.head == nil {
+func (j *Journal) startSegment() error {
+	p, start := &segment{number: 1}, segmentStart{}
+	if j.active == nil {
 		j.first = p.number
 	} else {
 		if err := j.sync(); err != nil {
 			return err
 		}
-		p.number, start.previousSize = j.head.number+1, j.head.size
+		p.number, start.previousSize = j.active.number+1, j.active.size
 	}
 	path := j.path(p.number)
 	w, err := j.openForWrite(j.fs.PathJoin(j.dir, spareName), path)
@@ -221,9 +221,9 @@ func (j *Journal) begin() error {
 		return err
 	}
 	j.mu.Lock()
-	j.parts = append(j.parts, p)
+	j.segments = append(j.segments, p)
 	j.mu.Unlock()
-	j.head, j.room, j.synced, j.salt, j.recorded = p, info.Size(), 0, 0, 0
+	j.active, j.fileSize, j.synced, j.salt, j.recordedSize = p, info.Size(), 0, 0, 0
 	start.salt = randomSalt()
 	if _, err := j.append(start.frame()); err != nil {
 		return err
@@ -250,17 +250,17 @@ func (j *Journal) syncDir(path string) error {
 	return d.Sync()
 }
 
-// fill puts zeros ahead of the frames, as many as the part has already, so that small parts stay
+// preallocate puts zeros ahead of the frames, as many as the part has already, so that small parts stay
 // small. To sync a write into a new part of a file, the file system also commits the file's new
 // size and blocks to its own journal, which takes as long again.
-func (j *Journal) fill(from int64) {
+func (j *Journal) preallocate(from int64) {
 	if j.zeros == nil {
 		j.zeros = make([]byte, zeroBytes)
 	}
 	clear(j.zeros)
 	// else syncs take longer, and nothing is lost
 	if n, err := j.writer.WriteAt(j.zeros[:min(from, zeroBytes)], from); err == nil {
-		j.room = from + int64(n)
+		j.fileSize = from + int64(n)
 	}
 }
 
@@ -268,18 +268,18 @@ const zeroBytes = 1 << 20
 
 // append writes a frame behind the last one, and returns where it is.
 func (j *Journal) append(frame []byte) (at int64, err error) {
-	if j.head.size >= j.full {
-		if err := j.begin(); err != nil {
+	if j.active.size >= j.segmentBytes {
+		if err := j.startSegment(); err != nil {
 			return 0, err
 		}
 	}
-	p := j.head
-	header{uint32(len(frame) - headerBytes), p.number, uint32(p.size), uint32(j.synced), j.first}.seal(frame, j.salt)
-	if next := p.size + int64(len(frame)); next > j.room {
-		j.fill(next)
+	p := j.active
+	header{uint32(len(frame) - headerBytes), p.number, uint32(p.size), uint32(j.synced), j.first}.encode(frame, j.salt)
+	if next := p.size + int64(len(frame)); next > j.fileSize {
+		j.preallocate(next)
 	}
 	for rest := frame; len(rest) > 0; {
-		n := min(len(rest), pieceBytes)
+		n := min(len(rest), maxWriteBytes)
 		j.out = append(j.out[:0], rest[:n]...)
 		if _, err := j.writer.Write(j.out); err != nil {
 			return 0, err
@@ -293,14 +293,14 @@ func (j *Journal) append(frame []byte) (at int64, err error) {
 
 // sync makes all frames durable.
 func (j *Journal) sync() error {
-	if j.synced == j.head.size {
+	if j.synced == j.active.size {
 		return nil
 	}
 	if err := j.writer.SyncData(); err != nil {
 		return err
 	}
-	j.synced = j.head.size
-	if j.recorded > 0 && j.room > j.recorded {
+	j.synced = j.active.size
+	if j.recordedSize > 0 && j.fileSize > j.recordedSize {
 		return j.writeHead()
 	}
 	return nil
@@ -308,5 +308,5 @@ func (j *Journal) sync() error {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// pieceBytes is the size of one write to a file.
-const pieceBytes = 256 << 10
+// maxWriteBytes is the size of one write to a file.
+const maxWriteBytes = 256 << 10

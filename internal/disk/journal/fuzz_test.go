@@ -19,10 +19,10 @@ func FuzzJournal(f *testing.F) {
 	f.Add([]byte{writeNothing})
 	f.Fuzz(func(t *testing.T, writes []byte) {
 		fs := vfs.NewMem()
-		first := partStart{salt: 7}.frame()
-		header{length: uint32(len(first) - headerBytes), number: 1, first: 1}.seal(first, 0)
+		first := segmentStart{salt: 7}.frame()
+		header{length: uint32(len(first) - headerBytes), number: 1, first: 1}.encode(first, 0)
 		frame := append(make([]byte, headerBytes), writes...)
-		header{uint32(len(writes)), 1, uint32(len(first)), uint32(len(first)), 1}.seal(frame, 7)
+		header{uint32(len(writes)), 1, uint32(len(first)), uint32(len(first)), 1}.encode(frame, 7)
 		putFile(t, fs, "000000001.log", append(first, frame...))
 		j, err := Open("log", Options{FS: fs})
 		if err != nil {

@@ -9,19 +9,19 @@ import (
 	"github.com/google/btree"
 )
 
-// place is where the journal has a value.
-type place struct{ part, at, length uint32 }
+// location is where the journal has a value.
+type location struct{ segment, offset, length uint32 }
 
 // run has the places of consecutive keys: each key is the one before, with its last 8 bytes raised
 // by one. A log is a sequence of such keys, so an entry costs little more than its place. Clones of
 // an index share runs, so what is in places never changes, but more may be appended.
 type run struct {
-	key    []byte // the first one
-	places []place
+	key       []byte // the first one
+	locations []location
 }
 
-// longestRun bounds what a change in the middle of a run copies.
-const longestRun = 256
+// maxRunLength bounds what a change in the middle of a run copies.
+const maxRunLength = 256
 
 // index is copy-on-write, as a tree is.
 type index struct{ *btree.BTreeG[run] }
@@ -30,8 +30,8 @@ func newIndex() index {
 	return index{btree.NewG(16, func(a, b run) bool { return bytes.Compare(a.key, b.key) < 0 })}
 }
 
-// steps returns how many steps lead from a key to another one that is not below it.
-func steps(from, to []byte) (n uint64, ok bool) {
+// keyDistance returns how many steps lead from a key to another one that is not below it.
+func keyDistance(from, to []byte) (n uint64, ok bool) {
 	if bytes.Equal(from, to) {
 		return 0, true
 	}
@@ -52,20 +52,20 @@ func (r *run) appendKey(b []byte, i int) []byte {
 	return b
 }
 
-// from returns the number of the first place whose key is not below key.
-func (r *run) from(key []byte) int {
+// lowerBound returns the number of the first place whose key is not below key.
+func (r *run) lowerBound(key []byte) int {
 	var b []byte
-	return sort.Search(len(r.places), func(i int) bool {
+	return sort.Search(len(r.locations), func(i int) bool {
 		b = r.appendKey(b[:0], i)
 		return bytes.Compare(b, key) >= 0
 	})
 }
 
-// near returns the run that has a key, or would have it as its next one, and the number of its
+// findRun returns the run that has a key, or would have it as its next one, and the number of its
 // place.
-func (x index) near(key []byte) (r run, i int, ok bool) {
+func (x index) findRun(key []byte) (r run, i int, ok bool) {
 	x.DescendLessOrEqual(run{key: key}, func(it run) bool {
-		if n, related := steps(it.key, key); related && n <= uint64(len(it.places)) {
+		if n, related := keyDistance(it.key, key); related && n <= uint64(len(it.locations)) {
 			r, i, ok = it, int(n), true
 		}
 		return false
@@ -73,32 +73,32 @@ func (x index) near(key []byte) (r run, i int, ok bool) {
 	return r, i, ok
 }
 
-func (x index) get(key []byte) (place, bool) {
-	if r, i, ok := x.near(key); ok && i < len(r.places) {
-		return r.places[i], true
+func (x index) get(key []byte) (location, bool) {
+	if r, i, ok := x.findRun(key); ok && i < len(r.locations) {
+		return r.locations[i], true
 	}
-	return place{}, false
+	return location{}, false
 }
 
 // set returns the place that the key had.
-func (x index) set(key []byte, p place) (old place, had bool) {
-	r, i, ok := x.near(key)
+func (x index) set(key []byte, p location) (old location, had bool) {
+	r, i, ok := x.findRun(key)
 	switch {
-	case ok && i < len(r.places):
-		old, had = r.places[i], true
-		r.places = slices.Clone(r.places)
-		r.places[i] = p
-	case ok && i < longestRun:
-		r.places = append(r.places, p)
+	case ok && i < len(r.locations):
+		old, had = r.locations[i], true
+		r.locations = slices.Clone(r.locations)
+		r.locations[i] = p
+	case ok && i < maxRunLength:
+		r.locations = append(r.locations, p)
 	default:
-		r = run{bytes.Clone(key), []place{p}}
+		r = run{bytes.Clone(key), []location{p}}
 	}
 	x.ReplaceOrInsert(r)
 	return old, had
 }
 
 // remove removes the keys in [lower, upper) and calls forget for their places.
-func (x index) remove(lower, upper []byte, forget func(place)) {
+func (x index) remove(lower, upper []byte, forget func(location)) {
 	var hit []run
 	x.DescendLessOrEqual(run{key: lower}, func(r run) bool {
 		hit = append(hit, r)
@@ -111,27 +111,27 @@ func (x index) remove(lower, upper []byte, forget func(place)) {
 		return true
 	})
 	for _, r := range hit {
-		from, to := r.from(lower), r.from(upper)
+		from, to := r.lowerBound(lower), r.lowerBound(upper)
 		if from >= to {
 			continue
 		}
-		for _, p := range r.places[from:to] {
+		for _, p := range r.locations[from:to] {
 			forget(p)
 		}
 		if from > 0 {
-			x.ReplaceOrInsert(run{r.key, r.places[:from:from]})
+			x.ReplaceOrInsert(run{r.key, r.locations[:from:from]})
 		} else {
 			x.Delete(r)
 		}
-		if to < len(r.places) {
-			x.ReplaceOrInsert(run{r.appendKey(nil, to), r.places[to:]})
+		if to < len(r.locations) {
+			x.ReplaceOrInsert(run{r.appendKey(nil, to), r.locations[to:]})
 		}
 	}
 }
 
 // each calls visit for the keys in [lower, upper) until it returns false. nil is no bound. The key
 // is valid during the call.
-func (x index) each(lower, upper []byte, visit func(key []byte, p place) bool) {
+func (x index) each(lower, upper []byte, visit func(key []byte, p location) bool) {
 	first := lower
 	x.DescendLessOrEqual(run{key: lower}, func(r run) bool {
 		first = r.key
@@ -139,9 +139,9 @@ func (x index) each(lower, upper []byte, visit func(key []byte, p place) bool) {
 	})
 	var key []byte
 	x.AscendGreaterOrEqual(run{key: first}, func(r run) bool {
-		for i := r.from(lower); i < len(r.places); i++ {
+		for i := r.lowerBound(lower); i < len(r.locations); i++ {
 			key = r.appendKey(key[:0], i)
-			if upper != nil && bytes.Compare(key, upper) >= 0 || !visit(key, r.places[i]) {
+			if upper != nil && bytes.Compare(key, upper) >= 0 || !visit(key, r.locations[i]) {
 				return false
 			}
 		}

@@ -20,9 +20,9 @@ func TestIndexModel(t *testing.T) {
 			byte(rapid.SampledFrom([]int{0, 1, 2, 3, 4, 5, 254, 255}).Draw(t, "low")),
 		})
 	})
-	contents := func(x index) map[string]place {
-		got, last := map[string]place{}, ""
-		x.each(nil, nil, func(k []byte, p place) bool {
+	contents := func(x index) map[string]location {
+		got, last := map[string]location{}, ""
+		x.each(nil, nil, func(k []byte, p location) bool {
 			if len(got) > 0 && string(k) <= last {
 				t.Fatalf("%x after %x", k, last)
 			}
@@ -33,10 +33,10 @@ func TestIndexModel(t *testing.T) {
 		return got
 	}
 	property.Check(t, func(rt *rapid.T) {
-		x, want, number := newIndex(), map[string]place{}, uint32(0)
+		x, want, number := newIndex(), map[string]location{}, uint32(0)
 		type clone struct {
 			index
-			want map[string]place
+			want map[string]location
 		}
 		var clones []clone
 		rt.Repeat(map[string]func(*rapid.T){
@@ -44,11 +44,11 @@ func TestIndexModel(t *testing.T) {
 				k := key.Draw(rt, "key")
 				for range rapid.IntRange(1, 5).Draw(rt, "count") {
 					number++
-					old, had := x.set([]byte(k), place{part: number})
+					old, had := x.set([]byte(k), location{segment: number})
 					if was, ok := want[k]; had != ok || old != was {
 						rt.Fatalf("%x was at %v, not %v", k, was, old)
 					}
-					want[k] = place{part: number}
+					want[k] = location{segment: number}
 					b := []byte(k)
 					b[len(b)-1]++
 					k = string(b)
@@ -59,10 +59,10 @@ func TestIndexModel(t *testing.T) {
 				if rapid.Bool().Draw(rt, "one") {
 					upper = lower + "\x00"
 				}
-				var gone []place
-				x.remove([]byte(lower), []byte(upper), func(p place) { gone = append(gone, p) })
+				var gone []location
+				x.remove([]byte(lower), []byte(upper), func(p location) { gone = append(gone, p) })
 				for _, p := range gone {
-					maps.DeleteFunc(want, func(k string, was place) bool { return was == p && lower <= k && k < upper })
+					maps.DeleteFunc(want, func(k string, was location) bool { return was == p && lower <= k && k < upper })
 				}
 				for k := range want {
 					if lower <= k && k < upper {
@@ -82,11 +82,11 @@ func TestIndexModel(t *testing.T) {
 					}
 				}
 				k, upper := key.Draw(rt, "get"), key.Draw(rt, "upper")
-				if p, ok := x.get([]byte(k)); p != want[k] || ok != (p != place{}) {
+				if p, ok := x.get([]byte(k)); p != want[k] || ok != (p != location{}) {
 					rt.Fatalf("%x is at %v %v", k, p, ok)
 				}
 				var got []string
-				x.each([]byte(k), []byte(upper), func(k []byte, _ place) bool {
+				x.each([]byte(k), []byte(upper), func(k []byte, _ location) bool {
 					got = append(got, string(k))
 					return true
 				})
@@ -106,9 +106,9 @@ func TestIndexHoldsLogsInRuns(t *testing.T) {
 	x, key := newIndex(), bytes.Repeat([]byte{1}, 18)
 	for i := range 10_000 {
 		key = (&run{key: key}).appendKey(nil, 1)
-		x.set(key, place{part: uint32(i)})
+		x.set(key, location{segment: uint32(i)})
 	}
-	if n := x.Len(); n > 10_000/longestRun+1 {
+	if n := x.Len(); n > 10_000/maxRunLength+1 {
 		t.Errorf("%d runs", n)
 	}
 }

@@ -28,43 +28,43 @@ type Journal struct {
 	fs       vfs.FS
 	fsCloser io.Closer
 
-	writing sync.Mutex // held while a commit is written; guards these:
-	head    *part      // takes the commits
-	writer  vfs.File   // of head
-	salt    uint32     // of head
-	room    int64      // size of head's file; what has no commits yet is zeros, or what the file had before
-	synced  int64      // so much of head is durable
-	first   uint32     // number of the oldest part that is needed
-	full    int64      // size at which a part takes no more commits
-	failed  error      // why nothing can be written any more: after a failure nobody knows what is on disk (S6)
+	writeMu      sync.Mutex // held while a commit is written; guards these:
+	active       *segment   // takes the commits
+	writer       vfs.File   // of head
+	salt         uint32     // of head
+	fileSize     int64      // size of head's file; what has no commits yet is zeros, or what the file had before
+	synced       int64      // so much of head is durable
+	first        uint32     // number of the oldest part that is needed
+	segmentBytes int64      // size at which a part takes no more commits
+	failed       error      // why nothing can be written any more: after a failure nobody knows what is on disk (S6)
 
-	headFile vfs.File // see headName
-	recorded int64    // the room that headFile records; 0 until it names the newest part
+	headFile     vfs.File // see headName
+	recordedSize int64    // the room that headFile records; 0 until it names the newest part
 
 	out, zeros []byte // what files are given, because a vfs.File may change what it writes
 
-	mu     sync.Mutex // never held during input or output; guards these, and the parts' counts:
-	places index      // of values, by key
-	parts  []*part    // from the oldest one on
-	live   int64      // bytes that places refers to
-	closed bool
+	mu        sync.Mutex // never held during input or output; guards these, and the parts' counts:
+	locations index      // of values, by key
+	segments  []*segment // from the oldest one on
+	live      int64      // bytes that places refers to
+	closed    bool
 
-	tidying chan struct{} // capacity 1: something may be given back
-	tidied  chan struct{} // closed when tidy has ended
+	compactSignal chan struct{} // capacity 1: something may be given back
+	compactDone   chan struct{} // closed when tidy has ended
 }
 
-// part is a file of the journal.
-type part struct {
-	number  uint32
-	file    vfs.File // read-only
-	size    int64    // of its commits
-	live    int64    // bytes of it that places refers to
-	readers int      // while there are some, the file stays
-	gone    bool     // nothing refers to it any more
+// segment is a file of the journal.
+type segment struct {
+	number   uint32
+	file     vfs.File // read-only
+	size     int64    // of its commits
+	live     int64    // bytes of it that places refers to
+	readers  int      // while there are some, the file stays
+	obsolete bool     // nothing refers to it any more
 }
 
 // weight is what a key and its value count.
-func (p place) weight() int64 { return int64(p.length) + 32 }
+func (p location) weight() int64 { return int64(p.length) + 32 }
 
 var _ engine.KV = (*Journal)(nil)
 
@@ -85,12 +85,12 @@ type Options struct {
 // with fault.Corrupt if files are damaged or missing.
 func Open(dir string, opts Options) (engine.KV, error) {
 	j := &Journal{
-		opts:    opts,
-		dir:     dir,
-		full:    cmp.Or(opts.PartBytes, partBytes),
-		places:  newIndex(),
-		tidying: make(chan struct{}, 1),
-		tidied:  make(chan struct{}),
+		opts:          opts,
+		dir:           dir,
+		segmentBytes:  cmp.Or(opts.PartBytes, defaultSegmentBytes),
+		locations:     newIndex(),
+		compactSignal: make(chan struct{}, 1),
+		compactDone:   make(chan struct{}),
 	}
 	j.fs, j.fsCloser = engine.WatchedFS(opts.FS, opts.Listener)
 	err := j.fs.MkdirAll(dir, 0o750)
@@ -104,26 +104,26 @@ func Open(dir string, opts Options) (engine.KV, error) {
 		j.closeFiles()
 		return nil, engine.OpenError(dir, err)
 	}
-	go j.tidy()
-	j.tidyLater()
+	go j.compactLoop()
+	j.scheduleCompaction()
 	return j, nil
 }
 
-var errJournalClosed = fault.New(fault.Stopped, "the journal is closed")
+var errClosed = fault.New(fault.Stopped, "the journal is closed")
 
 // Get implements KV.
 func (j *Journal) Get(key []byte) ([]byte, bool, error) {
 	j.mu.Lock()
 	if j.closed {
 		j.mu.Unlock()
-		return nil, false, errJournalClosed
+		return nil, false, errClosed
 	}
-	at, ok := j.places.get(key)
+	at, ok := j.locations.get(key)
 	if !ok {
 		j.mu.Unlock()
 		return nil, false, nil
 	}
-	p := j.partOf(at)
+	p := j.segmentOf(at)
 	p.readers++
 	j.mu.Unlock()
 	defer j.release(p)
@@ -131,29 +131,29 @@ func (j *Journal) Get(key []byte) ([]byte, bool, error) {
 	return v, err == nil, err
 }
 
-// partOf returns the part that has a value. mu is held.
-func (j *Journal) partOf(at place) *part { return j.parts[at.part-j.parts[0].number] }
+// segmentOf returns the part that has a value. mu is held.
+func (j *Journal) segmentOf(at location) *segment { return j.segments[at.segment-j.segments[0].number] }
 
-func (p *part) read(at place) ([]byte, error) {
+func (p *segment) read(at location) ([]byte, error) {
 	v := make([]byte, at.length)
-	if _, err := p.file.ReadAt(v, int64(at.at)); err != nil && len(v) > 0 {
+	if _, err := p.file.ReadAt(v, int64(at.offset)); err != nil && len(v) > 0 {
 		return nil, engine.MapError(err)
 	}
 	return v, nil
 }
 
 // release ends the reading of parts.
-func (j *Journal) release(parts ...*part) {
+func (j *Journal) release(segments ...*segment) {
 	j.mu.Lock()
-	var gone []*part
-	for _, p := range parts {
-		if p.readers--; p.readers == 0 && p.gone {
-			gone = append(gone, p)
+	var obsolete []*segment
+	for _, p := range segments {
+		if p.readers--; p.readers == 0 && p.obsolete {
+			obsolete = append(obsolete, p)
 		}
 	}
 	j.mu.Unlock()
-	for _, p := range gone {
-		j.giveBack(p)
+	for _, p := range obsolete {
+		j.recycle(p)
 	}
 }
 
@@ -162,17 +162,17 @@ func (j *Journal) Scan(lower, upper []byte, visit func(key, value []byte) error)
 	j.mu.Lock()
 	if j.closed {
 		j.mu.Unlock()
-		return errJournalClosed
+		return errClosed
 	}
-	now, parts := index{j.places.Clone()}, slices.Clone(j.parts)
-	for _, p := range parts {
+	now, segments := index{j.locations.Clone()}, slices.Clone(j.segments)
+	for _, p := range segments {
 		p.readers++
 	}
 	j.mu.Unlock()
-	defer j.release(parts...)
-	now.each(lower, upper, func(key []byte, at place) bool {
+	defer j.release(segments...)
+	now.each(lower, upper, func(key []byte, at location) bool {
 		var v []byte
-		if v, err = parts[at.part-parts[0].number].read(at); err == nil {
+		if v, err = segments[at.segment-segments[0].number].read(at); err == nil {
 			err = visit(key, v)
 		}
 		return err == nil
@@ -182,28 +182,28 @@ func (j *Journal) Scan(lower, upper []byte, visit func(key, value []byte) error)
 
 // Close implements KV.
 func (j *Journal) Close() error {
-	j.writing.Lock()
-	if j.failed == errJournalClosed {
-		j.writing.Unlock()
+	j.writeMu.Lock()
+	if j.failed == errClosed {
+		j.writeMu.Unlock()
 		return nil
 	}
 	if j.failed == nil && j.sync() == nil {
 		_ = j.saveHead() // so that corruption of the last commit will not look like a torn write
 	}
-	j.failed = errJournalClosed
+	j.failed = errClosed
 	j.mu.Lock()
 	j.closed = true
 	j.mu.Unlock()
-	j.writing.Unlock()
-	close(j.tidying)
-	<-j.tidied
+	j.writeMu.Unlock()
+	close(j.compactSignal)
+	<-j.compactDone
 	return j.closeFiles()
 }
 
 func (j *Journal) closeFiles() error {
 	var err error
 	files := []vfs.File{j.writer, j.headFile}
-	for _, p := range j.parts {
+	for _, p := range j.segments {
 		files = append(files, p.file)
 	}
 	for _, f := range files {

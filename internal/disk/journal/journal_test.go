@@ -208,7 +208,7 @@ func TestJournalLargeCommit(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	j := openTestJournal(t, fs, Options{})
 	var want [][]byte
-	for i, n := range []int{pieceBytes - 50, pieceBytes, 3*pieceBytes + 1, 1} {
+	for i, n := range []int{maxWriteBytes - 50, maxWriteBytes, 3*maxWriteBytes + 1, 1} {
 		want = append(want, bytes.Repeat([]byte{byte(i + 1), 7}, n/2+1))
 		b := j.NewBatch(false)
 		if err := errors.Join(b.Set([]byte{byte(i)}, want[i]), b.Commit(true)); err != nil {
@@ -225,7 +225,7 @@ func TestJournalLargeCommit(t *testing.T) {
 }
 
 // The files have what is needed and little more, and one old record keeps none of them.
-func TestJournalGivesFilesBack(t *testing.T) {
+func TestJournalReclaimsSegments(t *testing.T) {
 	fs := vfs.NewMem()
 	j := openTestJournal(t, fs, Options{PartBytes: 64 << 10})
 	write(t, j, true, func(b engine.Batch) error { return b.Set([]byte("a"), []byte("old")) })
@@ -240,12 +240,12 @@ func TestJournalGivesFilesBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	j = openTestJournal(t, fs, Options{PartBytes: 64 << 10}) // tidies what Close left
-	excess := func() bool {
+	compact := func() bool {
 		j.mu.Lock()
 		defer j.mu.Unlock()
-		return j.excess()
+		return j.needsCompaction()
 	}
-	poll.True(t, "the journal to free its excess space", func() bool { return !excess() })
+	poll.True(t, "the journal to free its excess space", func() bool { return !compact() })
 	if v, ok, err := j.Get([]byte("a")); string(v) != "old" || !ok || err != nil {
 		t.Errorf("the old record is %q, %v, %v", v, ok, err)
 	}
@@ -253,14 +253,14 @@ func TestJournalGivesFilesBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	live := int64(keep * len(value))
-	if size := journalBytes(t, fs); size > 2*live+(spareParts+3)*(64<<10) {
+	if size := journalBytes(t, fs); size > 2*live+(slackSegments+3)*(64<<10) {
 		t.Errorf("%d bytes on disk for %d", size, live)
 	}
 }
 
 // A byte that changes on disk is damage, or took only what came after the last commit that says it
 // was durable.
-func TestJournalNoticesDamage(t *testing.T) {
+func TestJournalDetectsCorruption(t *testing.T) {
 	fs := vfs.NewMem()
 	o := Options{PartBytes: 500}
 	j := openTestJournal(t, fs, o)
@@ -353,7 +353,7 @@ func putFile(t failer, fs *vfs.MemFS, name string, b []byte) {
 }
 
 // S6: after a failed write or sync nobody knows what is on disk, so no later one may succeed.
-func TestJournalFailsForEver(t *testing.T) {
+func TestJournalWriteFailureIsPermanent(t *testing.T) {
 	for _, kind := range []errorfs.OpKind{errorfs.OpFileWrite, errorfs.OpFileSyncData} {
 		var broken atomic.Bool
 		var fatal atomic.Int32

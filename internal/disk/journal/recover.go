@@ -24,7 +24,7 @@ const (
 
 // durableEnd is a position up to which the journal was durable. The zero value means unknown.
 type durableEnd struct {
-	part     uint32
+	segment  uint32
 	size     int64 // of the commits
 	fileSize int64 // includes the space that was allocated for later commits
 }
@@ -39,10 +39,10 @@ func (j *Journal) saveHead() error {
 
 // writeHead is saveHead without a sync, which a commit must not wait for.
 func (j *Journal) writeHead() error {
-	record := binary.BigEndian.AppendUint32(make([]byte, headerBytes), uint32(j.room))
-	header{length: 4, number: headNumber, synced: uint32(j.synced), first: j.head.number}.seal(record, 0)
+	record := binary.BigEndian.AppendUint32(make([]byte, headerBytes), uint32(j.fileSize))
+	header{length: 4, number: headNumber, synced: uint32(j.synced), first: j.active.number}.encode(record, 0)
 	_, err := j.headFile.WriteAt(record, 0)
-	j.recorded = j.room
+	j.recordedSize = j.fileSize
 	return err
 }
 
@@ -52,7 +52,7 @@ func (j *Journal) loadHead() (durableEnd, error) {
 		return durableEnd{}, err
 	}
 	if h, size, ok := frameAt(record, headNumber, 0, 0); ok && len(size) == 4 {
-		return durableEnd{part: h.first, size: int64(h.synced), fileSize: int64(binary.BigEndian.Uint32(size))}, nil
+		return durableEnd{segment: h.first, size: int64(h.synced), fileSize: int64(binary.BigEndian.Uint32(size))}, nil
 	}
 	return durableEnd{}, nil
 }
@@ -60,15 +60,15 @@ func (j *Journal) loadHead() (durableEnd, error) {
 // open reads the existing parts, begins a new one, and removes obsolete files. It changes nothing
 // in a journal that is corrupt.
 func (j *Journal) open() error {
-	numbers, err := j.numbers()
+	numbers, err := j.listSegments()
 	if err != nil {
 		return err
 	}
 	if err := j.load(numbers); err != nil {
 		return err
 	}
-	if j.head != nil {
-		path := j.path(j.head.number)
+	if j.active != nil {
+		path := j.path(j.active.number)
 		if j.writer, err = j.openForWrite(path, path); err != nil {
 			return err
 		}
@@ -77,7 +77,7 @@ func (j *Journal) open() error {
 	if j.headFile, err = j.openForWrite(path, path); err != nil {
 		return err
 	}
-	if err := j.begin(); err != nil {
+	if err := j.startSegment(); err != nil {
 		return err
 	}
 	// The frame that made these parts obsolete may have been in the page cache only. It is durable
@@ -98,8 +98,8 @@ func (j *Journal) load(numbers []uint32) error {
 	if err != nil {
 		return err
 	}
-	if durable.part != 0 && (len(numbers) == 0 || slices.Max(numbers) < durable.part) {
-		return fault.New(fault.Corrupt, "file %s is missing", j.path(durable.part))
+	if durable.segment != 0 && (len(numbers) == 0 || slices.Max(numbers) < durable.segment) {
+		return fault.New(fault.Corrupt, "file %s is missing", j.path(durable.segment))
 	}
 	first, last, err := j.extent(numbers, durable)
 	if err != nil || last == 0 {
@@ -109,7 +109,7 @@ func (j *Journal) load(numbers []uint32) error {
 		if _, found := slices.BinarySearch(numbers, n); !found {
 			return fault.New(fault.Corrupt, "file %s is missing", j.path(n))
 		}
-		if err := j.loadPart(n); err != nil {
+		if err := j.loadSegment(n); err != nil {
 			return err
 		}
 	}
@@ -128,11 +128,11 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		c, err := readFrames(file, n, nil)
 		switch {
 		case err != nil:
-		case n == durable.part && c.size < durable.size:
+		case n == durable.segment && c.size < durable.size:
 			err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d", c.size, durable.size)
-		case n == durable.part && int64(len(file)) < durable.fileSize:
+		case n == durable.segment && int64(len(file)) < durable.fileSize:
 			err = fault.New(fault.Corrupt, "it was truncated from %d bytes to %d", durable.fileSize, len(file))
-		case c.size > 0 || durable.part == 0:
+		case c.size > 0 || durable.segment == 0:
 			// Without a first frame the salt is unknown, and only a journal of format 1, which has
 			// no head file, can be searched for later frames.
 			err = checkTail(file, n, c)
@@ -151,15 +151,15 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 	return 0, 0, nil
 }
 
-// loadPart adds the part that follows the ones already loaded.
-func (j *Journal) loadPart(number uint32) error {
+// loadSegment adds the part that follows the ones already loaded.
+func (j *Journal) loadSegment(number uint32) error {
 	path := j.path(number)
 	f, err := j.fs.Open(path)
 	if err != nil {
 		return err
 	}
-	p, previous := &part{number: number, file: f}, j.head
-	j.parts, j.head = append(j.parts, p), p
+	p, previous := &segment{number: number, file: f}, j.active
+	j.segments, j.active = append(j.segments, p), p
 	file, err := readAll(f)
 	if err != nil {
 		return err

@@ -43,7 +43,7 @@ func TestJournalDetectsLossOfNewestFile(t *testing.T) {
 			for _, key := range strings.Split("abcdefg", "") {
 				putSynced(t, j, key, make([]byte, 1000))
 			}
-			newest := j.path(j.head.number)
+			newest := j.path(j.active.number)
 			if tc.closed {
 				j.Close()
 			}
@@ -76,7 +76,7 @@ func TestJournalIgnoresFramesInStaleData(t *testing.T) {
 		stale := make([]byte, 2048)
 		for at := shift + 1; at+64 < len(stale); at += 64 {
 			frame := append(stale[at:at+headerBytes], writeDeleteRange, 1, 'a', 1, 'z')
-			header{length: 5, number: 1, offset: uint32(at), synced: 2000, first: 1}.seal(frame, 0)
+			header{length: 5, number: 1, offset: uint32(at), synced: 2000, first: 1}.encode(frame, 0)
 		}
 		fs := vfs.NewMem()
 		putFile(t, fs, spareName, stale)
@@ -100,17 +100,17 @@ func TestJournalSyncsBeforeRemovingObsoleteFiles(t *testing.T) {
 	putSynced(t, j, "new", []byte("v"))
 	want := contents(t, j)
 	j.mu.Lock()
-	oldest := j.parts[0]
+	oldest := j.segments[0]
 	j.closed = true // The test takes the place of the journal's goroutine.
 	j.mu.Unlock()
-	if err := j.moveOut(oldest); err != nil {
+	if err := j.rewriteLive(oldest); err != nil {
 		t.Fatal(err)
 	}
-	j.writing.Lock()
-	j.first, j.full = 2, 1<<20
-	err := j.commit(nothing(), false)
+	j.writeMu.Lock()
+	j.first, j.segmentBytes = 2, 1<<20
+	err := j.commit(emptyFrame(), false)
 	j.failed = errorfs.ErrInjected
-	j.writing.Unlock()
+	j.writeMu.Unlock()
 	if err := errors.Join(err, j.Close()); err != nil {
 		t.Fatal(err)
 	}
@@ -191,8 +191,8 @@ func TestJournalDetectsTruncationAfterKill(t *testing.T) {
 	for _, key := range strings.Split("abcdefg", "") {
 		putSynced(t, j, key, make([]byte, 1000))
 	}
-	newest := j.path(j.head.number)
-	for _, keep := range []int64{100, 2000, j.head.size - 1} {
+	newest := j.path(j.active.number)
+	for _, keep := range []int64{100, 2000, j.active.size - 1} {
 		killed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))})
 		content, err := killed.UnsafeGetFileDataBuffer(newest)
 		if err := errors.Join(err, killed.Remove(newest)); err != nil {

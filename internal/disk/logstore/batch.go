@@ -17,22 +17,22 @@ import (
 // must be written and published in the order in which they were sealed. Commit does all three
 // steps.
 type Batch struct {
-	s      *Store
-	b      engine.Batch
-	logs   []staged
-	sealed bool
-	err    error
-	key    []byte // buffers that the batch reuses
-	val    []byte
+	s         *Store
+	b         engine.Batch
+	logs      []staged
+	finalized bool
+	err       error
+	key       []byte // buffers that the batch reuses
+	val       []byte
 }
 
 // staged is a log that the batch changes.
 type staged struct {
-	l      *Log
-	meta   meta         // state of the log after this batch; set by Seal
-	before meta         // state of the log before this batch, with earlier batches applied
-	prev   *Batch       // the sealed batch before this one that changes the log, or nil
-	upTo   base.LogMark // the batch truncates the log up to this mark
+	l          *Log
+	meta       meta         // state of the log after this batch; set by Seal
+	before     meta         // state of the log before this batch, with earlier batches applied
+	prev       *Batch       // the sealed batch before this one that changes the log, or nil
+	truncateTo base.LogMark // the batch truncates the log up to this mark
 }
 
 // NewBatch returns an empty batch. Commit or close it.
@@ -41,7 +41,7 @@ func (s *Store) NewBatch() *Batch { return &Batch{s: s, b: s.e.NewBatch(false)} 
 // Empty says whether the batch has no writes.
 func (b *Batch) Empty() bool { return b.b.Empty() && b.err == nil }
 
-func (b *Batch) keep(err error) {
+func (b *Batch) recordError(err error) {
 	if b.err == nil {
 		b.err = err
 	}
@@ -52,9 +52,9 @@ func (b *Batch) touch(l *Log) *meta {
 	if l.b != b {
 		switch {
 		case l.b == nil:
-			l.next = l.now
-		case !l.b.sealed:
-			b.keep(fault.New(fault.Internal, "log of range %d is written by two batches at once", l.r).OnRange(l.r))
+			l.next = l.published
+		case !l.b.finalized:
+			b.recordError(fault.New(fault.Internal, "log of range %d is written by two batches at once", l.r).OnRange(l.r))
 		}
 		b.logs = append(b.logs, staged{l: l, before: l.next, prev: l.b})
 		l.b = b
@@ -64,7 +64,7 @@ func (b *Batch) touch(l *Log) *meta {
 
 func (b *Batch) set(key, value []byte) {
 	b.key, b.val = key, value
-	b.keep(b.b.Set(key, seal(key, value)))
+	b.recordError(b.b.Set(key, setChecksum(key, value)))
 }
 
 // Append adds consecutive entries to the log. They replace all entries from the first new index
@@ -75,17 +75,17 @@ func (b *Batch) Append(l *Log, entries []base.Entry) {
 	}
 	m := b.touch(l)
 	if lo := entries[0].Index; lo <= m.truncated.Index || lo > m.last.Index+1 {
-		b.keep(fault.New(fault.Internal, "log of range %d: append at %d to [%d, %d]",
+		b.recordError(fault.New(fault.Internal, "log of range %d: append at %d to [%d, %d]",
 			l.r, lo, m.truncated.Index+1, m.last.Index).OnRange(l.r))
 		return
 	}
 	for i := range entries {
 		e := &entries[i]
 		if e.Index != entries[0].Index+uint64(i) {
-			b.keep(fault.New(fault.Internal, "log of range %d: append with a gap at %d", l.r, e.Index).OnRange(l.r))
+			b.recordError(fault.New(fault.Internal, "log of range %d: append with a gap at %d", l.r, e.Index).OnRange(l.r))
 			return
 		}
-		b.set(appendEntryKey(b.key[:0], l.r, e.Index), appendEntry(sealed(b.val), e))
+		b.set(appendEntryKey(b.key[:0], l.r, e.Index), appendEntry(newValue(b.val), e))
 	}
 	last := &entries[len(entries)-1]
 	if m.last.Index > last.Index {
@@ -99,19 +99,19 @@ func (b *Batch) Append(l *Log, entries []base.Entry) {
 func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 	m := b.touch(l)
 	b.set(appendRecord(b.key[:0], l.r, recordHard),
-		codec.AppendBytes(appendNumbers(sealed(b.val), hs.Term, hs.Commit), hs.Body))
+		codec.AppendBytes(appendNumbers(newValue(b.val), hs.Term, hs.Commit), hs.Body))
 	m.hard, m.exists = hs, true
 }
 
 // Begin begins a new life of the range. The log is empty, and its next entry is the one after mark.
-func (b *Batch) Begin(l *Log, life *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
+func (b *Batch) Begin(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
-	b.set(appendRecord(b.key[:0], l.r, recordLife), life.append(sealed(b.val)))
-	b.touch(l).life = life
+	b.set(appendRecord(b.key[:0], l.r, recordProtocolEpoch), epoch.append(newValue(b.val)))
+	b.touch(l).protocolEpoch = epoch
 }
 
-// Truncate removes all entries up to upTo and remembers that mark. It does nothing if the log
+// Truncate removes all entries up to truncateTo and remembers that mark. It does nothing if the log
 // was truncated further already.
 func (b *Batch) Truncate(l *Log, upTo base.LogMark) {
 	m := b.touch(l)
@@ -119,7 +119,7 @@ func (b *Batch) Truncate(l *Log, upTo base.LogMark) {
 		return
 	}
 	if upTo.Index > m.last.Index {
-		b.keep(fault.New(fault.Internal, "log of range %d: truncation at %d above the last index %d",
+		b.recordError(fault.New(fault.Internal, "log of range %d: truncation at %d above the last index %d",
 			l.r, upTo.Index, m.last.Index).OnRange(l.r))
 		return
 	}
@@ -127,7 +127,7 @@ func (b *Batch) Truncate(l *Log, upTo base.LogMark) {
 	b.setTruncated(l, m, upTo)
 	for i := range b.logs {
 		if b.logs[i].l == l {
-			b.logs[i].upTo = upTo
+			b.logs[i].truncateTo = upTo
 		}
 	}
 }
@@ -141,22 +141,22 @@ func (b *Batch) Reset(l *Log, mark base.LogMark) {
 }
 
 func (b *Batch) setTruncated(l *Log, m *meta, mark base.LogMark) {
-	b.set(appendRecord(b.key[:0], l.r, recordTruncated), appendNumbers(sealed(b.val), mark.Index, mark.Term))
+	b.set(appendRecord(b.key[:0], l.r, recordTruncated), appendNumbers(newValue(b.val), mark.Index, mark.Term))
 	m.truncated, m.exists = mark, true
 }
 
 // With this many entries, one range delete is cheaper than a delete for each entry.
-const manyEntries = 32
+const minRangeDelete = 32
 
 func (b *Batch) deleteEntries(r base.RangeID, from, to uint64) {
 	switch {
 	case from > to:
-	case to-from >= manyEntries:
-		b.keep(b.b.DeleteRange(appendEntryKey(nil, r, from), appendEntryKey(nil, r, to+1)))
+	case to-from >= minRangeDelete:
+		b.recordError(b.b.DeleteRange(appendEntryKey(nil, r, from), appendEntryKey(nil, r, to+1)))
 	default:
 		for i := from; i <= to; i++ {
 			b.key = appendEntryKey(b.key[:0], r, i)
-			b.keep(b.b.Delete(b.key))
+			b.recordError(b.b.Delete(b.key))
 		}
 	}
 }
@@ -164,33 +164,33 @@ func (b *Batch) deleteEntries(r base.RangeID, from, to uint64) {
 // SetInitial writes the first state record of the range (S3).
 func (b *Batch) SetInitial(l *Log, record []byte) {
 	b.touch(l).exists = true
-	b.set(appendRecord(b.key[:0], l.r, recordInitial), append(sealed(b.val), record...))
+	b.set(appendRecord(b.key[:0], l.r, recordInitial), append(newValue(b.val), record...))
 }
 
 // DeleteRange deletes everything about a range except tombstones. Rule S3 says when to call it.
 // Don't use the range's handle after the batch: Store.Log returns another one.
 func (b *Batch) DeleteRange(r base.RangeID) {
 	m := b.touch(b.s.Log(r))
-	b.keep(b.b.DeleteRange(appendRange(nil, r), appendRecord(nil, r, 0xff)))
+	b.recordError(b.b.DeleteRange(appendRange(nil, r), appendRecord(nil, r, 0xff)))
 	*m = meta{}
 }
 
 // SetTombstone records that a replica was removed from this node for ever.
 func (b *Batch) SetTombstone(t Tombstone) {
-	b.set(appendTombstone(b.key[:0], t.Range, t.Replica), sealed(b.val))
+	b.set(appendTombstone(b.key[:0], t.Range, t.Replica), newValue(b.val))
 }
 
 // ForgetTombstones removes tombstones that only orders from before asOf could need.
 func (b *Batch) ForgetTombstones(list []Tombstone, asOf base.Timestamp) {
 	for _, t := range list {
-		b.keep(b.b.Delete(appendTombstone(nil, t.Range, t.Replica)))
+		b.recordError(b.b.Delete(appendTombstone(nil, t.Range, t.Replica)))
 	}
-	b.set(append(b.key[:0], keyForgotten), appendNumbers(sealed(b.val), uint64(asOf)))
+	b.set(append(b.key[:0], keyForgotten), appendNumbers(newValue(b.val), uint64(asOf)))
 }
 
 // SetNode writes the node record.
 func (b *Batch) SetNode(record []byte) {
-	b.set(append(b.key[:0], keyNode), append(sealed(b.val), record...))
+	b.set(append(b.key[:0], keyNode), append(newValue(b.val), record...))
 }
 
 // Commit seals, writes and publishes the batch. With sync it waits until the batch is durable.
@@ -212,16 +212,16 @@ func (b *Batch) Finalize() {
 	for i := range b.logs {
 		l := b.logs[i].l
 		b.logs[i].meta = l.next
-		if upTo := b.logs[i].upTo; upTo.Index > 0 {
-			l.givenUp = upTo
-			l.now.giveUp(upTo)
+		if upTo := b.logs[i].truncateTo; upTo.Index > 0 {
+			l.pendingTruncation = upTo
+			l.published.truncate(upTo)
 		}
 	}
-	b.sealed = true
+	b.finalized = true
 }
 
 // FinalizedBatch says whether Seal was called.
-func (b *Batch) FinalizedBatch() bool { return b.sealed }
+func (b *Batch) FinalizedBatch() bool { return b.finalized }
 
 // Write writes a sealed batch to the engine. With sync it waits until this batch and all
 // earlier ones are durable. If it fails, all later writes fail too, because nobody knows what
@@ -243,14 +243,14 @@ func (b *Batch) Write(sync bool) error {
 // Publish makes the logs show the content of the batch. Don't use the batch afterwards.
 func (b *Batch) Publish() {
 	for _, w := range b.logs {
-		if w.upTo == w.l.givenUp {
-			w.l.givenUp = base.LogMark{}
+		if w.truncateTo == w.l.pendingTruncation {
+			w.l.pendingTruncation = base.LogMark{}
 		}
-		w.l.now = w.meta
-		w.l.now.giveUp(w.l.givenUp)
+		w.l.published = w.meta
+		w.l.published.truncate(w.l.pendingTruncation)
 		if w.l.b == b {
 			w.l.b = nil
-			if !w.l.now.exists {
+			if !w.l.published.exists {
 				b.s.release(w.l)
 			}
 		}

@@ -16,7 +16,7 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(appendEntryKey(nil, 7, 42), entry)
 	f.Add(appendRecord(nil, 7, recordHard), append(appendNumbers(nil, 5, 1<<40), 1, 2))
 	f.Add(appendRecord(nil, 7, recordTruncated), appendNumbers(nil, 9, 3))
-	f.Add(appendRecord(nil, 7, recordLife),
+	f.Add(appendRecord(nil, 7, recordProtocolEpoch),
 		(&ProtocolEpoch{
 			Protocol: base.ProtocolChain, Configuration: replication.Configuration{Epoch: 300, Term: 7},
 		}).append(nil))
@@ -25,14 +25,14 @@ func FuzzDecodeRecords(f *testing.F) {
 		if _, err := (&Log{r: 7}).entryIndex(key); err != nil && fault.KindOf(err) != fault.Corrupt {
 			t.Errorf("key %x: %v", key, err)
 		}
-		if _, ok := unseal(key, body); ok && len(body) < 4 {
+		if _, ok := verifyChecksum(key, body); ok && len(body) < 4 {
 			t.Errorf("%x passes for sealed", body)
 		}
-		value := seal(key, append(sealed(nil), body...))
+		value := setChecksum(key, append(newValue(nil), body...))
 		e, err := decodeEntry(7, 42, key, value)
 		if err == nil {
 			var again base.Entry
-			again, err = decodeEntry(7, 42, key, seal(key, appendEntry(sealed(nil), &e)))
+			again, err = decodeEntry(7, 42, key, setChecksum(key, appendEntry(newValue(nil), &e)))
 			if err != nil || !reflect.DeepEqual(again, e) {
 				t.Errorf("%x is %+v, then %+v, %v", body, e, again, err)
 			}
@@ -43,17 +43,17 @@ func FuzzDecodeRecords(f *testing.F) {
 		if err == nil {
 			var again replication.HardState
 			again, err = decodeHard(7, key,
-				seal(key, codec.AppendBytes(appendNumbers(sealed(nil), hs.Term, hs.Commit), hs.Body)))
+				setChecksum(key, codec.AppendBytes(appendNumbers(newValue(nil), hs.Term, hs.Commit), hs.Body)))
 			if err != nil || again != hs {
 				t.Errorf("%x is %+v, then %+v, %v", body, hs, again, err)
 			}
 		} else if fault.KindOf(err) != fault.Corrupt {
 			t.Errorf("hard state: %v", err)
 		}
-		life, err := decodeLife(7, key, value)
+		life, err := decodeProtocolEpoch(7, key, value)
 		if err == nil {
 			var again *ProtocolEpoch
-			again, err = decodeLife(7, key, seal(key, life.append(sealed(nil))))
+			again, err = decodeProtocolEpoch(7, key, setChecksum(key, life.append(newValue(nil))))
 			if err != nil || !reflect.DeepEqual(again, life) {
 				t.Errorf("%x is %+v, then %+v, %v", body, life, again, err)
 			}
@@ -66,7 +66,7 @@ func FuzzDecodeRecords(f *testing.F) {
 			t.Errorf("mark: %v", err)
 		}
 		value[0] ^= 1
-		if _, ok := unseal(key, value); ok {
+		if _, ok := verifyChecksum(key, value); ok {
 			t.Error("a wrong checksum passes")
 		}
 	})

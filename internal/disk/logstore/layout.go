@@ -28,11 +28,11 @@ const (
 	keyRange     = 0x03
 	keyForgotten = 0x04
 
-	recordHard      = 0x01
-	recordTruncated = 0x02
-	recordInitial   = 0x03
-	recordLife      = 0x04
-	recordEntry     = 0x10
+	recordHard          = 0x01
+	recordTruncated     = 0x02
+	recordInitial       = 0x03
+	recordProtocolEpoch = 0x04
+	recordEntry         = 0x10
 )
 
 func appendRange(b []byte, r base.RangeID) []byte {
@@ -58,16 +58,16 @@ func checksum(key, body []byte) uint32 {
 	return crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, body)
 }
 
-// sealed starts a value with space for the checksum, which seal fills in.
-func sealed(b []byte) []byte { return append(b[:0], 0, 0, 0, 0) }
+// newValue starts a value with space for the checksum, which seal fills in.
+func newValue(b []byte) []byte { return append(b[:0], 0, 0, 0, 0) }
 
-func seal(key, value []byte) []byte {
+func setChecksum(key, value []byte) []byte {
 	binary.BigEndian.PutUint32(value, checksum(key, value[4:]))
 	return value
 }
 
-// unseal checks a value and returns its body, a part of value.
-func unseal(key, value []byte) ([]byte, bool) {
+// verifyChecksum checks a value and returns its body, a part of value.
+func verifyChecksum(key, value []byte) ([]byte, bool) {
 	if len(value) < 4 || binary.BigEndian.Uint32(value) != checksum(key, value[4:]) {
 		return nil, false
 	}
@@ -88,7 +88,7 @@ func appendEntry(b []byte, e *base.Entry) []byte {
 
 // decodeEntry decodes a stored entry. Its Data is a part of value.
 func decodeEntry(r base.RangeID, index uint64, key, value []byte) (base.Entry, error) {
-	body, ok := unseal(key, value)
+	body, ok := verifyChecksum(key, value)
 	if !ok {
 		return base.Entry{}, corrupt(r, "entry %d fails its checksum", index)
 	}
@@ -111,7 +111,7 @@ func appendNumbers(b []byte, ns ...uint64) []byte {
 }
 
 func decodeNumbers(r base.RangeID, what string, key, value []byte, ns ...*uint64) error {
-	body, ok := unseal(key, value)
+	body, ok := verifyChecksum(key, value)
 	if !ok {
 		return corrupt(r, "%s fails its checksum", what)
 	}
@@ -126,7 +126,7 @@ func decodeNumbers(r base.RangeID, what string, key, value []byte, ns ...*uint64
 }
 
 func decodeHard(r base.RangeID, key, value []byte) (hs replication.HardState, err error) {
-	body, ok := unseal(key, value)
+	body, ok := verifyChecksum(key, value)
 	if !ok {
 		return hs, corrupt(r, "hard state fails its checksum")
 	}

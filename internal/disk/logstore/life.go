@@ -22,8 +22,8 @@ func (x *ProtocolEpoch) append(b []byte) []byte {
 	return x.Configuration.Append(append(b, byte(x.Protocol)))
 }
 
-func decodeLife(r base.RangeID, key, value []byte) (*ProtocolEpoch, error) {
-	body, ok := unseal(key, value)
+func decodeProtocolEpoch(r base.RangeID, key, value []byte) (*ProtocolEpoch, error) {
+	body, ok := verifyChecksum(key, value)
 	if !ok {
 		return nil, corrupt(r, "its life fails its checksum")
 	}

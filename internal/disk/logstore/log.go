@@ -18,15 +18,15 @@ var (
 
 // meta is what a Log knows without reading the engine.
 type meta struct {
-	exists    bool // the store has some record of the range
-	life      *ProtocolEpoch
-	hard      replication.HardState
-	truncated base.LogMark
-	last      base.LogMark // the same as truncated if the log is empty
+	exists        bool // the store has some record of the range
+	protocolEpoch *ProtocolEpoch
+	hard          replication.HardState
+	truncated     base.LogMark
+	last          base.LogMark // the same as truncated if the log is empty
 }
 
-// giveUp moves the beginning of the log up to a mark in it.
-func (m *meta) giveUp(mark base.LogMark) {
+// truncate moves the beginning of the log up to a mark in it.
+func (m *meta) truncate(mark base.LogMark) {
 	if m.truncated.Index < mark.Index && mark.Index <= m.last.Index {
 		m.truncated = mark
 	}
@@ -37,40 +37,40 @@ func (m *meta) giveUp(mark base.LogMark) {
 // published. There is one exception: it stops to offer truncated entries as soon as the batch
 // is sealed.
 type Log struct {
-	s    *Store
-	r    base.RangeID
-	now  meta
-	next meta   // the state after b is published
-	b    *Batch // the last batch that changes this log, until it is published
+	s         *Store
+	r         base.RangeID
+	published meta
+	next      meta   // the state after b is published
+	b         *Batch // the last batch that changes this log, until it is published
 
-	givenUp base.LogMark // mark up to which the last truncating batch removes entries, until it is published
+	pendingTruncation base.LogMark // mark up to which the last truncating batch removes entries, until it is published
 }
 
 // Range returns the range of the log.
 func (l *Log) Range() base.RangeID { return l.r }
 
 // First returns the first index in the log, which is the truncated index + 1.
-func (l *Log) First() uint64 { return l.now.truncated.Index + 1 }
+func (l *Log) First() uint64 { return l.published.truncated.Index + 1 }
 
 // Last returns the last index in the log. If the log is empty, that is First − 1.
-func (l *Log) Last() uint64 { return l.now.last.Index }
+func (l *Log) Last() uint64 { return l.published.last.Index }
 
 // LastMark returns the index and term of the last entry. If the log is empty, it returns
 // Truncated.
-func (l *Log) LastMark() base.LogMark { return l.now.last }
+func (l *Log) LastMark() base.LogMark { return l.published.last }
 
 // Truncated returns the mark up to which entries were removed, by truncation or reset.
-func (l *Log) Truncated() base.LogMark { return l.now.truncated }
+func (l *Log) Truncated() base.LogMark { return l.published.truncated }
 
 // HardState returns the saved hard state, or zero if there is none.
-func (l *Log) HardState() replication.HardState { return l.now.hard }
+func (l *Log) HardState() replication.HardState { return l.published.hard }
 
 // ProtocolEpoch returns what began when the range last changed its protocol; nil if it never did.
 // The caller must not change it.
-func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.now.life }
+func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.published.protocolEpoch }
 
 // Exists says whether the store has any record of the range.
-func (l *Log) Exists() bool { return l.now.exists }
+func (l *Log) Exists() bool { return l.published.exists }
 
 // Initial returns the first state record of the range, if the log has one (S3).
 func (l *Log) Initial() (record []byte, ok bool, err error) {
@@ -79,7 +79,7 @@ func (l *Log) Initial() (record []byte, ok bool, err error) {
 	if err != nil || !ok {
 		return nil, false, err
 	}
-	body, ok := unseal(key, v)
+	body, ok := verifyChecksum(key, v)
 	if !ok {
 		return nil, false, corrupt(l.r, "the first state record fails its checksum")
 	}
@@ -90,13 +90,13 @@ func (l *Log) Initial() (record []byte, ok bool, err error) {
 // ErrCompacted or ErrUnavailable.
 func (l *Log) Term(i uint64) (uint64, error) {
 	switch {
-	case i == l.now.last.Index:
-		return l.now.last.Term, nil
-	case i == l.now.truncated.Index:
-		return l.now.truncated.Term, nil
-	case i < l.now.truncated.Index:
+	case i == l.published.last.Index:
+		return l.published.last.Term, nil
+	case i == l.published.truncated.Index:
+		return l.published.truncated.Term, nil
+	case i < l.published.truncated.Index:
 		return 0, ErrCompacted
-	case i > l.now.last.Index:
+	case i > l.published.last.Index:
 		return 0, ErrUnavailable
 	}
 	key := appendEntryKey(make([]byte, 0, 18), l.r, i)
@@ -170,12 +170,12 @@ func (l *Log) entryIndex(key []byte) (uint64, error) {
 // load is told all records of the log, in order, when the store opens. It checks the entries, too:
 // it is better to find damage at start than when a slow follower needs an entry.
 func (l *Log) load(key, value []byte) (err error) {
-	m := &l.now
+	m := &l.published
 	switch key[9] {
 	case recordHard:
 		m.hard, err = decodeHard(l.r, key, value)
-	case recordLife:
-		m.life, err = decodeLife(l.r, key, value)
+	case recordProtocolEpoch:
+		m.protocolEpoch, err = decodeProtocolEpoch(l.r, key, value)
 	case recordTruncated:
 		err = decodeNumbers(l.r, "truncated mark", key, value, &m.truncated.Index, &m.truncated.Term)
 		m.last = m.truncated

@@ -35,7 +35,7 @@ func Open(e engine.KV) (*Store, error) {
 			return fault.New(fault.Corrupt, "log store: key %x is none of ours", key)
 		}
 		if r := base.RangeID(binary.BigEndian.Uint64(key[1:])); l == nil || l.r != r {
-			l = &Log{s: s, r: r, now: meta{exists: true}}
+			l = &Log{s: s, r: r, published: meta{exists: true}}
 			s.logs[r] = l
 		}
 		return l.load(key, value)
@@ -62,7 +62,7 @@ func (s *Store) Has(r base.RangeID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	l := s.logs[r]
-	return l != nil && l.now.exists
+	return l != nil && l.published.exists
 }
 
 // release forgets the handle of a log that was deleted, or the store would keep one for each range
@@ -82,7 +82,7 @@ func (s *Store) Ranges() []base.RangeID {
 	defer s.mu.Unlock()
 	var rs []base.RangeID
 	for r, l := range s.logs {
-		if l.now.exists {
+		if l.published.exists {
 			rs = append(rs, r)
 		}
 	}
@@ -112,7 +112,7 @@ func (s *Store) Node() (record []byte, ok bool, err error) {
 	if err != nil || !ok {
 		return nil, false, err
 	}
-	body, ok := unseal(key, v)
+	body, ok := verifyChecksum(key, v)
 	if !ok {
 		return nil, false, fault.New(fault.Corrupt, "log store: the node record fails its checksum")
 	}

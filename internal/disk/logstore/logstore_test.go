@@ -160,7 +160,7 @@ func TestHandlesChangeOnlyWithCommit(t *testing.T) {
 	}
 }
 
-func TestFailedCommitLatches(t *testing.T) {
+func TestFailedCommitIsPermanent(t *testing.T) {
 	broken := false
 	ioErr := errors.New("input/output error")
 	m := memengine.New(memengine.Options{WAL: true, Fail: func(op memengine.Op) error {
@@ -189,7 +189,7 @@ func TestFailedCommitLatches(t *testing.T) {
 	}
 }
 
-func TestRecordsOfANode(t *testing.T) {
+func TestNodeRecordAndTombstones(t *testing.T) {
 	m := newMem()
 	s := open(t, m)
 	if _, ok, err := s.Node(); ok || err != nil {
@@ -230,9 +230,9 @@ func TestRecordsOfANode(t *testing.T) {
 	}
 }
 
-// TestDamageIsReported flips each byte of each stored value and moves values to other keys.
+// TestCorruptionIsReported flips each byte of each stored value and moves values to other keys.
 // Every read must fail with Corrupt or return the right value.
-func TestDamageIsReported(t *testing.T) {
+func TestCorruptionIsReported(t *testing.T) {
 	m := newMem()
 	s := open(t, m)
 	l := s.Log(5)

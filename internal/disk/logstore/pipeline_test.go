@@ -9,7 +9,7 @@ import (
 
 // A committer writes a batch before the worker publishes it. As soon as truncated entries may
 // be gone, the log must not offer them any more: readers found them missing.
-func TestTruncatedEntriesAreGivenUpBeforeTheyAreGone(t *testing.T) {
+func TestTruncatedEntriesAreHiddenBeforeDeletion(t *testing.T) {
 	s := open(t, newMem())
 	l := s.Log(1)
 	commit(t, s, func(b *Batch) { b.Append(l, entries(1, 60, 1)) })

@@ -65,9 +65,9 @@ func ReadRecords(
 }
 
 func readFamily(it storage.Iterator, records []byte, size int) (_, next []byte, err error) {
-	ends := false
+	atBoundary := false
 	for ok := it.First(); ok; ok = it.Next() {
-		if ends {
+		if atBoundary {
 			return records, bytes.Clone(it.Key()), nil
 		}
 		value, err := it.Value()
@@ -75,18 +75,18 @@ func readFamily(it storage.Iterator, records []byte, size int) (_, next []byte, 
 			return records, nil, err
 		}
 		records = command.AppendRecord(records, it.Key(), value)
-		ends = endsAt(it.Key(), len(it.Key())+len(value), size) || len(records) >= largest*size
+		atBoundary = isChunkBoundary(it.Key(), len(it.Key())+len(value), size) || len(records) >= maxChunkFactor*size
 	}
 	return records, nil, it.Error()
 }
 
-// largest is how many times as large as the average some records may become together. One in 20 is
+// maxChunkFactor is how many times as large as the average some records may become together. One in 20 is
 // cut there.
-const largest = 3
+const maxChunkFactor = 3
 
-// endsAt says whether records end with this one, which has so many bytes. Of all bytes, one in size
+// isChunkBoundary says whether records end with this one, which has so many bytes. Of all bytes, one in size
 // is the last one.
-func endsAt(key []byte, bytes, size int) bool {
+func isChunkBoundary(key []byte, bytes, size int) bool {
 	return xxhash.Sum64(key) < uint64(bytes)*(math.MaxUint64/uint64(bytes+size))
 }
 

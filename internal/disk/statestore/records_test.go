@@ -75,7 +75,7 @@ func TestReplicasGiveTheSameRecords(t *testing.T) {
 
 // Records are cut into parts of about the size that was asked for, and a new record moves no cut
 // but those beside it.
-func TestCuts(t *testing.T) {
+func TestChunkBoundariesAreStable(t *testing.T) {
 	e := memengine.New(memengine.Options{})
 	put := func(i int) {
 		t.Helper()
@@ -93,7 +93,7 @@ func TestCuts(t *testing.T) {
 		parts = make(map[string]bool)
 		for from := []byte(nil); ; {
 			records, next, err := ReadRecords(nil, e, wholeKeyspace(), from, size)
-			if err != nil || len(records) > (largest+1)*size {
+			if err != nil || len(records) > (maxChunkFactor+1)*size {
 				t.Fatalf("%d bytes, %v", len(records), err)
 			}
 			parts[string(records)] = true

@@ -81,7 +81,7 @@ func (r *SnapshotReader) Next() (File, error) {
 		return File{}, fault.New(fault.Internal, "read a snapshot past its last file")
 	}
 	w := r.e.NewSST()
-	for joins := true; joins; {
+	for adjacent := true; adjacent; {
 		full, err := r.fill(w)
 		if err != nil {
 			return File{}, err
@@ -93,15 +93,15 @@ func (r *SnapshotReader) Next() (File, error) {
 		if r.finished = r.family == len(keys.SpanFamilies); r.finished {
 			break
 		}
-		if joins, err = r.joins(); err != nil {
+		if adjacent, err = r.nextFamilyIsAdjacent(); err != nil {
 			return File{}, err
 		}
 	}
 	return r.finish(w)
 }
 
-// joins says whether no key lies between the last family of the range and the next one.
-func (r *SnapshotReader) joins() (bool, error) {
+// nextFamilyIsAdjacent says whether no key lies between the last family of the range and the next one.
+func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 	_, from := keys.FamilySpan(keys.SpanFamilies[r.family-1], r.span)
 	to, _ := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
 	it, err := r.snap.NewIter(from, to)

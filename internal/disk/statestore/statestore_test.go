@@ -352,7 +352,7 @@ func TestRangeDeletesCoverTheSpanOnce(t *testing.T) {
 	}
 }
 
-func TestInstallerRefusesWhatIsNotTheSnapshot(t *testing.T) {
+func TestInstallerRejectsInvalidFiles(t *testing.T) {
 	e := memengine.New(memengine.Options{})
 	fill(t, e, "x", 30)
 	write(t, e, func(b engine.Batch) { b.Set(keys.RangeState(7), state(7, 1, 1)) })
@@ -527,7 +527,7 @@ func TestDestroyRange(t *testing.T) {
 
 // While other ranges are written, a new replica takes a snapshot, which flushes nothing: all writes
 // would wait.
-func TestASnapshotFlushesNothing(t *testing.T) {
+func TestSnapshotInstallDoesNotFlush(t *testing.T) {
 	if n := installSmall(t, 3, func() bool { return true }); n != 0 {
 		t.Errorf("%d flushes", n)
 	}

@@ -30,7 +30,7 @@ func (b *Backups) Abort(ctx context.Context) (aborted []Owner, err error) {
 			aborted, err = append(aborted, *o), discard(c)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("cannot abort the restore of %s %q: %w", o.what(), o.Name(), err)
+			return nil, fmt.Errorf("cannot abort the restore of %s %q: %w", o.kind(), o.Name(), err)
 		}
 	}
 	return aborted, nil

@@ -66,24 +66,24 @@ func (m *Snapshot) Nodes() (list []base.NodeID) {
 }
 
 const (
-	// tries is how often a moment is looked for. The first holds are short, for clusters whose
+	// maxAttempts is how often a moment is looked for. The first holds are short, for clusters whose
 	// nodes are near each other.
-	tries     = 10
-	firstHold = 250 * time.Millisecond
-	longest   = 2 * time.Second
-	// soon is the pause behind a try that held nothing, because a range had no orderer.
-	soon = time.Second
-	// rests is how many times as long as a hold the pause behind it is, so that clients get on.
-	rests = 10
-	// takeTime bounds the time for a snapshot. The holds bound it too.
-	takeTime = 5 * time.Second
-	readTime = 5 * time.Second
+	maxAttempts = 10
+	firstHold   = 250 * time.Millisecond
+	maxHold     = 2 * time.Second
+	// noLeaderDelay is the pause behind a try that held nothing, because a range had no orderer.
+	noLeaderDelay = time.Second
+	// pauseFactor is how many times as long as a hold the pause behind it is, so that clients get on.
+	pauseFactor = 10
+	// takeTimeout bounds the time for a snapshot. The holds bound it too.
+	takeTimeout = 5 * time.Second
+	readTimeout = 5 * time.Second
 )
 
 // Begin finds a moment at which all ranges are still, but for those in some spans, which it leaves
 // out. done is called once, on a goroutine that must not be blocked.
-func (b *Backups) Begin(ctx context.Context, without []base.Span, done func(*Snapshot, error)) {
-	b.look(ctx, 1, firstHold, without, done)
+func (b *Backups) Begin(ctx context.Context, excluded []base.Span, done func(*Snapshot, error)) {
+	b.startAttempt(ctx, 1, firstHold, excluded, done)
 }
 
 // ExcludedSpans returns what the keyspaces and topics have that a backup leaves out: those with
@@ -120,8 +120,8 @@ func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 // Explain has an error of Begin name what its range belongs to, so that the caller can leave that
 // out.
 func (b *Backups) Explain(ctx context.Context, err error) error {
-	why := fault.As(err)
-	if why.Range <= base.SystemRange {
+	cause := fault.As(err)
+	if cause.Range <= base.SystemRange {
 		return err
 	}
 	ranges, _ := b.opts.Router.Ranges(ctx, catalogue.RangesSpan(), 0)
@@ -129,10 +129,10 @@ func (b *Backups) Explain(ctx context.Context, err error) error {
 	for i := range owners {
 		o := &owners[i]
 		if slices.ContainsFunc(ranges, func(d base.RangeDescriptor) bool {
-			return d.Range == why.Range && o.Span().Contains(d.Span)
+			return d.Range == cause.Range && o.Span().Contains(d.Span)
 		}) {
-			return why.WithRemedy("see `almanac cluster ranges`, and try again; --without %s saves all but %s %q",
-				fault.Word(o.Name()), o.what(), o.Name())
+			return cause.WithRemedy("see `almanac cluster ranges`, and try again; --without %s saves all but %s %q",
+				fault.Word(o.Name()), o.kind(), o.Name())
 		}
 	}
 	return err
@@ -146,109 +146,109 @@ func (o *Owner) Name() string {
 	return o.Keyspace.Name
 }
 
-func (o *Owner) what() string {
+func (o *Owner) kind() string {
 	if o.Topic != nil {
 		return "topic"
 	}
 	return "keyspace"
 }
 
-// look is the n-th try.
-func (b *Backups) look(
-	ctx context.Context, n int, last time.Duration, without []base.Span, done func(*Snapshot, error),
+// startAttempt is the n-th try.
+func (b *Backups) startAttempt(
+	ctx context.Context, n int, hold time.Duration, excluded []base.Span, done func(*Snapshot, error),
 ) {
-	t := &try{Backups: b, ctx: ctx, last: last, without: without, moment: Snapshot{Number: b.opts.Number()}}
+	t := &attempt{Backups: b, ctx: ctx, holdDuration: hold, excluded: excluded, snapshot: Snapshot{Number: b.opts.Number()}}
 	if err := ctx.Err(); err != nil {
 		done(nil, fault.Wrap(fault.Cancelled, err, "the caller went away"))
 		return
 	}
 	t.done = func(err error) {
 		if err == nil {
-			done(&t.moment, nil)
+			done(&t.snapshot, nil)
 			return
 		}
 		t.end()
-		pause, next := rests*last, min(2*last, longest)
+		pause, next := pauseFactor*hold, min(2*hold, maxHold)
 		switch {
 		case !t.began:
-			pause, next = soon, last
+			pause, next = noLeaderDelay, hold
 		case n == 1 || fault.KindOf(err) == fault.WrongRange: // there was a short disturbance, or a split
-			pause = last
+			pause = hold
 		}
 		until, limited := ctx.Deadline()
 		// so that the caller hears why
-		if n == tries || ctx.Err() != nil || limited && time.Until(until) < pause+2*next {
+		if n == maxAttempts || ctx.Err() != nil || limited && time.Until(until) < pause+2*next {
 			done(nil, fault.Wrap(fault.Unavailable, err, "there was no moment at which all ranges were still").
 				OnRange(fault.As(err).Range).
 				WithRemedy("see `almanac cluster status`, and try again"))
 			return
 		}
-		b.run.AfterFunc(pause, func() { b.look(ctx, n+1, next, without, done) })
+		b.run.AfterFunc(pause, func() { b.startAttempt(ctx, n+1, next, excluded, done) })
 	}
 	t.begin()
 }
 
-// try is one try to find a moment. Its steps follow one another.
-type try struct {
+// attempt is one try to find a moment. Its steps follow one another.
+type attempt struct {
 	*Backups
-	ctx     context.Context
-	last    time.Duration // of the holds
-	without []base.Span   // whose ranges are left out
-	moment  Snapshot
-	known   []base.RangeDescriptor // as the catalogue had them
-	asOf    base.Timestamp         // at this time
-	nodes   []base.NodeID          // that order ranges
-	held    []base.NodeID          // those that have answered since, and hold them
-	began   bool                   // writes wait, or have waited
-	done    func(error)            // called once
+	ctx          context.Context
+	holdDuration time.Duration // of the holds
+	excluded     []base.Span   // whose ranges are left out
+	snapshot     Snapshot
+	known        []base.RangeDescriptor // as the catalogue had them
+	asOf         base.Timestamp         // at this time
+	nodes        []base.NodeID          // that order ranges
+	held         []base.NodeID          // those that have answered since, and hold them
+	began        bool                   // writes wait, or have waited
+	done         func(error)            // called once
 }
 
 // begin finds out which ranges there are.
-func (t *try) begin() {
-	t.ranges(func(all []base.RangeDescriptor, at base.Timestamp, err error) {
+func (t *attempt) begin() {
+	t.readRanges(func(all []base.RangeDescriptor, at base.Timestamp, err error) {
 		if err != nil {
 			t.done(err)
 			return
 		}
 		t.known, t.asOf = all, at
-		t.run.Background(t.orderers)
+		t.run.Background(t.findLeaders)
 	})
 }
 
-// ranges reads the records of ranges that have changed since it was last called; at first all. They
+// readRanges reads the records of ranges that have changed since it was last called; at first all. They
 // are as of a new timestamp.
-func (t *try) ranges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
-	ask := wire.ReadRequest{
+func (t *attempt) readRanges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
+	request := wire.ReadRequest{
 		Reads: []wire.Read{{Span: catalogue.RangesSpan(), Options: mvcc.RangeOptions{MinMod: t.asOf}}},
 	}
-	t.opts.Router.BeginReadAt(t.ctx, readTime, ask, 0, func(reply wire.ReadReply, err error) {
+	t.opts.Router.BeginReadAt(t.ctx, readTimeout, request, 0, func(reply wire.ReadReply, err error) {
 		if err != nil {
 			done(nil, 0, err)
 			return
 		}
 		list, err := mvcc.DecodeValues(reply.Results[0].KVs, catalogue.RangeTable.Decode)
-		done(slices.DeleteFunc(list, func(d base.RangeDescriptor) bool { return wire.Within(t.without, &d) }),
+		done(slices.DeleteFunc(list, func(d base.RangeDescriptor) bool { return wire.Within(t.excluded, &d) }),
 			reply.At, err)
 	})
 }
 
-// orderers finds out which nodes order the ranges. No write waits yet, so nodes that are down or
+// findLeaders finds out which nodes order the ranges. No write waits yet, so nodes that are down or
 // frozen do no harm. Once all ranges have an orderer, nobody waits for the other nodes.
-func (t *try) orderers() {
-	var ordered []wire.HeldRange
-	t.ask(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.moment.Number, Exclude: t.without},
-		t.last, func(from base.NodeID, body []byte) error {
+func (t *attempt) findLeaders() {
+	var led []wire.HeldRange
+	t.broadcast(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.snapshot.Number, Exclude: t.excluded},
+		t.holdDuration, func(from base.NodeID, body []byte) error {
 			var all wire.BackupHeld
 			err := all.Decode(body)
 			if len(all.Ranges) > 0 {
-				t.nodes, ordered = append(t.nodes, from), append(ordered, all.Ranges...)
+				t.nodes, led = append(t.nodes, from), append(led, all.Ranges...)
 			}
-			if err == nil && len(ordered) >= len(t.known) && covered(t.known, ordered) == nil {
+			if err == nil && len(led) >= len(t.known) && checkCovered(t.known, led) == nil {
 				return errEnough
 			}
 			return err
 		}, func(error) {
-			if err := covered(t.known, ordered); err != nil {
+			if err := checkCovered(t.known, led); err != nil {
 				t.done(err)
 				return
 			}
@@ -270,11 +270,11 @@ func nodesOf(ranges []base.RangeDescriptor) (nodes []base.NodeID) {
 }
 
 // hold has these nodes hold their ranges, until all are still.
-func (t *try) hold() {
+func (t *attempt) hold() {
 	t.began = true
-	ask := &wire.BackupHold{Backup: t.moment.Number, LastMS: uint32(t.last.Milliseconds()), Exclude: t.without}
+	request := &wire.BackupHold{Backup: t.snapshot.Number, LastMS: uint32(t.holdDuration.Milliseconds()), Exclude: t.excluded}
 	var held []wire.HeldRange
-	t.ask(t.nodes, wire.MethodBackupHold, ask, t.last, func(from base.NodeID, body []byte) error {
+	t.broadcast(t.nodes, wire.MethodBackupHold, request, t.holdDuration, func(from base.NodeID, body []byte) error {
 		var all wire.BackupHeld
 		err := all.Decode(body)
 		t.held, held = append(t.held, from), append(held, all.Ranges...)
@@ -282,27 +282,27 @@ func (t *try) hold() {
 	}, func(error) { // if a node is gone, others may order its ranges already
 		// The system range is still, too. So what is new there is all that has changed. This read
 		// gets its timestamp now, when all ranges are still, so it can be the moment.
-		t.ranges(func(changed []base.RangeDescriptor, at base.Timestamp, err error) {
+		t.readRanges(func(changed []base.RangeDescriptor, at base.Timestamp, err error) {
 			if err == nil {
-				err = covered(append(t.known, changed...), held)
+				err = checkCovered(append(t.known, changed...), held)
 			}
 			if err != nil {
 				t.done(err)
 				return
 			}
-			t.moment.At = at
+			t.snapshot.At = at
 			t.run.Background(t.take)
 		})
 	})
 }
 
-// covered returns an error if some key of the ranges in the catalogue was in none of those that
+// checkCovered returns an error if some key of the ranges in the catalogue was in none of those that
 // nodes have named, or in one that was not still.
-func covered(all []base.RangeDescriptor, named []wire.HeldRange) error {
+func checkCovered(all []base.RangeDescriptor, reported []wire.HeldRange) error {
 	var spans []base.Span
-	for i := range named {
-		if named[i].Reason == "" {
-			spans = append(spans, named[i].Span)
+	for i := range reported {
+		if reported[i].Reason == "" {
+			spans = append(spans, reported[i].Span)
 		}
 	}
 	spans = base.Union(spans)
@@ -317,9 +317,9 @@ func covered(all []base.RangeDescriptor, named []wire.HeldRange) error {
 		if j >= 0 && spans[j].Contains(d.Span) {
 			continue
 		}
-		j = slices.IndexFunc(named, func(r wire.HeldRange) bool { return r.Range == d.Range && r.Reason != "" })
+		j = slices.IndexFunc(reported, func(r wire.HeldRange) bool { return r.Range == d.Range && r.Reason != "" })
 		if j >= 0 {
-			return fault.New(fault.Busy, "%s", named[j].Reason).OnRange(d.Range)
+			return fault.New(fault.Busy, "%s", reported[j].Reason).OnRange(d.Range)
 		}
 		return fault.New(fault.WrongRange, "no node that answers leads range %d", d.Range).OnRange(d.Range)
 	}
@@ -327,18 +327,18 @@ func covered(all []base.RangeDescriptor, named []wire.HeldRange) error {
 }
 
 // take has all nodes take their snapshots.
-func (t *try) take() {
-	ask := &wire.BackupTake{Backup: t.moment.Number, At: t.moment.At}
-	t.ask(t.held, wire.MethodBackupTake, ask, takeTime, func(from base.NodeID, body []byte) error {
+func (t *attempt) take() {
+	request := &wire.BackupTake{Backup: t.snapshot.Number, At: t.snapshot.At}
+	t.broadcast(t.held, wire.MethodBackupTake, request, takeTimeout, func(from base.NodeID, body []byte) error {
 		var taken wire.BackupTaken
 		err := taken.Decode(body)
-		t.moment.Pause = max(t.moment.Pause, taken.Pause)
+		t.snapshot.Pause = max(t.snapshot.Pause, taken.Pause)
 		for _, r := range taken.Ranges {
-			t.moment.Ranges = append(t.moment.Ranges, Range{r, from})
+			t.snapshot.Ranges = append(t.snapshot.Ranges, Range{r, from})
 		}
 		return err
 	}, func(err error) {
-		slices.SortFunc(t.moment.Ranges, func(a, b Range) int { return bytes.Compare(a.Span.Start, b.Span.Start) })
+		slices.SortFunc(t.snapshot.Ranges, func(a, b Range) int { return bytes.Compare(a.Span.Start, b.Span.Start) })
 		t.done(err)
 	})
 }
@@ -346,11 +346,11 @@ func (t *try) take() {
 // errEnough says that no other answer is needed.
 var errEnough = errors.New("enough")
 
-// ask asks nodes, and hands each answer to a function, one at a time, until that returns errEnough.
+// broadcast asks nodes, and hands each answer to a function, one at a time, until that returns errEnough.
 // Then it calls done with an error if there was another one.
-func (b *Backups) ask(
+func (b *Backups) broadcast(
 	nodes []base.NodeID, m wire.Method, body wire.Body, timeout time.Duration,
-	answer func(from base.NodeID, body []byte) error, done func(error),
+	onResponse func(from base.NodeID, body []byte) error, done func(error),
 ) {
 	var mu sync.Mutex
 	var failed error
@@ -367,7 +367,7 @@ func (b *Backups) ask(
 				return
 			}
 			if err == nil {
-				err = answer(node, reply)
+				err = onResponse(node, reply)
 			}
 			if left--; err == errEnough {
 				left, failed = 0, nil
@@ -384,11 +384,11 @@ func (b *Backups) ask(
 }
 
 // end has all nodes drop what they have for a try.
-func (t *try) end() { t.drop(t.moment.Number, t.nodes) }
+func (t *attempt) end() { t.drop(t.snapshot.Number, t.nodes) }
 
 func (b *Backups) drop(number uint64, nodes []base.NodeID) {
 	for _, node := range nodes {
-		b.opts.Peers.Call(node, wire.MethodBackupEnd, 0, (&wire.BackupEnd{Backup: number}).Append(nil), readTime,
+		b.opts.Peers.Call(node, wire.MethodBackupEnd, 0, (&wire.BackupEnd{Backup: number}).Append(nil), readTimeout,
 			func([]byte, error) {})
 	}
 }
@@ -399,24 +399,24 @@ func (b *Backups) End(number uint64, nodes []base.NodeID) { b.drop(number, nodes
 // Read returns records of a range as of a moment. It leaves them out if they are those that the
 // caller knows.
 func (b *Backups) Read(
-	ctx context.Context, node base.NodeID, r base.RangeID, ask *wire.BackupRead,
+	ctx context.Context, node base.NodeID, r base.RangeID, request *wire.BackupRead,
 ) (wire.BackupRecords, error) {
 	ctx, cancel := b.opts.Router.Bound(ctx)
 	defer cancel()
-	type answer struct {
+	type response struct {
 		wire.BackupRecords
 		err error
 	}
-	answers := make(chan answer, 1)
-	b.opts.Peers.CallBulk(node, wire.MethodBackupRead, r, ask.Append(nil), readTime, func(body []byte, err error) {
-		var a answer
+	responses := make(chan response, 1)
+	b.opts.Peers.CallBulk(node, wire.MethodBackupRead, r, request.Append(nil), readTimeout, func(body []byte, err error) {
+		var a response
 		if a.err = err; err == nil {
 			a.err = a.Decode(body)
 		}
-		answers <- a
+		responses <- a
 	})
 	select {
-	case a := <-answers:
+	case a := <-responses:
 		return a.BackupRecords, a.err
 	case <-ctx.Done():
 		return wire.BackupRecords{}, fault.Wrap(fault.Deadline, ctx.Err(), "node %d did not read its snapshot in time",

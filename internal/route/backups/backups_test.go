@@ -81,7 +81,7 @@ func copied(t *testing.T, b *backups.Backups, m *backups.Snapshot) engine.Engine
 }
 
 // Whoever has little time hears why there was no moment, before it is over.
-func TestWhyThereIsNoMoment(t *testing.T) {
+func TestBeginReportsCauseBeforeDeadline(t *testing.T) {
 	c := routertest.New(t, "m")
 	defer c.Delay(func(call *wire.Call) bool { return call.Method == wire.MethodBackupHold })()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
@@ -94,18 +94,18 @@ func TestWhyThereIsNoMoment(t *testing.T) {
 
 // A moment has whole transactions, all that was answered before, and nothing without its cause,
 // although two nodes save it while clients write.
-func TestAMomentAmidWrites(t *testing.T) {
+func TestSnapshotIsConsistentDuringWrites(t *testing.T) {
 	c := routertest.New(t, "d", "h", "p")
 	accounts := []string{"a", "e", "k", "z"}
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	var clients sync.WaitGroup
 	read := func(at base.Timestamp, names ...string) (base.Timestamp, []int, error) {
-		ask := wire.ReadRequest{At: at}
+		request := wire.ReadRequest{At: at}
 		for _, k := range names {
-			ask.Reads = append(ask.Reads, wire.Read{Span: point(k)})
+			request.Reads = append(request.Reads, wire.Read{Span: point(k)})
 		}
-		reply, err := c.Routers[0].Read(ctx, ask)
+		reply, err := c.Routers[0].Read(ctx, request)
 		values := make([]int, len(names))
 		for i := range reply.Results {
 			values[i] = number(reply.Results[i].KVs)
@@ -220,22 +220,22 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 		r := m.Ranges[slices.IndexFunc(m.Ranges, func(r backups.Range) bool {
 			return r.Keyspace == base.DefaultKeyspace
 		})]
-		for ask := (&wire.BackupRead{Backup: m.Number, Bytes: 300}); ; {
-			old := known[string(ask.From)]
-			ask.Known = nil
+		for request := (&wire.BackupRead{Backup: m.Number, Bytes: 300}); ; {
+			old := known[string(request.From)]
+			request.Known = nil
 			if sum := sha256.Sum256(old); old != nil {
-				ask.Known = sum[:]
+				request.Known = sum[:]
 			}
-			got, err := b.Read(t.Context(), r.Node, r.Range, ask)
+			got, err := b.Read(t.Context(), r.Node, r.Range, request)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if sent += len(got.Records); got.Same {
 				got.Records = old
 			}
-			known[string(ask.From)] = got.Records
+			known[string(request.From)] = got.Records
 			all = append(all, got.Records...)
-			if ask.From = got.Next; len(ask.From) == 0 {
+			if request.From = got.Next; len(request.From) == 0 {
 				return all, sent
 			}
 		}
@@ -261,7 +261,7 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 }
 
 // Once a moment has ended, nobody can read it.
-func TestAMomentThatHasEnded(t *testing.T) {
+func TestReadFailsAfterEnd(t *testing.T) {
 	c := routertest.New(t)
 	b := c.Backups()
 	m, err := begin(t.Context(), b)
@@ -276,7 +276,7 @@ func TestAMomentThatHasEnded(t *testing.T) {
 }
 
 // Nobody waits for a moment longer than its caller does.
-func TestBeginEndsWithItsCaller(t *testing.T) {
+func TestBeginStopsWhenCancelled(t *testing.T) {
 	c := routertest.New(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -115,7 +115,7 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 			return err
 		}
 		done := make(chan struct{})
-		b.ask(nodesOf(known), wire.MethodBackupHold, &wire.BackupHold{}, longest, collect, func(error) { close(done) })
+		b.broadcast(nodesOf(known), wire.MethodBackupHold, &wire.BackupHold{}, maxHold, collect, func(error) { close(done) })
 		<-done
 		missing := slices.IndexFunc(known, leaderless)
 		if missing < 0 {

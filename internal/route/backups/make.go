@@ -25,8 +25,8 @@ func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error)
 	if t.Restore.Name, err = b.opts.Router.FreshTimestamp(ctx); err != nil {
 		return err
 	}
-	if t.place, err = b.makeAt(ctx, t, t.place); err == nil {
-		err = b.opts.Router.SplitAt(ctx, t.cuts())
+	if t.placement, err = b.makeAt(ctx, t, t.placement); err == nil {
+		err = b.opts.Router.SplitAt(ctx, t.splitKeys())
 	}
 	if err != nil {
 		return err
@@ -49,7 +49,7 @@ func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error)
 // starts from the beginning. It deletes what a restore of other data has left under the interim
 // name, because that has another policy and other ranges too.
 func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalogue.Origin, error) {
-	name := t.interim()
+	name := t.interimName()
 	if isDefault(t.Owner.Keyspace, t.Name) {
 		name = t.Name
 	}
@@ -66,8 +66,8 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	switch {
 	case name != t.Name && !c.partial(o) && c.lastWrite > 0:
 		return nil, fault.New(fault.AlreadyExists, "%s %q already exists, and the restore needs that name",
-			o.what(), name).
-			WithRemedy("restore under another name: --%s %s=NAME", o.what(), fault.Word(t.Owner.Name()))
+			o.kind(), name).
+			WithRemedy("restore under another name: --%s %s=NAME", o.kind(), fault.Word(t.Owner.Name()))
 	case same && resumes:
 		return &c.origin, nil
 	case name == t.Name || same && c.origin.Opened == 0:
@@ -76,37 +76,37 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	return nil, b.delete(ctx, o)
 }
 
-// fit gives a target the place that its owner had, or the default if this cluster lacks nodes for
+// choosePlacement gives a target the place that its owner had, or the default if this cluster lacks nodes for
 // that.
-func (b *Backups) fit(ctx context.Context, t *Target) error {
-	if t.place = t.Owner.place(); t.place == (wire.Place{}) {
+func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
+	if t.placement = t.Owner.placement(); t.placement == (wire.Place{}) {
 		return nil
 	}
-	_, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{Fits: &t.place})
+	_, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{Fits: &t.placement})
 	if fault.KindOf(err) == fault.Invalid {
-		t.place, err = wire.Place{}, nil
+		t.placement, err = wire.Place{}, nil
 	}
 	return err
 }
 
 // Note tells users what is not as it was, after Check or Make; empty if all is.
 func (t *Target) Note() string {
-	was := t.Owner.place()
-	if t.place == was {
+	was := t.Owner.placement()
+	if t.placement == was {
 		return ""
 	}
 	return fmt.Sprintf("%s %q had %s, for which this cluster lacks nodes, so it gets %s",
-		t.Owner.what(), t.Name, inWords(was), inWords(t.place))
+		t.Owner.kind(), t.Name, describePlacement(was), describePlacement(t.placement))
 }
 
-func (o *Owner) place() wire.Place {
+func (o *Owner) placement() wire.Place {
 	if o.Topic != nil {
 		return wire.Place{Replicas: o.Topic.Replicas, Domains: o.Topic.Domains}
 	}
 	return wire.Place{Replicas: o.Keyspace.Replicas, Domains: o.Keyspace.Domains}
 }
 
-func inWords(p wire.Place) string {
+func describePlacement(p wire.Place) string {
 	text := "the default number of replicas"
 	if p.Replicas > 0 {
 		text = fmt.Sprintf("%d replicas", p.Replicas)
@@ -129,14 +129,14 @@ func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Pl
 			return at, err
 		}
 		t.ID = uint64(topic.ID)
-		return (&Owner{Topic: topic}).place(), nil
+		return (&Owner{Topic: topic}).placement(), nil
 	}
 	k, err := b.makeKeyspace(ctx, t, at)
 	if err != nil {
 		return at, err
 	}
 	t.ID = uint64(k.ID)
-	return (&Owner{Keyspace: k}).place(), nil
+	return (&Owner{Keyspace: k}).placement(), nil
 }
 
 func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*catalogue.Keyspace, error) {
@@ -152,8 +152,8 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 		}
 		return reply.Keyspace, nil
 	}
-	ask := &wire.CreateKeyspace{
-		Name:        t.interim(),
+	request := &wire.CreateKeyspace{
+		Name:        t.interimName(),
 		Protocol:    k.Protocol,
 		Replicas:    at.Replicas,
 		SplitBytes:  &k.SplitBytes,
@@ -164,12 +164,12 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 	// if there are too many for one request, splits make those in between
 	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1)
 	for i := every; i < len(t.Parts); i += every {
-		ask.Cuts = append(ask.Cuts, t.Parts[i].Start)
+		request.Cuts = append(request.Cuts, t.Parts[i].Start)
 	}
-	if err := ask.Check(); err != nil {
+	if err := request.Check(); err != nil {
 		return nil, err
 	}
-	reply, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: ask})
+	reply, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: request})
 	if err != nil {
 		return nil, err
 	}
@@ -178,8 +178,8 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 
 func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*catalogue.Topic, error) {
 	t := to.Owner.Topic
-	ask := wire.CreateTopic{
-		Name:        to.interim(),
+	request := wire.CreateTopic{
+		Name:        to.interimName(),
 		Partitions:  t.Partitions,
 		Protocol:    t.Protocol,
 		Replicas:    at.Replicas,
@@ -187,8 +187,8 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*ca
 		Domains:     at.Domains,
 		Limits:      t.Limits,
 	}
-	ask.Limits.Version = 0
-	reply, err := b.opts.Events.CreateTopic(ctx, ask)
+	request.Limits.Version = 0
+	reply, err := b.opts.Events.CreateTopic(ctx, request)
 	if err != nil {
 		return nil, err
 	}
@@ -199,9 +199,9 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*ca
 	return reply.Topic, nil
 }
 
-// cuts returns the logical keys at which ranges of a target began in the backup, but for the first
+// splitKeys returns the logical keys at which ranges of a target began in the backup, but for the first
 // one.
-func (t *Target) cuts() (list [][]byte) {
+func (t *Target) splitKeys() (list [][]byte) {
 	for i := 1; i < len(t.Parts); i++ {
 		key := keys.User(base.KeyspaceID(t.ID), t.Parts[i].Start)
 		if t.Owner.Topic != nil {

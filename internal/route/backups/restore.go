@@ -129,7 +129,7 @@ type Target struct {
 	// Check sets GuardsCanWait if all nodes resolve the name references in guards.
 	GuardsCanWait bool
 
-	place wire.Place // that it gets
+	placement wire.Place // that it gets
 }
 
 // origin returns the record that says where the target's data comes from.
@@ -154,15 +154,15 @@ type Part struct {
 	Gaps        command.Gaps
 }
 
-// lacks returns what none of the ranges may show: versions below the horizon, and what was written
+// missingHistory returns what none of the ranges may show: versions below the horizon, and what was written
 // in the gaps.
-func (t *Target) lacks() (horizon base.Timestamp, gaps command.Gaps) {
+func (t *Target) missingHistory() (gcThreshold base.Timestamp, gaps command.Gaps) {
 	for i := range t.Parts {
-		horizon = max(horizon, t.Parts[i].GCThreshold)
+		gcThreshold = max(gcThreshold, t.Parts[i].GCThreshold)
 		gaps = append(gaps, t.Parts[i].Gaps...)
 	}
 	slices.SortFunc(gaps, func(a, b command.Gap) int { return cmp.Compare(a.After, b.After) })
-	return horizon, slices.Compact(gaps)
+	return gcThreshold, slices.Compact(gaps)
 }
 
 // checkTime says why a target cannot come back as of the moment that was asked for; nil if it can.
@@ -176,7 +176,7 @@ func (t *Target) checkTime() error {
 			t.Owner.Topic.Name, until).
 			WithRemedy("restore it as of the backup, or use an earlier one")
 	}
-	horizon, gaps := t.lacks()
+	gcThreshold, gaps := t.missingHistory()
 	switch gap, in := gaps.Around(until); {
 	case until > t.Restore.Backup:
 		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which is from revision %d",
@@ -186,10 +186,10 @@ func (t *Target) checkTime() error {
 		return fault.New(fault.NotFound, "there was no keyspace %q at revision %d: it was made at %d",
 			t.Owner.Keyspace.Name, until, t.Owner.Made).
 			WithRemedy("use a later time")
-	case until < horizon:
+	case until < gcThreshold:
 		return fault.New(fault.Compacted,
 			"revision %d is earlier than the history of keyspace %q in this backup, which begins at %d",
-			until, t.Owner.Keyspace.Name, horizon).
+			until, t.Owner.Keyspace.Name, gcThreshold).
 			WithRemedy("use an earlier backup, or a later time")
 	case in:
 		return fault.New(fault.Compacted, "revision %d is in a time that the keyspace %q has missed, from %d to %d, "+
@@ -199,9 +199,9 @@ func (t *Target) checkTime() error {
 	return nil
 }
 
-// interim returns the name that a target has until it is opened. If that would be too long, a hash
+// interimName returns the name that a target has until it is opened. If that would be too long, a hash
 // stands for the end of its own.
-func (t *Target) interim() string {
+func (t *Target) interimName() string {
 	name := t.Name
 	if room := catalogue.MaxNameLength - len(catalogue.InterimSuffix); len(name) > room {
 		hash := fmt.Sprintf("~%016x", xxhash.Sum64String(name))
@@ -218,7 +218,7 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	}
 	now, err := b.opts.Router.FreshTimestamp(ctx)
 	// the backup was made a moment ago
-	if early := t.Restore.Backup.Millis() + leads - now.Millis(); err == nil && early >= 0 && early <= leads {
+	if early := t.Restore.Backup.Millis() + maxClockLeadMS - now.Millis(); err == nil && early >= 0 && early <= maxClockLeadMS {
 		select {
 		case <-time.After(time.Duration(early+1) * time.Millisecond):
 		case <-ctx.Done():
@@ -231,8 +231,8 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	case b.opts.Store.Level() < command.LoadLevel:
 		return fault.New(fault.Unavailable, "not every node of the cluster is known to support backups").
 			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
-	case now.Millis() <= from.Millis()+leads:
-		early := time.Duration(from.Millis()+leads-now.Millis()) * time.Millisecond
+	case now.Millis() <= from.Millis()+maxClockLeadMS:
+		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,
 			"the backup is from revision %d, which this cluster reaches in %v: it is at %d",
 			from, early.Round(time.Second), now).
@@ -240,7 +240,7 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 				"if the clocks of the nodes are late, set them right; if not, restore an earlier backup, or wait")
 	}
 	t.GuardsCanWait = b.opts.Store.Level() >= command.NameRefLevel
-	if err := b.fit(ctx, t); err != nil {
+	if err := b.choosePlacement(ctx, t); err != nil {
 		return err
 	}
 	return b.checkName(ctx, t, resumes)
@@ -253,7 +253,7 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 	if o == nil {
 		return err
 	}
-	otherName := fmt.Sprintf("restore it under another name: --%s %s=NAME", o.what(), fault.Word(t.Owner.Name()))
+	otherName := fmt.Sprintf("restore it under another name: --%s %s=NAME", o.kind(), fault.Word(t.Owner.Name()))
 	inPlace, problem := isDefault(t.Owner.Keyspace, t.Name), "exists already"
 	if inPlace {
 		problem = "has keys"
@@ -269,16 +269,16 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 		return nil
 	case c.origin.Source != t.origin().Source:
 		if resumes {
-			problem += ", and was not restored from this " + o.what() + " of this backup"
+			problem += ", and was not restored from this " + o.kind() + " of this backup"
 		}
-		return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), t.Name, problem).WithRemedy("%s", otherName)
+		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).WithRemedy("%s", otherName)
 	case o.Topic == nil && c.modified():
 		return fault.New(fault.AlreadyExists,
 			"keyspace %q %s: it was restored from this backup, but has been written since",
 			t.Name, problem).WithRemedy("%s; or leave it out, by naming the rest with --keyspace and --topic",
 			otherName)
 	case !resumes:
-		return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), t.Name, problem).
+		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).
 			WithRemedy("%s; if the restore was interrupted, continue it with --resume", otherName)
 	}
 	if t.Complete = len(c.loading) == 0; t.Complete {
@@ -293,8 +293,8 @@ func isDefault(k *catalogue.Keyspace, name string) bool {
 	return k != nil && k.ID == base.DefaultKeyspace && name == k.Name
 }
 
-// leads is by how many ms the clocks of ranges may be ahead of the oracle, with room to spare (E2).
-const leads = 100
+// maxClockLeadMS is by how many ms the clocks of ranges may be ahead of the oracle, with room to spare (E2).
+const maxClockLeadMS = 100
 
 func (t *Target) span() base.Span {
 	if t.Owner.Topic != nil {
@@ -325,7 +325,7 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 		if err := all[i].Check(); err != nil {
 			return err
 		}
-		r, wanted, err := t.own(all[i])
+		r, wanted, err := t.translate(all[i])
 		if err != nil {
 			return err
 		}
@@ -339,23 +339,23 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	first := slices.MinFunc(records, func(a, b command.Record) int { return bytes.Compare(a.Logical, b.Logical) })
 	last := slices.MaxFunc(records, func(a, b command.Record) int { return bytes.Compare(a.Logical, b.Logical) })
 	hull := base.Span{Start: first.Logical, End: base.PointSpan(last.Logical).End}
-	load := func(looks bool) error {
+	load := func(probe bool) error {
 		return b.opts.Router.ProposeEach(ctx, hull, command.Header{Kind: command.KindLoad}, true,
 			func(part base.Span) any {
 				var some []byte
-				if !looks {
+				if !probe {
 					some = make([]byte, 0, len(packed)+len(packed)/8)
 				}
 				for i := range records {
 					switch r := &records[i]; {
 					case !part.ContainsKey(r.Logical):
-					case looks: // the parts of a chunk load in order, so the last key proves the others
+					case probe: // the parts of a chunk load in order, so the last key proves the others
 						some = command.AppendRecord(some[:0], r.Key, nil)
 					default:
 						some = command.AppendRecord(some, r.Key, r.Value)
 					}
 				}
-				return &command.Load{Restore: t.Restore, Span: part, Resumes: looks, Records: command.Pack(some)}
+				return &command.Load{Restore: t.Restore, Span: part, Resumes: probe, Records: command.Pack(some)}
 			})
 	}
 	if resumes {
@@ -366,9 +366,9 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	return load(false)
 }
 
-// own returns a record of the owner in the backup as one of the target, and whether that is to have
+// translate returns a record of the owner in the backup as one of the target, and whether that is to have
 // it.
-func (t *Target) own(r command.Record) (_ command.Record, wanted bool, err error) {
+func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err error) {
 	f, logical, suffix, err := keys.Decode(r.Key)
 	if err != nil || !t.Owner.Span().ContainsKey(logical) {
 		return r, false, fault.New(fault.Corrupt, "key %x in the backup does not belong to what is restored", r.Key)
@@ -438,8 +438,8 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 	if err := b.record(ctx, origin); err != nil {
 		return err
 	}
-	horizon, gaps := t.lacks()
-	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, GCThreshold: horizon, Gaps: gaps})
+	gcThreshold, gaps := t.missingHistory()
+	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, GCThreshold: gcThreshold, Gaps: gaps})
 }
 
 // restored says what placement is to give its name. Groups come back paused: they would get events

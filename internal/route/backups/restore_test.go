@@ -16,7 +16,7 @@ import (
 )
 
 // A target says as of when it can come back, takes only its own records, and has its groups paused.
-func TestTargets(t *testing.T) {
+func TestTargetChecksTimeRecordsAndGroups(t *testing.T) {
 	shop := Owner{Keyspace: &catalogue.Keyspace{ID: 7, Name: "shop"}, Made: 100}
 	mails := Owner{Topic: &catalogue.Topic{ID: 7, Name: "mails", Partitions: 2}, Groups: []catalogue.Group{{Name: "g"}}}
 	parts := []Part{{GCThreshold: 150}, {GCThreshold: 200}}
@@ -55,7 +55,7 @@ func TestTargets(t *testing.T) {
 		wanted bool
 		kind   fault.Kind
 	}{{7, 500, true, 0}, {7, 501, false, 0}, {8, 500, false, fault.Corrupt}} {
-		r, wanted, err := target.own(command.Record{
+		r, wanted, err := target.translate(command.Record{
 			Key: keys.AppendVersion(nil, keys.User(test.in, []byte("k")), test.at),
 		})
 		if wanted != test.wanted || fault.KindOf(err) != test.kind {
@@ -100,7 +100,7 @@ func TestTargetTranslatesKeyspacesOfGuards(t *testing.T) {
 			t.Fatal(err)
 		}
 		size := len(event.Value)
-		r, _, err := target.own(event)
+		r, _, err := target.translate(event)
 		if err != nil || len(r.Value) != size {
 			t.Fatalf("%d bytes became %d, %v", size, len(r.Value), err)
 		}
@@ -141,7 +141,7 @@ func TestTargetDropsRecordsOfDeletedGroups(t *testing.T) {
 		target := Target{Owner: owner, ID: 9, HasGroups: hasGroups}
 		var kept []bool
 		err := store.Scan(lower, upper, func(key, value []byte) error {
-			_, wanted, err := target.own(command.Record{Key: key, Value: value})
+			_, wanted, err := target.translate(command.Record{Key: key, Value: value})
 			kept = append(kept, wanted)
 			return err
 		})

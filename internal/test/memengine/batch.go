@@ -8,26 +8,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// memBatch is a list of writes. An indexed batch also has merged, a tree with the state of
+// batch is a list of writes. An indexed batch also has merged, a tree with the state of
 // version base and the writes so far. So reading costs no more than from the engine, and Commit
 // can simply swap the trees if nothing else has changed. If the engine has changed, the next
 // read builds merged again.
-type memBatch struct {
-	m       *Engine
-	indexed bool
-	done    bool
-	ops     []op
-	merged  *tree
-	base    uint64
-	merging int      // number of ops that are in merged
-	open    int      // iterators over merged, which must not change under them
-	idle    *memIter // one that was closed, for the next
+type batch struct {
+	m         *Engine
+	indexed   bool
+	done      bool
+	ops       []op
+	merged    *tree
+	base      uint64
+	mergedOps int       // number of ops that are in merged
+	openIters int       // iterators over merged, which must not change under them
+	idle      *iterator // one that was closed, for the next
 }
 
 // NewBatch implements Engine.
-func (m *Engine) NewBatch(indexed bool) engine.Batch { return &memBatch{m: m, indexed: indexed} }
+func (m *Engine) NewBatch(indexed bool) engine.Batch { return &batch{m: m, indexed: indexed} }
 
-func (b *memBatch) add(o op) error {
+func (b *batch) add(o op) error {
 	if b.done {
 		return engine.ErrBatchDone
 	}
@@ -35,18 +35,18 @@ func (b *memBatch) add(o op) error {
 	return nil
 }
 
-func (b *memBatch) Set(key, value []byte) error {
+func (b *batch) Set(key, value []byte) error {
 	buf := make([]byte, len(key)+len(value))
 	n := copy(buf, key)
 	copy(buf[n:], value)
 	return b.add(op{key: buf[:n:n], value: buf[n:]})
 }
 
-func (b *memBatch) Delete(key []byte) error {
+func (b *batch) Delete(key []byte) error {
 	return b.add(op{key: bytes.Clone(key)})
 }
 
-func (b *memBatch) DeleteRange(lower, upper []byte) error {
+func (b *batch) DeleteRange(lower, upper []byte) error {
 	if bytes.Compare(lower, upper) >= 0 {
 		return nil
 	}
@@ -54,7 +54,7 @@ func (b *memBatch) DeleteRange(lower, upper []byte) error {
 }
 
 // view returns merged, brought up to date.
-func (b *memBatch) view() (*tree, error) {
+func (b *batch) view() (*tree, error) {
 	if b.done {
 		return nil, engine.ErrBatchDone
 	}
@@ -64,28 +64,28 @@ func (b *memBatch) view() (*tree, error) {
 	b.m.mu.Lock()
 	defer b.m.mu.Unlock()
 	if b.m.closed {
-		return nil, errMemClosed
+		return nil, errClosed
 	}
 	switch {
 	case b.merged == nil || b.base != b.m.version:
-		b.merged, b.base, b.merging, b.open = b.m.current.Clone(), b.m.version, 0, 0
-	case b.merging < len(b.ops):
-		b.leave()
+		b.merged, b.base, b.mergedOps, b.openIters = b.m.current.Clone(), b.m.version, 0, 0
+	case b.mergedOps < len(b.ops):
+		b.detach()
 	}
-	for ; b.merging < len(b.ops); b.merging++ {
-		applyOp(b.merged, b.ops[b.merging])
+	for ; b.mergedOps < len(b.ops); b.mergedOps++ {
+		applyOp(b.merged, b.ops[b.mergedOps])
 	}
 	return b.merged, nil
 }
 
-// leave leaves merged to the iterators that read it, if there are any, and goes on with a copy.
-func (b *memBatch) leave() {
-	if b.open > 0 {
-		b.merged, b.open = b.merged.Clone(), 0
+// detach leaves merged to the iterators that read it, if there are any, and goes on with a copy.
+func (b *batch) detach() {
+	if b.openIters > 0 {
+		b.merged, b.openIters = b.merged.Clone(), 0
 	}
 }
 
-func (b *memBatch) Get(key []byte) ([]byte, bool, error) {
+func (b *batch) Get(key []byte) ([]byte, bool, error) {
 	t, err := b.view()
 	if err != nil {
 		return nil, false, err
@@ -94,44 +94,44 @@ func (b *memBatch) Get(key []byte) ([]byte, bool, error) {
 	return v, ok, nil
 }
 
-func (b *memBatch) NewIter(lower, upper []byte) (storage.Iterator, error) {
+func (b *batch) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	t, err := b.view()
 	if err != nil {
 		return nil, err
 	}
 	it := b.idle
 	if b.idle = nil; it == nil {
-		it = &memIter{of: b}
+		it = &iterator{owner: b}
 	}
 	it.begin(t, lower, upper)
-	b.open++
+	b.openIters++
 	return it, nil
 }
 
-// closed takes back an iterator.
-func (b *memBatch) closed(it *memIter) {
+// recycle takes back an iterator.
+func (b *batch) recycle(it *iterator) {
 	if it.t == b.merged {
-		b.open--
+		b.openIters--
 	}
 	b.idle = it
 }
 
-func (b *memBatch) Empty() bool { return len(b.ops) == 0 }
+func (b *batch) Empty() bool { return len(b.ops) == 0 }
 
-func (b *memBatch) Commit(sync bool) error {
+func (b *batch) Commit(sync bool) error {
 	if b.done {
 		return engine.ErrBatchDone
 	}
 	b.done = true
-	b.leave()
+	b.detach()
 	merged := b.merged
-	if b.merging != len(b.ops) {
+	if b.mergedOps != len(b.ops) {
 		merged = nil
 	}
 	return b.m.commit(b.ops, merged, b.base, sync)
 }
 
-func (b *memBatch) Close() error {
+func (b *batch) Close() error {
 	b.done = true
 	return nil
 }

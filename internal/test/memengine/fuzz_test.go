@@ -25,16 +25,16 @@ func FuzzParseMemFile(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(file[:len(file)-4])
-	f.Add([]byte{memFileSet, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f})
+	f.Add([]byte{tagSet, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f})
 	f.Fuzz(func(t *testing.T, body []byte) {
 		b := binary.BigEndian.AppendUint32(body[:len(body):len(body)], crc32.Checksum(body, castagnoli))
 		fuzztest.Bounded(t, len(b), func() {
-			if _, err := parseMemFile("f", b); err != nil && fault.KindOf(err) != fault.Corrupt {
+			if _, err := parseSST("f", b); err != nil && fault.KindOf(err) != fault.Corrupt {
 				t.Errorf("got %v", err)
 			}
 		})
 		b[len(b)-1] ^= 1
-		if _, err := parseMemFile("f", b); fault.KindOf(err) != fault.Corrupt {
+		if _, err := parseSST("f", b); fault.KindOf(err) != fault.Corrupt {
 			t.Errorf("a wrong checksum gave %v", err)
 		}
 	})

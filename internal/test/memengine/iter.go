@@ -7,19 +7,19 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// memIter iterates over a tree that nobody writes to. It reads items in chunks of growing size.
+// iterator iterates over a tree that nobody writes to. It reads items in chunks of growing size.
 // So a seek is cheap, and a scan does not search the tree again for every key.
-type memIter struct {
+type iterator struct {
 	t            *tree
 	lower, upper []byte
 	prefix       []byte // set by SeekPrefixGE
 	chunk        []item // in the order of the iteration
 	pos          int    // the current item is chunk[pos], if that exists
-	want         int    // size of the next chunk
+	chunkSize    int    // size of the next chunk
 	backward     bool   // chunk is in descending order
 	skip         []byte // key from which the next chunk continues, without that key
 	err          error
-	of           *memBatch // gets the iterator back; nil: nobody does
+	owner        *batch // gets the iterator back; nil: nobody does
 }
 
 const (
@@ -27,26 +27,26 @@ const (
 	maxChunk   = 64
 )
 
-func newMemIter(t *tree, lower, upper []byte) *memIter {
-	it := &memIter{}
+func newIterator(t *tree, lower, upper []byte) *iterator {
+	it := &iterator{}
 	it.begin(t, lower, upper)
 	return it
 }
 
 // begin makes an iterator start anew, in the memory that it has.
-func (it *memIter) begin(t *tree, lower, upper []byte) {
-	*it = memIter{t: t, lower: own(it.lower, lower), upper: own(it.upper, upper), chunk: it.chunk[:0], of: it.of}
+func (it *iterator) begin(t *tree, lower, upper []byte) {
+	*it = iterator{t: t, lower: copyBound(it.lower, lower), upper: copyBound(it.upper, upper), chunk: it.chunk[:0], owner: it.owner}
 }
 
-// own copies a bound into the memory of an earlier one. What is nil stays so.
-func own(old, bound []byte) []byte {
+// copyBound copies a bound into the memory of an earlier one. What is nil stays so.
+func copyBound(old, bound []byte) []byte {
 	if bound == nil || old == nil {
 		return bytes.Clone(bound)
 	}
 	return append(old[:0], bound...)
 }
 
-func (it *memIter) collect(x item) bool {
+func (it *iterator) collect(x item) bool {
 	if it.backward {
 		if it.lower != nil && bytes.Compare(x.key, it.lower) < 0 {
 			return false
@@ -61,15 +61,15 @@ func (it *memIter) collect(x item) bool {
 		return true
 	}
 	it.chunk = append(it.chunk, x)
-	return len(it.chunk) < it.want
+	return len(it.chunk) < it.chunkSize
 }
 
-func (it *memIter) reset() {
+func (it *iterator) reset() {
 	it.chunk, it.pos = it.chunk[:0], 0
-	it.want = min(max(it.want*2, firstChunk), maxChunk)
+	it.chunkSize = min(max(it.chunkSize*2, firstChunk), maxChunk)
 }
 
-func (it *memIter) ascend(from, skip []byte) bool {
+func (it *iterator) ascend(from, skip []byte) bool {
 	it.reset()
 	it.backward, it.skip = false, skip
 	if it.lower != nil && bytes.Compare(from, it.lower) < 0 {
@@ -80,7 +80,7 @@ func (it *memIter) ascend(from, skip []byte) bool {
 }
 
 // descend reads a chunk of items at or below from, in descending order. nil means from the end.
-func (it *memIter) descend(from, skip []byte) bool {
+func (it *iterator) descend(from, skip []byte) bool {
 	it.reset()
 	it.backward, it.skip = true, skip
 	if it.upper != nil && (from == nil || bytes.Compare(from, it.upper) > 0) {
@@ -94,27 +94,27 @@ func (it *memIter) descend(from, skip []byte) bool {
 	return it.Valid()
 }
 
-func (it *memIter) First() bool { return it.SeekGE(nil) }
+func (it *iterator) First() bool { return it.SeekGE(nil) }
 
-func (it *memIter) Last() bool {
-	it.prefix, it.want = nil, 0
+func (it *iterator) Last() bool {
+	it.prefix, it.chunkSize = nil, 0
 	return it.descend(nil, nil)
 }
 
-func (it *memIter) SeekGE(key []byte) bool {
-	it.prefix, it.want = nil, 0
+func (it *iterator) SeekGE(key []byte) bool {
+	it.prefix, it.chunkSize = nil, 0
 	return it.ascend(key, nil)
 }
 
-func (it *memIter) SeekLT(key []byte) bool {
-	it.prefix, it.want = nil, 0
+func (it *iterator) SeekLT(key []byte) bool {
+	it.prefix, it.chunkSize = nil, 0
 	if key == nil {
 		key = []byte{}
 	}
 	return it.descend(key, key)
 }
 
-func (it *memIter) SeekPrefixGE(key []byte) bool {
+func (it *iterator) SeekPrefixGE(key []byte) bool {
 	if bytes.Compare(key, it.lower) < 0 || it.upper != nil && bytes.Compare(key, it.upper) >= 0 {
 		it.err = fault.New(fault.Internal, "prefix seek to %x, outside of the iterator's bounds", key)
 		it.chunk, it.pos = it.chunk[:0], 0
@@ -131,7 +131,7 @@ func (it *memIter) SeekPrefixGE(key []byte) bool {
 	return false
 }
 
-func (it *memIter) Next() bool {
+func (it *iterator) Next() bool {
 	if it.pos >= len(it.chunk) { // the chunk is used up
 		if it.backward {
 			return it.First()
@@ -142,14 +142,14 @@ func (it *memIter) Next() bool {
 		cur := it.chunk[it.pos].key
 		return it.ascend(cur, cur)
 	}
-	if it.pos++; it.pos == len(it.chunk) && len(it.chunk) == it.want {
+	if it.pos++; it.pos == len(it.chunk) && len(it.chunk) == it.chunkSize {
 		last := it.chunk[it.pos-1].key
 		it.ascend(last, last)
 	}
 	return it.Valid()
 }
 
-func (it *memIter) Prev() bool {
+func (it *iterator) Prev() bool {
 	if it.pos >= len(it.chunk) {
 		if !it.backward {
 			return it.Last()
@@ -160,14 +160,14 @@ func (it *memIter) Prev() bool {
 		cur := it.chunk[it.pos].key
 		return it.descend(cur, cur)
 	}
-	if it.pos++; it.pos == len(it.chunk) && len(it.chunk) == it.want {
+	if it.pos++; it.pos == len(it.chunk) && len(it.chunk) == it.chunkSize {
 		last := it.chunk[it.pos-1].key
 		it.descend(last, last)
 	}
 	return it.Valid()
 }
 
-func (it *memIter) NextPrefix() bool {
+func (it *iterator) NextPrefix() bool {
 	if it.prefix != nil || !it.Valid() {
 		it.chunk, it.pos = it.chunk[:0], 0
 		return false
@@ -187,7 +187,7 @@ func (it *memIter) NextPrefix() bool {
 	return false
 }
 
-func (it *memIter) Valid() bool {
+func (it *iterator) Valid() bool {
 	if it.pos >= len(it.chunk) {
 		return false
 	}
@@ -198,13 +198,13 @@ func (it *memIter) Valid() bool {
 	return bytes.Equal(k[:keys.Split(k)], it.prefix)
 }
 
-func (it *memIter) Key() []byte            { return it.chunk[it.pos].key }
-func (it *memIter) Value() ([]byte, error) { return it.chunk[it.pos].value, nil }
-func (it *memIter) Error() error           { return it.err }
+func (it *iterator) Key() []byte            { return it.chunk[it.pos].key }
+func (it *iterator) Value() ([]byte, error) { return it.chunk[it.pos].value, nil }
+func (it *iterator) Error() error           { return it.err }
 
-func (it *memIter) Close() error {
-	if it.of != nil && it.t != nil {
-		it.of.closed(it)
+func (it *iterator) Close() error {
+	if it.owner != nil && it.t != nil {
+		it.owner.recycle(it)
 		it.t = nil
 	}
 	return it.err

@@ -46,7 +46,7 @@ type Engine struct {
 	current *tree
 	durable *tree
 	pending [][]op // commits that durable does not have, oldest first
-	staged  map[string]*memFile
+	staged  map[string]*stagedFile
 	failed  error // set by the first failed write; all later ones return it
 	closed  bool
 }
@@ -56,7 +56,7 @@ var _ engine.Engine = (*Engine)(nil)
 // New returns an empty in-memory engine.
 func New(opts Options) *Engine {
 	t := newTree()
-	return &Engine{opts: opts, current: t, durable: t.Clone(), staged: map[string]*memFile{}}
+	return &Engine{opts: opts, current: t, durable: t.Clone(), staged: map[string]*stagedFile{}}
 }
 
 type item struct{ key, value []byte }
@@ -103,7 +103,7 @@ func getFrom(t *tree, key []byte) ([]byte, bool) {
 	return append(make([]byte, 0, len(it.value)), it.value...), true
 }
 
-var errMemClosed = fault.New(fault.Stopped, "the in-memory engine is closed")
+var errClosed = fault.New(fault.Stopped, "the in-memory engine is closed")
 
 func (m *Engine) fail(o Op) error {
 	if m.opts.Fail == nil {
@@ -114,7 +114,7 @@ func (m *Engine) fail(o Op) error {
 
 func (m *Engine) writable() error {
 	if m.closed {
-		return errMemClosed
+		return errClosed
 	}
 	return m.failed
 }
@@ -124,7 +124,7 @@ func (m *Engine) Get(key []byte) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
-		return nil, false, errMemClosed
+		return nil, false, errClosed
 	}
 	v, ok := getFrom(m.current, key)
 	return v, ok, nil
@@ -135,9 +135,9 @@ func (m *Engine) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
-		return nil, errMemClosed
+		return nil, errClosed
 	}
-	return newMemIter(m.current.Clone(), lower, upper), nil
+	return newIterator(m.current.Clone(), lower, upper), nil
 }
 
 // Scan implements Engine.
@@ -149,28 +149,28 @@ func (m *Engine) Scan(lower, upper []byte, visit func(key, value []byte) error) 
 func (m *Engine) NewSnapshot() engine.Snapshot {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return &memSnapshot{t: m.current.Clone()}
+	return &snapshot{t: m.current.Clone()}
 }
 
-type memSnapshot struct{ t *tree }
+type snapshot struct{ t *tree }
 
-func (s *memSnapshot) Get(key []byte) ([]byte, bool, error) {
+func (s *snapshot) Get(key []byte) ([]byte, bool, error) {
 	v, ok := getFrom(s.t, key)
 	return v, ok, nil
 }
 
-func (s *memSnapshot) NewIter(lower, upper []byte) (storage.Iterator, error) {
-	return newMemIter(s.t, lower, upper), nil
+func (s *snapshot) NewIter(lower, upper []byte) (storage.Iterator, error) {
+	return newIterator(s.t, lower, upper), nil
 }
 
-func (s *memSnapshot) Close() error { return nil }
+func (s *snapshot) Close() error { return nil }
 
 // DurableGet implements Engine.
 func (m *Engine) DurableGet(key []byte) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
-		return nil, false, errMemClosed
+		return nil, false, errClosed
 	}
 	v, ok := getFrom(m.durable, key)
 	return v, ok, nil
@@ -274,7 +274,7 @@ func (m *Engine) Crash(survive func(n int) int) *Engine {
 func (m *Engine) CrashClone(survive func(n int) int) *Engine {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	c := &Engine{opts: m.opts, current: m.durable.Clone(), staged: map[string]*memFile{}}
+	c := &Engine{opts: m.opts, current: m.durable.Clone(), staged: map[string]*stagedFile{}}
 	if m.opts.WAL && survive != nil && len(m.pending) > 0 {
 		for _, ops := range m.pending[:min(survive(len(m.pending)), len(m.pending))] {
 			for _, o := range ops {

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-func TestMemCrashWithLog(t *testing.T) {
+func TestCrashWithWAL(t *testing.T) {
 	for survive := 0; survive <= 2; survive++ {
 		m := New(Options{WAL: true})
 		mustSet(t, m, true, "a", "1")
@@ -31,7 +31,7 @@ func TestMemCrashWithLog(t *testing.T) {
 	}
 }
 
-func TestMemSyncCoversOlderCommits(t *testing.T) {
+func TestSyncCoversOlderCommits(t *testing.T) {
 	m := New(Options{WAL: true})
 	mustSet(t, m, false, "a", "1")
 	mustSet(t, m, true, "b", "1")
@@ -40,7 +40,7 @@ func TestMemSyncCoversOlderCommits(t *testing.T) {
 	wantGet(t, m, "b", "1")
 }
 
-func TestMemFailedSyncLatches(t *testing.T) {
+func TestFailedSyncIsPermanent(t *testing.T) {
 	broken := false
 	ioErr := errors.New("input/output error")
 	m := New(Options{WAL: true, Fail: func(op Op) error {
@@ -68,7 +68,7 @@ func TestMemFailedSyncLatches(t *testing.T) {
 
 // If an ingest touches no unflushed keys, it is durable before older commits to other keys.
 // Otherwise it flushes them first.
-func TestMemIngestAheadOfOlderWrites(t *testing.T) {
+func TestIngestAheadOfOlderWrites(t *testing.T) {
 	for _, overlap := range []bool{false, true} {
 		m := New(Options{})
 		key := "a"
@@ -100,7 +100,7 @@ func TestMemIngestAheadOfOlderWrites(t *testing.T) {
 	}
 }
 
-func BenchmarkMemApply(b *testing.B) {
+func BenchmarkApply(b *testing.B) {
 	m := New(Options{})
 	key := make([]byte, 0, 32)
 	for i := 0; b.Loop(); i++ {
@@ -122,7 +122,7 @@ func BenchmarkMemApply(b *testing.B) {
 
 // An iterator over a batch shows what was there when it began, whatever the batch and the engine do
 // meanwhile.
-func TestMemIteratorsStand(t *testing.T) {
+func TestBatchIteratorIgnoresLaterWrites(t *testing.T) {
 	m := New(Options{})
 	b := m.NewBatch(true)
 	set := func(b engine.Batch, k string) {

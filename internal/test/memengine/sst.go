@@ -15,21 +15,21 @@ import (
 // value have a length in front.
 
 const (
-	memFileSet         = 1
-	memFileDeleteRange = 2
+	tagSet         = 1
+	tagDeleteRange = 2
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-type memSSTWriter struct {
+type sstWriter struct {
 	order engine.SSTOrder
 	buf   []byte
 }
 
 // NewSST implements Engine.
-func (m *Engine) NewSST() engine.SSTWriter { return &memSSTWriter{} }
+func (m *Engine) NewSST() engine.SSTWriter { return &sstWriter{} }
 
-func (w *memSSTWriter) add(tag byte, a, b []byte) {
+func (w *sstWriter) add(tag byte, a, b []byte) {
 	w.buf = append(w.buf, tag)
 	w.buf = binary.AppendUvarint(w.buf, uint64(len(a)))
 	w.buf = append(w.buf, a...)
@@ -37,36 +37,36 @@ func (w *memSSTWriter) add(tag byte, a, b []byte) {
 	w.buf = append(w.buf, b...)
 }
 
-func (w *memSSTWriter) Set(key, value []byte) error {
+func (w *sstWriter) Set(key, value []byte) error {
 	if err := w.order.Set(key); err != nil {
 		return err
 	}
-	w.add(memFileSet, key, value)
+	w.add(tagSet, key, value)
 	return nil
 }
 
-func (w *memSSTWriter) DeleteRange(lower, upper []byte) error {
+func (w *sstWriter) DeleteRange(lower, upper []byte) error {
 	if err := w.order.DeleteRange(lower, upper); err != nil {
 		return err
 	}
-	w.add(memFileDeleteRange, lower, upper)
+	w.add(tagDeleteRange, lower, upper)
 	return nil
 }
 
-func (w *memSSTWriter) Size() int { return len(w.buf) }
+func (w *sstWriter) Size() int { return len(w.buf) }
 
-func (w *memSSTWriter) Finish() ([]byte, error) {
+func (w *sstWriter) Finish() ([]byte, error) {
 	return binary.BigEndian.AppendUint32(w.buf, crc32.Checksum(w.buf, castagnoli)), nil
 }
 
-// memFile is a staged file: its writes, and the span [lower, upper) that they touch. Range
+// stagedFile is a staged file: its writes, and the span [lower, upper) that they touch. Range
 // deletes come first, because they cover only older data.
-type memFile struct {
+type stagedFile struct {
 	ops          []op
 	lower, upper []byte
 }
 
-func parseMemFile(name string, b []byte) (*memFile, error) {
+func parseSST(name string, b []byte) (*stagedFile, error) {
 	bad := func(what string) error {
 		return fault.New(fault.Corrupt, "sorted file %q is damaged: %s", name, what)
 	}
@@ -87,18 +87,18 @@ func parseMemFile(name string, b []byte) (*memFile, error) {
 		return f, true
 	}
 	body = bytes.Clone(body)
-	f := &memFile{}
+	f := &stagedFile{}
 	var sets []op
 	for len(body) > 0 {
 		tag := body[0]
 		body = body[1:]
 		key, ok1 := field()
 		second, ok2 := field()
-		if !ok1 || !ok2 || (tag != memFileSet && tag != memFileDeleteRange) {
+		if !ok1 || !ok2 || (tag != tagSet && tag != tagDeleteRange) {
 			return nil, bad("it does not parse")
 		}
 		upper := second
-		if tag == memFileSet {
+		if tag == tagSet {
 			sets = append(sets, op{key: key, value: second})
 			upper = append(bytes.Clone(key), 0)
 		} else {
@@ -117,7 +117,7 @@ func parseMemFile(name string, b []byte) (*memFile, error) {
 
 // Stage implements Engine.
 func (m *Engine) Stage(name string, sst []byte) error {
-	f, err := parseMemFile(name, sst)
+	f, err := parseSST(name, sst)
 	if err != nil {
 		return err
 	}
@@ -165,7 +165,7 @@ func (m *Engine) Ingest(_, _ []byte, names ...string) error {
 	if err := m.writable(); err != nil {
 		return err
 	}
-	files := make([]*memFile, 0, len(names))
+	files := make([]*stagedFile, 0, len(names))
 	for _, n := range names {
 		f, ok := m.staged[n]
 		if !ok {
@@ -175,7 +175,7 @@ func (m *Engine) Ingest(_, _ []byte, names ...string) error {
 			files = append(files, f)
 		}
 	}
-	slices.SortFunc(files, func(a, b *memFile) int { return bytes.Compare(a.lower, b.lower) })
+	slices.SortFunc(files, func(a, b *stagedFile) int { return bytes.Compare(a.lower, b.lower) })
 	for i := 1; i < len(files); i++ {
 		if bytes.Compare(files[i].lower, files[i-1].upper) < 0 {
 			return fault.New(fault.Internal, "ingested files overlap at %x", files[i].lower)
@@ -200,7 +200,7 @@ func (m *Engine) Ingest(_, _ []byte, names ...string) error {
 	return nil
 }
 
-func (m *Engine) touchesPending(files []*memFile) bool {
+func (m *Engine) touchesPending(files []*stagedFile) bool {
 	for _, ops := range m.pending {
 		for _, o := range ops {
 			for _, f := range files {

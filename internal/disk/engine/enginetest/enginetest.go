@@ -29,7 +29,7 @@ func Run(t *testing.T, open func(t testing.TB, wal bool) *Subject) {
 		open := func(t testing.TB) *Subject { return open(t, wal) }
 		t.Run(fmt.Sprintf("random/wal=%v", wal), func(t *testing.T) { testRandom(t, wal, open) })
 		t.Run(fmt.Sprintf("closed/wal=%v", wal), func(t *testing.T) { testClosed(t, open(t)) })
-		t.Run(fmt.Sprintf("batch/wal=%v", wal), func(t *testing.T) { testBatchSeesTheEngineBelow(t, open(t)) })
+		t.Run(fmt.Sprintf("batch/wal=%v", wal), func(t *testing.T) { testBatchSeesLaterCommits(t, open(t)) })
 	}
 }
 
@@ -37,7 +37,7 @@ func Run(t *testing.T, open func(t testing.TB, wal bool) *Subject) {
 // iterations, flushes and power cuts.
 func testRandom(t *testing.T, wal bool, open func(testing.TB) *Subject) {
 	property.Check(t, func(rt *rapid.T) {
-		m := &machine{model: &model{visible: world{}, durable: world{}}, s: open(t), wal: wal}
+		m := &machine{model: &model{visible: contentMap{}, durable: contentMap{}}, s: open(t), wal: wal}
 		rt.Repeat(map[string]func(*rapid.T){
 			"batch":  m.batch,
 			"batch2": m.batch,
@@ -79,9 +79,9 @@ func testClosed(t *testing.T, e engine.Engine) {
 	}
 }
 
-// testBatchSeesTheEngineBelow checks that a batch that reuses its iterators shows later commits of
+// testBatchSeesLaterCommits checks that a batch that reuses its iterators shows later commits of
 // others.
-func testBatchSeesTheEngineBelow(t *testing.T, e engine.Engine) {
+func testBatchSeesLaterCommits(t *testing.T, e engine.Engine) {
 	b := e.NewBatch(true)
 	wantKeys := func(want int) {
 		t.Helper()

@@ -21,7 +21,7 @@ type machine struct {
 
 type snap struct {
 	engine.Snapshot
-	w world
+	w contentMap
 }
 
 func (m *machine) nextValue() []byte {
@@ -69,7 +69,7 @@ func (m *machine) batch(t *rapid.T) {
 	m.visible = w
 	m.events = append(m.events, event{ops: ops})
 	if sync {
-		m.settle()
+		m.markDurable()
 	}
 }
 
@@ -134,7 +134,7 @@ func (m *machine) ingest(t *rapid.T) {
 		n++
 		for _, o := range old.ops {
 			if o.upper == nil && touches(e.ops, string(o.key)) {
-				m.sure = max(m.sure, n)
+				m.minDurable = max(m.minDurable, n)
 			}
 		}
 	}
@@ -151,7 +151,7 @@ func touches(ops []write, key string) bool {
 
 func (m *machine) flush(t *rapid.T) {
 	must(t, m.s.Flush())
-	m.settle()
+	m.markDurable()
 }
 
 // crash cuts the power and finds out which writes survived.
@@ -170,14 +170,14 @@ func (m *machine) crash(t *rapid.T) {
 	if !maps.Equal(got, was) {
 		t.Fatalf("DurableGet promised\n%x\nand the crash left\n%x", was, got)
 	}
-	for k := m.sure; k <= m.commits(); k++ {
+	for k := m.minDurable; k <= m.commits(); k++ {
 		if w := m.after(k); maps.Equal(got, w) {
 			m.visible = w
-			m.settle()
+			m.markDurable()
 			return
 		}
 	}
-	t.Fatalf("after the crash: %x\nwhich is no prefix of the commits after: %x", got, m.after(m.sure))
+	t.Fatalf("after the crash: %x\nwhich is no prefix of the commits after: %x", got, m.after(m.minDurable))
 }
 
 func (m *machine) dropSnaps(t *rapid.T) {

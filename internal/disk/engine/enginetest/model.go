@@ -2,10 +2,10 @@ package enginetest
 
 import "maps"
 
-// world is what a naive engine would hold.
-type world map[string]string
+// contentMap is what a naive engine would hold.
+type contentMap map[string]string
 
-func (w world) apply(ops []write) {
+func (w contentMap) apply(ops []write) {
 	for _, o := range ops {
 		switch {
 		case o.upper != nil:
@@ -31,13 +31,13 @@ type event struct {
 // model has the visible state and the states that a crash may leave. A crash keeps every ingest
 // and the first k commits, for some k >= sure.
 type model struct {
-	visible world
-	durable world
-	events  []event
-	sure    int // commits among events that are durable for sure
+	visible    contentMap
+	durable    contentMap
+	events     []event
+	minDurable int // commits among events that are durable for sure
 }
 
-func (m *model) after(k int) world {
+func (m *model) after(k int) contentMap {
 	w := maps.Clone(m.durable)
 	for _, e := range m.events {
 		if e.ingest {
@@ -59,6 +59,6 @@ func (m *model) commits() (n int) {
 	return n
 }
 
-func (m *model) settle() {
-	m.durable, m.events, m.sure = maps.Clone(m.visible), nil, 0
+func (m *model) markDurable() {
+	m.durable, m.events, m.minDurable = maps.Clone(m.visible), nil, 0
 }

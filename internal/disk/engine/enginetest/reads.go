@@ -49,10 +49,10 @@ func genSpan(t *rapid.T) (lower, upper []byte) {
 	return lower, upper
 }
 
-func contents(t *rapid.T, r storage.Reader) world {
+func contents(t *rapid.T, r storage.Reader) contentMap {
 	it, err := r.NewIter(nil, nil)
 	must(t, err)
-	w := world{}
+	w := contentMap{}
 	for ok := it.First(); ok; ok = it.Next() {
 		v, err := it.Value()
 		must(t, err)
@@ -64,7 +64,7 @@ func contents(t *rapid.T, r storage.Reader) world {
 }
 
 // checkReader compares a reader with w by a few gets and a random walk.
-func checkReader(t *rapid.T, r storage.Reader, w world) {
+func checkReader(t *rapid.T, r storage.Reader, w contentMap) {
 	for range 3 {
 		k := genKey.Draw(t, "get")
 		v, ok, err := r.Get(k)
@@ -87,7 +87,7 @@ func checkReader(t *rapid.T, r storage.Reader, w world) {
 func prefix(k string) string { return k[:keys.Split([]byte(k))] }
 
 // walk drives an iterator beside a position in the sorted keys of w.
-func walk(t *rapid.T, it storage.Iterator, w world, lower, upper []byte) {
+func walk(t *rapid.T, it storage.Iterator, w contentMap, lower, upper []byte) {
 	var ks []string
 	for k := range w {
 		if k >= string(lower) && (upper == nil || k < string(upper)) {
