@@ -20,7 +20,7 @@ func TestAccessCommandsRejectEmptyPasswordsAndBadLifetimes(t *testing.T) {
 		{[]string{"user", "add", "ann", "--new-password-file", empty}, "is empty"},
 		{[]string{"user", "alter", "ann", "--new-password-file", empty}, "is empty"},
 		{[]string{"user", "alter", "ann", "--new-password-file", ""}, "must not be empty"},
-		{[]string{"user", "alter", "ann", "--new-password-file", empty, "--no-password"}, "both given"},
+		{[]string{"user", "alter", "ann", "--new-password-file", empty, "--no-password"}, "cannot be combined"},
 		{[]string{"token", "add", "short", "root", "--for", "-5m"}, "must not be negative"},
 		{[]string{"login", "ann", "--password-file", empty, "--for", "-5m"}, "at least 1s"},
 		{[]string{"login", "ann", "--password-file", empty, "--for", "500us"}, "at least 1s"},

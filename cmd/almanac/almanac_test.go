@@ -21,7 +21,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// shell runs commands against a server in memory.
+// shell runs commands against an in-memory server.
 type shell struct {
 	t      *testing.T
 	server *clienttest.Server
@@ -303,24 +303,24 @@ func TestSubscribeCommand(t *testing.T) {
 		if n := s.server.Acked("t", "g"); n != 3 {
 			t.Errorf("%d acked", n)
 		}
-		// An empty topic is no problem of the connection.
+		// A timeout on an empty topic must not be reported as a connection problem.
 		for _, c := range []struct {
 			ranges []*almanacv1.RangeInfo
 			says   string
 		}{
-			{[]*almanacv1.RangeInfo{{Leader: 1}, {Leader: 2}}, "; none is pending"},
+			{[]*almanacv1.RangeInfo{{Leader: 1}, {Leader: 2}}, "; no event is pending"},
 			{[]*almanacv1.RangeInfo{{Leader: 1, NextDueMs: 9_000}, {Leader: 2, NextDueMs: 7_000}, {Leader: 3}},
-				"; the next one falls due " + cli.ClockText(7_000, time.Local)},
+				"; the next event is due at " + cli.ClockText(7_000, time.Local)},
 			{[]*almanacv1.RangeInfo{{Leader: 1, NextDueMs: 9_000}, {}}, ""},
 		} {
 			s.server.RangeList = c.ranges
 			none := s.run("event", "subscribe", "t", "--group", "g", "--count", "1", "--timeout", "50ms")
-			if none.code != 3 || none.err != "error: no event came in 50ms"+
+			if none.code != 3 || none.err != "error: received no events in 50ms"+
 				c.says+" (deadline_exceeded)\nremedy: allow more time with --timeout\n" {
 				t.Errorf("got %+v", none)
 			}
 			if none = s.run("event", "subscribe", "t", "--group", "g", "--timeout", "50ms"); none.code != 0 ||
-				none.out != "" || none.err != "no event came in 50ms"+c.says+"\n" {
+				none.out != "" || none.err != "received no events in 50ms"+c.says+"\n" {
 				t.Errorf("got %+v", none)
 			}
 		}
@@ -370,12 +370,12 @@ func TestClusterCommands(t *testing.T) {
 			t.Errorf("ranges %s: %q", arguments, lines)
 		}
 	}
-	if r := s.run("cluster", "ranges", "--by", "colour"); r.code != 2 || !strings.Contains(r.err, "want key or bytes") {
+	if r := s.run("cluster", "ranges", "--by", "colour"); r.code != 2 || !strings.Contains(r.err, "must be key or bytes") {
 		t.Errorf("got %+v", r)
 	}
 }
 
-// A chain's nodes stand in its order. Programs get everything about each of them.
+// Text output lists the nodes of a chain in order. JSON output has all details of each member.
 func TestClusterChains(t *testing.T) {
 	s := newShell(t)
 	s.server.ChainList = []*almanacv1.Chain{
@@ -416,12 +416,12 @@ func TestClusterChains(t *testing.T) {
 			t.Errorf("%v: %+v", args, r)
 		}
 	}
-	if r := s.run("cluster", "chains", "k"); r.code != 2 || !strings.Contains(r.err, "RANGE is a number") {
+	if r := s.run("cluster", "chains", "k"); r.code != 2 || !strings.Contains(r.err, "RANGE must be an integer") {
 		t.Errorf("got %+v", r)
 	}
 }
 
-// The command waits until the new replica has its place in the chain.
+// The command waits until the new replica is serving at its position in the chain.
 func TestChainAddWaitsForReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newShell(t)
@@ -437,7 +437,7 @@ func TestChainAddWaitsForReplica(t *testing.T) {
 			}
 		}
 		if r := s.run("cluster", "chain", "add", "3", "5", "--at", "1", "--timeout", "50ms"); r.code != 3 ||
-			!strings.Contains(r.err, "node 5 is serving, at position 3; it goes on") {
+			!strings.Contains(r.err, "node 5 is serving, at position 3; the operation continues") {
 			t.Errorf("not at its place: %+v", r)
 		}
 	})

@@ -16,9 +16,13 @@ import (
 func newCertCommand(a *cli.App) *cobra.Command {
 	cert := &cobra.Command{
 		Use:   "cert",
-		Short: "Make certificates for nodes and users",
-		Long: `Make certificates for nodes and users. They go to files named as Kubernetes names them: ca.crt, tls.crt and tls.key.
---certs names the directory with the CA, ./certs by default. Keep its ca.key secret: with it, anybody can be any node or user.`,
+		Short: "Create and inspect TLS certificates for nodes and users",
+		Long: `Create and inspect TLS certificates for nodes and users. Nodes and clients use them to encrypt
+connections and to authenticate each other (mutual TLS).
+
+The files are named as in Kubernetes: ca.crt, tls.crt and tls.key. --certs is the directory of
+the certificate authority (CA), ./certs by default. Keep its ca.key secret: that key can issue a
+certificate for any node or user.`,
 		Example: "almanac cert ca\nalmanac cert node db-1.example 10.0.0.1\nalmanac cert user root",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
@@ -26,7 +30,10 @@ func newCertCommand(a *cli.App) *cobra.Command {
 	dir := func() certs.Dir { return certs.Dir{Path: cmp.Or(a.Certs, "certs"), Now: time.Now} }
 	cert.AddCommand(
 		&cobra.Command{
-			Use: "ca", Short: "Make a CA for a cluster", Example: "almanac cert ca --certs certs", Args: cli.CheckArgs,
+			Use:     "ca",
+			Short:   "Create the certificate authority (CA) of a cluster",
+			Example: "almanac cert ca --certs certs",
+			Args:    cli.CheckArgs,
 			RunE: func(*cobra.Command, []string) error {
 				d := dir()
 				if err := d.NewAuthority(); err != nil {
@@ -36,9 +43,11 @@ func newCertCommand(a *cli.App) *cobra.Command {
 			},
 		},
 		&cobra.Command{
-			Use: "node HOST...", Short: "Make a certificate for a node, in a directory named as its first host",
-			Long: `Make a certificate for a node, in a directory below --certs that is named as the node's first host. Name all hosts and
-addresses by which clients and other nodes reach the node. A node that has ca.key makes its own.`,
+			Use: "node HOST...", Short: "Create a certificate for a node",
+			Long: `Create a certificate for a node. The files are written to a subdirectory of --certs that is
+named after the first HOST. List every host name and IP address that clients and other nodes use
+to reach the node. A node that has ca.key issues its own certificate and does not need this
+command.`,
 			Example: "almanac cert node db-1.example 10.0.0.1", Args: atLeastOneArg("HOST"),
 			RunE: func(_ *cobra.Command, hosts []string) error {
 				d := dir()
@@ -50,8 +59,11 @@ addresses by which clients and other nodes reach the node. A node that has ca.ke
 			},
 		},
 		&cobra.Command{
-			Use:     "user NAME",
-			Short:   "Make a certificate for a user, in a directory named as the user",
+			Use:   "user NAME",
+			Short: "Create a client certificate for a user",
+			Long: `Create a client certificate for a user. The files are written to a subdirectory of --certs that
+is named after the user. To authenticate as that user, pass the subdirectory to other commands
+with --certs.`,
 			Example: "almanac cert user root",
 			Args:    cli.CheckArgs,
 			RunE: func(_ *cobra.Command, args []string) error {
@@ -65,7 +77,7 @@ addresses by which clients and other nodes reach the node. A node that has ca.ke
 		},
 		&cobra.Command{
 			Use:     "show FILE...",
-			Short:   "Show whose certificates are in files, and when they end",
+			Short:   "Show the subject, host names and expiry time of certificates",
 			Example: "almanac cert show certs/root/tls.crt",
 			Args:    atLeastOneArg("FILE"),
 			RunE:    func(_ *cobra.Command, files []string) error { return showCerts(a, files...) },
@@ -74,7 +86,7 @@ addresses by which clients and other nodes reach the node. A node that has ca.ke
 	return cert
 }
 
-// atLeastOneArg checks that a command gets one argument or more.
+// atLeastOneArg returns a validator that requires one or more arguments, none of them empty.
 func atLeastOneArg(name string) cobra.PositionalArgs {
 	return func(_ *cobra.Command, args []string) error {
 		if len(args) == 0 || slices.Contains(args, "") {
@@ -94,13 +106,14 @@ func showCerts(a *cli.App, files ...string) error {
 		for _, c := range list {
 			ends := c.NotAfter.UnixMilli()
 			records = append(records, (&cli.Record{}).Str("file", file).Str("subject", c.Subject.CommonName).
-				Texts("names", subjectAltNames(c), " ").Num("not_after_ms", ends).As("ends", cli.ClockText(ends, time.Local)))
+				Texts("names", subjectAltNames(c), " ").Num("not_after_ms", ends).
+				As("ends", cli.ClockText(ends, time.Local)))
 		}
 	}
 	return a.List(records)
 }
 
-// subjectAltNames returns the hosts and addresses for which a certificate counts.
+// subjectAltNames returns the host names and IP addresses for which a certificate is valid.
 func subjectAltNames(c *x509.Certificate) []string {
 	list := append([]string{}, c.DNSNames...)
 	for _, ip := range c.IPAddresses {

@@ -26,7 +26,7 @@ var store = flag.String("store", "",
 
 const releasedInterface = "../../internal/test/compat/testdata/commands.txt"
 
-// TestPromises checks that the command line and HTTP still have what they had in the last release.
+// TestPromises checks that the command line and the HTTP API are backward compatible with the last release: commands, flags, exit codes and JSON fields.
 func TestPromises(t *testing.T) {
 	if runtime.GOOS == "windows" {
 		t.Skip("nodes don't run on Windows")
@@ -68,8 +68,7 @@ func TestPromises(t *testing.T) {
 	}
 }
 
-// TestNodeSettingsStayCompatible checks that the environment and the file still set what they set in the last
-// release.
+// TestNodeSettingsStayCompatible checks that every flag of `almanac start` in the last release can still be set in the environment and in the configuration file.
 func TestNodeSettingsStayCompatible(t *testing.T) {
 	before, err := compat.Read(releasedInterface)
 	if err != nil {
@@ -100,7 +99,7 @@ func TestNodeSettingsStayCompatible(t *testing.T) {
 				if err := os.WriteFile(file, []byte(name+": '?'\n"), 0o600); err != nil {
 					t.Fatal(err)
 				}
-				if got := load("--config", file); got == defaults || strings.Contains(got, "there is no setting") {
+				if got := load("--config", file); got == defaults || strings.Contains(got, "unknown setting") {
 					t.Errorf("with %s: '?' in the file: %s", name, got)
 				}
 				variable := "ALMANAC_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))

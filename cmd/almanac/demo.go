@@ -26,8 +26,8 @@ import (
 // demoTimeout limits the tour, which normally takes about half of that time.
 const demoTimeout = 90 * time.Second
 
-// demoDownAfter is how long a node is dead before others take over its replicas. It is the least
-// that a node accepts.
+// demoDownAfter is how long a node must be unreachable before its replicas are replaced. It is the
+// minimum that `--down-after` accepts.
 const demoDownAfter = 10 * time.Second
 
 func newDemoCommand(a *cli.App) *cobra.Command {
@@ -35,19 +35,21 @@ func newDemoCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "demo",
 		Example: "almanac demo --exit",
-		Short:   "Run a real cluster on this machine and take a tour of it",
-		Long: `Run a real cluster on this machine, one process a node, and take a tour: write keys,
-schedule events, commit an order, kill a node amid the next one, read it all back, see the
-events fire, split a range, and let a new node take the place of the dead one. Afterwards
-the cluster stays up until Ctrl-C, unless --exit is given.`,
+		Short:   "Start a local cluster and run a guided tour of it",
+		Long: `Start a local cluster and run a guided tour of it. Each node runs as a separate process. The
+tour writes keys, schedules events, commits an order in a transaction, kills a node during a
+later order, reads everything back, receives the events, splits a range of keys, and replaces
+the dead node with a new one.
+
+Afterwards the cluster keeps running until you press Ctrl-C, unless you pass --exit.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return d.run(cmd.Context()) },
 	}
 	cmd.Flags().IntVar(&d.nodes, "nodes", 3, "number of nodes, 1 to 9")
-	cmd.Flags().BoolVar(&d.exit, "exit", false, "end after the tour")
-	cmd.Flags().BoolVar(&d.secure, "secure", false, "encrypt all connections, and use the cluster as root")
+	cmd.Flags().BoolVar(&d.exit, "exit", false, "stop the cluster and exit after the tour")
+	cmd.Flags().BoolVar(&d.secure, "secure", false, "encrypt all connections with TLS, and authenticate as root")
 	cmd.Flags().StringVar(&d.dir, "data-dir", "",
-		"keep data and logs here (default: a temporary directory, removed at the end)")
+		"directory for data and logs (default: a temporary directory, removed on exit)")
 	return cmd
 }
 
@@ -71,7 +73,7 @@ func (d *demo) run(ctx context.Context) error {
 		return cli.Usage(fmt.Errorf("--data-dir: %w", err), "")
 	}
 	if d.nodes < 1 || d.nodes > 9 {
-		return cli.Usagef("--nodes is 1 to 9, not %d", d.nodes)
+		return cli.Usagef("--nodes must be between 1 and 9, not %d", d.nodes)
 	}
 	if d.dir == "" {
 		dir, err := os.MkdirTemp("", "almanac-demo-")
@@ -111,7 +113,7 @@ func (d *demo) run(ctx context.Context) error {
 	if d.exit {
 		return nil
 	}
-	d.printf("The cluster stays up. Press Ctrl-C to stop it.")
+	d.printf("The cluster is still running. Press Ctrl-C to stop it.")
 	<-ctx.Done()
 	return nil
 }
@@ -121,7 +123,8 @@ func (d *demo) certs() certs.Dir {
 	return certs.Dir{Path: filepath.Join(d.dir, "certs"), Now: time.Now}
 }
 
-// makeCerts makes certificates for the nodes and for root, unless an earlier demo has left some.
+// makeCerts creates certificates for the nodes and for root, unless the directory already has those
+// of an earlier demo.
 func (d *demo) makeCerts() error {
 	dir := d.certs()
 	d.Certs = filepath.Join(dir.Path, certs.Root)
@@ -132,7 +135,7 @@ func (d *demo) makeCerts() error {
 		dir.NewUser(d.Certs, certs.Root))
 }
 
-// dial opens a client with the certificate of root, if the nodes encrypt.
+// dial opens a client. It presents root's certificate if the cluster uses TLS.
 func (d *demo) dial(ctx context.Context, o client.Options) (*client.Client, error) {
 	o.Certs = d.Certs
 	return d.Dial(ctx, o)
@@ -178,9 +181,8 @@ func (d *demo) tour(ctx context.Context) error {
 	return nil
 }
 
-// invocation returns the command with which the user can call this program from the current
-// directory. "go run" removes the program when it ends, so in that case the command is "go run"
-// again.
+// invocation returns the shell command that runs this program from the current directory. "go run"
+// deletes its binary on exit, so for such a binary the command is "go run" again.
 func invocation(binary, temporary string) string {
 	if under, err := filepath.Rel(temporary, binary); err == nil && strings.HasPrefix(under, "go-build") {
 		return "go run ./cmd/almanac"
@@ -205,11 +207,11 @@ func sameFile(a, b string) bool {
 	return err == nil && os.SameFile(x, y)
 }
 
-// form starts the processes and forms a cluster of them.
+// form starts the node processes and initializes them as one cluster.
 func (d *demo) form(ctx context.Context) error {
-	d.title("Start %d nodes, each a process with its own data directory in %s", d.nodes, d.dir)
+	d.title("Start %d nodes, each a process with its own data directory under %s", d.nodes, d.dir)
 	if d.cluster.Moved {
-		d.printf("   Ports from 7400 on are taken, so free ones are used.")
+		d.printf("   The ports starting at 7400 are in use, so the nodes listen on other ports.")
 	}
 	if err := d.cluster.StartAll(); err != nil {
 		return err
@@ -222,13 +224,13 @@ func (d *demo) form(ctx context.Context) error {
 		return err
 	}
 	if d.nodes > 1 {
-		d.printf("   almanac init: they form a cluster.")
+		d.printf("   almanac init has formed them into a cluster.")
 	}
 	started := time.Now()
 	if _, err := d.client.KV.Put(ctx, []byte("demo/ready"), nil); err != nil {
 		return err
 	}
-	d.printf("   Leaders are elected and the first write is committed after %.1f s.", time.Since(started).Seconds())
+	d.printf("   Leaders were elected and the first write was committed after %.1f s.", time.Since(started).Seconds())
 	return nil
 }
 
@@ -243,9 +245,9 @@ func (d *demo) writeKeys(ctx context.Context) error {
 	}
 	_, err := d.client.KV.PutIfAbsent(ctx, []byte("users/ada"), []byte("balance 0"))
 	if client.ReasonOf(err) != client.ReasonCompareFailed {
-		return fmt.Errorf("a put-if-absent of a key that exists answered %v", err)
+		return fmt.Errorf("put-if-absent of an existing key must fail its comparison, but returned: %v", err)
 	}
-	d.printf("   put-if-absent users/ada is refused: it exists")
+	d.printf("   put-if-absent of users/ada is rejected: the key already exists")
 	return nil
 }
 
@@ -255,7 +257,7 @@ const (
 )
 
 func (d *demo) schedule(ctx context.Context) error {
-	d.title("Schedule %d events that fall due 6 to 12 seconds from now", demoEvents)
+	d.title("Schedule %d events that are due 6 to 12 seconds from now", demoEvents)
 	if _, err := d.client.Events.CreateTopic(ctx, demoTopic, client.TopicOptions{IfNotExists: true}); err != nil {
 		return err
 	}
@@ -277,8 +279,8 @@ func (d *demo) schedule(ctx context.Context) error {
 
 func clockTime(ms int64) string { return time.UnixMilli(ms).Format("15:04:05.000") }
 
-// victim returns the node to kill. It picks the node that runs the oracle, because that is the
-// hardest case.
+// victim returns the node to kill. It picks the node that runs the timestamp oracle, because that
+// is the hardest failure to recover from.
 func (d *demo) victim(ctx context.Context) (*localcluster.Node, error) {
 	st, err := d.client.Cluster.Status(ctx)
 	if err != nil {
@@ -304,29 +306,29 @@ func (d *demo) kill(ctx context.Context) error {
 		return err
 	}
 	if d.nodes < 3 {
-		d.title("Kill the node at %s with kill -9 and start it again: what was acknowledged is on its disk", v.Address)
+		d.title("Kill the node at %s with kill -9 and restart it: all acknowledged writes are on its disk", v.Address)
 		return d.killDuringOrders(ctx, v.Address, func() error {
 			v.Kill()
 			return v.Start()
 		})
 	}
-	d.title("Kill the node at %s with kill -9: it leads ranges and issues the timestamps", v.Address)
+	d.title("Kill the node at %s with kill -9: it leads ranges and runs the timestamp oracle", v.Address)
 	return d.killDuringOrders(ctx, v.Address, func() error {
 		v.Kill()
-		d.printf("   pid is gone; the other nodes elect new leaders")
+		d.printf("   The process is dead, and the other nodes elect new leaders.")
 		return nil
 	})
 }
 
 func (d *demo) readBack(ctx context.Context) error {
-	d.title("Read everything back from the nodes that are left")
+	d.title("Read everything back from the surviving nodes")
 	started := time.Now()
 	r, err := d.client.KV.Range(ctx, client.Prefix([]byte("users/")), client.RangeOptions{})
 	if err != nil {
 		return err
 	}
 	if len(r.KVs) != 3 {
-		return fmt.Errorf("%d of 3 keys are there", len(r.KVs))
+		return fmt.Errorf("only %d of the 3 keys were found", len(r.KVs))
 	}
 	for _, kv := range r.KVs {
 		d.printf("   %s = %s", kv.Key, kv.Value)
@@ -335,13 +337,13 @@ func (d *demo) readBack(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.printf("   and a new write: users/ada = balance 90 (revision %d), %.1f s after the question",
+	d.printf("   A new write succeeds too: users/ada = balance 90 (revision %d), %.1f s after the read began",
 		rev, time.Since(started).Seconds())
 	return nil
 }
 
 func (d *demo) watchFire(ctx context.Context) error {
-	d.title("See the events fire, each at its time, none lost")
+	d.title("Receive the events: each is delivered when it is due, and none is lost")
 	sub, err := d.client.Events.Subscribe(ctx, client.SubscribeOptions{Topic: demoTopic, Group: "demo"})
 	if err != nil {
 		return err
@@ -350,10 +352,10 @@ func (d *demo) watchFire(ctx context.Context) error {
 	for len(seen) < demoEvents {
 		ev, err := sub.Next(ctx)
 		if err != nil {
-			return fmt.Errorf("%d of %d events fired: %w", len(seen), demoEvents, err)
+			return fmt.Errorf("only %d of %d events were delivered: %w", len(seen), demoEvents, err)
 		}
 		if ev.Lateness() < 0 {
-			return fmt.Errorf("event %s fired %v early", ev.Position, -ev.Lateness())
+			return fmt.Errorf("event %s was delivered %v before its due time", ev.Position, -ev.Lateness())
 		}
 		if err := sub.Ack(ev); err != nil {
 			return err
@@ -369,23 +371,23 @@ func (d *demo) watchFire(ctx context.Context) error {
 
 // split splits the range that holds all keys.
 func (d *demo) split(ctx context.Context) error {
-	d.title("Split the range that holds all keys: from users/b on they belong to a new one")
+	d.title("Split the range that holds all keys: the keys from users/b onward go to a new range")
 	started := time.Now()
 	r, err := d.client.Cluster.Split(ctx, &almanacv1.SplitRequest{Key: []byte("users/b")})
 	if err != nil {
 		return err
 	}
-	d.printf("   range %d gave them to range %d within %d ms, and no data moved",
+	d.printf("   range %d was split, and range %d was created, in %d ms; no data was moved",
 		r.GetRangeId(), r.GetNewRangeId(), time.Since(started).Milliseconds())
 	return nil
 }
 
-// replace lets a new node take the place of the one that was killed.
+// replace starts a new node and waits until it has taken over the replicas of the killed one.
 func (d *demo) replace(ctx context.Context) error {
 	if d.nodes < 3 {
 		return nil
 	}
-	d.title("The dead node stays away, so start a new one with --join: nobody tells it what to do")
+	d.title("Replace the dead node: start a new one with --join, and the cluster moves replicas to it")
 	added, err := d.cluster.Add()
 	if err != nil {
 		return err
@@ -396,7 +398,7 @@ func (d *demo) replace(ctx context.Context) error {
 	d.printf("   node at %s, pid %d, joins with an empty directory", added.Address, added.PID())
 	living := make(map[uint64]bool)
 	var ranges []*almanacv1.RangeInfo
-	if err := localcluster.Until(ctx, "the ranges to have all their replicas on living nodes", func() (bool, error) {
+	if err := localcluster.Until(ctx, "all ranges to be fully replicated on live nodes", func() (bool, error) {
 		nodes, err := d.client.Cluster.Nodes(ctx)
 		if err != nil {
 			return false, nil
@@ -416,7 +418,7 @@ func (d *demo) replace(ctx context.Context) error {
 		d.printf("   range %-2d of %-9s on nodes %v, led by %d",
 			r.GetRangeId(), cmp.Or(r.GetKeyspace(), r.GetTopic()), r.GetReplicas(), r.GetLeader())
 	}
-	d.printf("   Every range has all its replicas again. A node counts as lost after --down-after, here %v.",
+	d.printf("   Every range is fully replicated again. A node is replaced after --down-after, here %v.",
 		demoDownAfter)
 	return nil
 }

@@ -12,14 +12,14 @@ import (
 
 const (
 	demoReceipts = "receipts"
-	demoOrders   = 500 // far more than a node can commit until it is killed
+	demoOrders   = 500 // far more than a node can commit before the demo kills it
 )
 
-var errPartialOrder = errors.New("half of order")
+var errPartialOrder = errors.New("atomicity is violated: order")
 
-// commitFirstOrder commits the first order.
+// commitFirstOrder schedules a payment reminder for every order, and commits order 1.
 func (d *demo) commitFirstOrder(ctx context.Context) error {
-	d.title("Commit an order: a key, a receipt and a reminder change together, or not at all")
+	d.title("Commit an order in one transaction: write a key, publish a receipt and cancel a reminder")
 	if _, err := d.client.Events.CreateTopic(ctx, demoReceipts, client.TopicOptions{IfNotExists: true}); err != nil {
 		return err
 	}
@@ -37,12 +37,13 @@ func (d *demo) commitFirstOrder(ctx context.Context) error {
 	}
 	paid, err := d.checkOrder(ctx, 1)
 	if err == nil && !paid {
-		err = errors.New("a committed order is not paid")
+		err = errors.New("the committed order is not marked as paid")
 	}
 	return err
 }
 
-// pay commits an order.
+// pay commits one order in a transaction: it marks the order as paid, publishes a receipt and
+// cancels the payment reminder.
 func (d *demo) pay(ctx context.Context, c *client.Client, order int) error {
 	_, err := c.Update(ctx, func(tx *client.Tx) error {
 		if err := tx.Put(fmt.Appendf(nil, "orders/%d", order), []byte("paid")); err != nil {
@@ -57,7 +58,8 @@ func (d *demo) pay(ctx context.Context, c *client.Client, order int) error {
 	return err
 }
 
-// checkOrder shows what became of an order, and fails if that is only half of it.
+// checkOrder prints the state of an order and reports whether it is paid. It returns
+// errPartialOrder if only some effects of the order's transaction are visible.
 func (d *demo) checkOrder(ctx context.Context, order int) (bool, error) {
 	kv, err := d.client.KV.Get(ctx, fmt.Appendf(nil, "orders/%d", order))
 	if err != nil {
@@ -76,17 +78,18 @@ func (d *demo) checkOrder(ctx context.Context, order int) (bool, error) {
 	switch {
 	case err != nil:
 	case paid != receipt || paid == reminder:
-		err = fmt.Errorf("%w %d is done: paid %v, receipt %v, reminder %v", errPartialOrder, order, paid, receipt, reminder)
+		err = fmt.Errorf("%w %d is only partly committed: paid %v, receipt %v, reminder %v",
+			errPartialOrder, order, paid, receipt, reminder)
 	case paid:
 		d.printf("   order %d is paid, its receipt is published, and the reminder to pay is cancelled", order)
 	default:
-		d.printf("   order %d is not paid, has no receipt, and the reminder to pay is still to come", order)
+		d.printf("   order %d is not paid, has no receipt, and the reminder to pay is still pending", order)
 	}
 	return paid, err
 }
 
-// killDuringOrders kills the node at an address while it commits one order after the other, and shows
-// what became of the one amid which it died.
+// killDuringOrders commits a series of orders through the node at address, and calls kill in the
+// middle of it. It then checks that the interrupted order was committed completely or not at all.
 func (d *demo) killDuringOrders(ctx context.Context, address string, kill func() error) error {
 	c, err := d.dial(ctx, d.Options([]string{address}))
 	if err != nil {
@@ -112,15 +115,16 @@ func (d *demo) killDuringOrders(ctx context.Context, address string, kill func()
 	case err := <-ended:
 		return err
 	}
-	<-time.After(rand.N(5 * time.Millisecond)) // as long as a commit takes, so that the node dies at any point of one
+	// Wait up to the duration of one commit, so that the node can die in any phase of it.
+	<-time.After(rand.N(5 * time.Millisecond))
 	if err := kill(); err != nil {
 		return err
 	}
 	stop()
 	<-ended
-	d.printf("   It was committing orders, each with a receipt and a cancelled reminder. The last one:")
-	// Another node may still be committing it, between one look and the next. A half that is there
-	// for good is a fault.
+	d.printf("   The node was committing orders, each with a receipt and a cancelled reminder. The last one:")
+	// Another node may still be completing the transaction between the separate reads of
+	// checkOrder. A partial order is therefore an error only if it persists.
 	for end := time.Now().Add(5 * time.Second); ; {
 		if _, err = d.checkOrder(ctx, order); !errors.Is(err, errPartialOrder) || time.Now().After(end) {
 			return err

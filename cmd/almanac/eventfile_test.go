@@ -22,7 +22,7 @@ func utf16(t testing.TB, text string, order unicode.Endianness, mark unicode.BOM
 	return out
 }
 
-// A file of events means the same however a program has saved it.
+// A file of events parses the same in every common encoding and line-ending style.
 func TestEventFileAcceptsCommonEncodings(t *testing.T) {
 	const clean = `{"payload":"für Ada","id":"a","at":"2100-01-01T00:00:00+00:00"}` + "\n" +
 		`{"payload":"two","id":"b","at":4102444800000}` + "\n"
@@ -78,8 +78,7 @@ func TestFilesWithoutEvents(t *testing.T) {
 	}
 }
 
-// An import that ends at a bad line says how much of it is done. Where it says, it goes on without
-// doubling an event.
+// An import that stops at a bad line reports how many events it published, and where to resume. Resuming there duplicates no event.
 func TestPublishFileResumesAfterBadLine(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t")
@@ -90,8 +89,8 @@ func TestPublishFileResumesAfterBadLine(t *testing.T) {
 	}
 	broken := strings.Replace(file.String(), `{"payload":"1800"`, `{"payload":1800`, 1)
 	r := s.input(broken, "event", "publish", "t", "--file", "-", "-o", "json")
-	if r.code != cli.ExitError || !strings.Contains(r.err, "line 1800: its payload is a number") ||
-		!strings.Contains(r.err, "the topic has 1799 events of the file") ||
+	if r.code != cli.ExitError || !strings.Contains(r.err, "line 1800: field payload must be a string in quotes, but is a number") ||
+		!strings.Contains(r.err, "published so far: 1799 events of the file") ||
 		!strings.Contains(r.err, "--from-line 1800") {
 		t.Errorf("exit %d, %s", r.code, r.err)
 	}

@@ -11,10 +11,13 @@ func newInitCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "init",
 		Example: "almanac init --endpoints 127.0.0.1:7400",
-		Short:   "Form a cluster out of the nodes that name each other in --join",
-		Long: `Form a cluster out of the nodes that were started with --join and name each other
-there. Any of them may be asked, several at once, and again after a failure: one of them
-decides, and it fails until a majority of them answers. Formed already, it says so.`,
+		Short:   "Initialize a new cluster from nodes that were started with --join",
+		Long: `Initialize a new cluster from nodes that were started with --join. The nodes must list each
+other in --join. Run this command once, against any of them. It fails until a majority of those
+nodes is reachable.
+
+It is safe to retry the command, or to run it against several nodes at once, because a single
+node makes the decision. If the cluster is already initialized, the command reports that.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {

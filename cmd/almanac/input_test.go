@@ -40,7 +40,7 @@ func TestEventFileRejectsEmptyGuardAndDelay(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t")
 	for line, want := range map[string]string{
-		`{"only_if":""}`: "only_if is empty", `{"only_if":" "}`: "only_if is empty", `{"in":""}`: `in is ""`,
+		`{"only_if":""}`: "only_if is empty", `{"only_if":" "}`: "only_if is empty", `{"in":""}`: `such as 90m, not ""`,
 	} {
 		if r := s.input(line, "event", "publish", "t", "--file", "-"); r.code != cli.ExitUsage ||
 			!strings.Contains(r.err, want) {

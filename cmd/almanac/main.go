@@ -1,5 +1,6 @@
-// Command almanac is the only binary of Almanac. It runs a node, and it has the commands that talk
-// to nodes. Those with subcommands have packages of their own, and package cli has what all share.
+// Command almanac is Almanac's only binary: it is both the server (`almanac start`) and the
+// command-line client. The larger groups of subcommands have their own packages, and package cli
+// contains the code that they share.
 package main
 
 import (
@@ -17,8 +18,8 @@ func main() {
 	os.Exit(untilSignal(func(ctx context.Context) int { return run(ctx, a, os.Args[1:]) }))
 }
 
-// untilSignal runs a command with a context that ends at the first signal to stop. The second
-// signal ends the process at once.
+// untilSignal runs command with a context that the first SIGINT or SIGTERM cancels. A second signal
+// terminates the process immediately.
 func untilSignal(command func(context.Context) int) int {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()

@@ -107,7 +107,7 @@ func TestCancelManyCommand(t *testing.T) {
 	s.want(s.ok("event", "cancel", "t", "--all", "-o", "json"), `{"cancelled":1,"withdrawn":0,"handed_out":0}`+"\n")
 }
 
-// A zone in TZ that nobody knows is not UTC.
+// An unknown zone in TZ must not be treated as UTC.
 func TestLocalTimeZone(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")

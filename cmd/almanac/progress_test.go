@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// broken is a stream that tells of some progress, and then of an interruption.
+// broken is a stream that reports some progress and then fails.
 type broken struct {
 	grpc.ClientStream
 	told bool
@@ -35,8 +35,7 @@ func (s *broken) RecvMsg(m any) error {
 	return nil
 }
 
-// Long work shows in a terminal how far it is. If it stops half-way, it says what was done, and how
-// to go on.
+// A long operation shows its progress on a terminal. If it is interrupted, it reports how much was done and how to resume.
 func TestInterruptedCommandReportsProgress(t *testing.T) {
 	s := newShell(t)
 	s.dial = append(s.dial, grpc.WithStreamInterceptor(func(
@@ -54,7 +53,7 @@ func TestInterruptedCommandReportsProgress(t *testing.T) {
 		for _, s.terminal = range []bool{true, false} {
 			r := s.run(strings.Fields(x.args)...)
 			if r.code != cli.ExitError || r.out != x.done ||
-				!strings.Contains(r.err, "repeat the command: it goes on") {
+				!strings.Contains(r.err, "run the command again to process the remainder") {
 				t.Errorf("%s: %+v", x.args, r)
 			}
 			if strings.Contains(r.err, "\r"+x.shown) != s.terminal {

@@ -18,8 +18,7 @@ const eventLines = `{"payload":"one","id":"a","key":"k","in":"1h"}
 {"payload":"five","id":"a","key":"k"}
 {"payload_base64":"AAE=","headers":{"h":"v"},"at":4102444800123}`
 
-// The id of a cancelled event stays taken. So the command says that nothing comes, and prints no
-// due time.
+// The message ID of a cancelled event stays reserved. Publishing it again reports that nothing was published, and prints no due time.
 func TestPublishUnderACancelledID(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
@@ -47,8 +46,7 @@ func TestPublishUnderACancelledID(t *testing.T) {
 	}
 }
 
-// An import that a topic's limit slows down, and that is repeated, ends with all events in, once
-// each.
+// An import that the topic's rate limit slows down publishes every event exactly once, even if it is run twice.
 func TestPublishWaitsForTheTopicsLimit(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1", "--rate-events", "40")
@@ -59,7 +57,7 @@ func TestPublishWaitsForTheTopicsLimit(t *testing.T) {
 	for again := range 2 {
 		r := s.input(file.String(), "event", "publish", "t", "--file", "-", "-o", "json")
 		if r.code != cli.ExitDone || strings.Count(r.out, "\n") != 100 ||
-			strings.Count(r.err, "rate is limited") != 1-again {
+			strings.Count(r.err, "rate limit was reached") != 1-again {
 			t.Errorf("exit %d, %d lines, %s", r.code, strings.Count(r.out, "\n"), r.err)
 		}
 	}
@@ -68,7 +66,7 @@ func TestPublishWaitsForTheTopicsLimit(t *testing.T) {
 	}
 }
 
-// A line that is refused costs the others nothing, and the command tells what became of each.
+// A rejected line does not affect the others, and the command prints the outcome of each.
 func TestPublishLines(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1", "--key-index")

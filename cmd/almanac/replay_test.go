@@ -8,7 +8,7 @@ import (
 func TestReplayCommand(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
-	if r := s.run("event", "replay", "t"); r.code != 0 || r.out != "" || r.err != "no such event is due\n" {
+	if r := s.run("event", "replay", "t"); r.code != 0 || r.out != "" || r.err != "no due events match\n" {
 		t.Errorf("nothing is due: %+v", r)
 	}
 	if r := s.run("event", "replay", "t", "-o", "json"); r.code != 0 || r.out+r.err != "" {

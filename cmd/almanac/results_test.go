@@ -20,7 +20,7 @@ func (u unread) Write(p []byte) (int, error) {
 	return 0, io.ErrClosedPipe
 }
 
-// A subscription whose output nobody reads ends after a signal.
+// A subscription that is blocked writing to a full pipe exits after a signal.
 func TestSubscribeExitsOnSignalWithBlockedStdout(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
@@ -38,7 +38,7 @@ func TestSubscribeExitsOnSignalWithBlockedStdout(t *testing.T) {
 	cancel()
 	select {
 	case code := <-ended:
-		if code != cli.ExitError || !strings.Contains(errOut.String(), "nobody reads it") {
+		if code != cli.ExitError || !strings.Contains(errOut.String(), "is not being read") {
 			t.Errorf("exit %d: %s", code, errOut.String())
 		}
 	case <-time.After(20 * time.Second):
@@ -79,7 +79,7 @@ func TestStdinReadStopsOnSignal(t *testing.T) {
 	}
 }
 
-// watched reports that somebody reads it.
+// watched is a reader that signals when it is read.
 type watched struct {
 	io.Reader
 	began chan struct{}

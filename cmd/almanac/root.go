@@ -42,33 +42,36 @@ var commands = []func(*cli.App) *cobra.Command{
 	newVersionCommand,
 }
 
-const rootHelp = `Almanac keeps what is, what was, and what happens next: keys with their past
-versions, and events with their future times.
+const rootHelp = `Almanac is a distributed key-value store with a built-in event scheduler. It stores keys with
+their past versions, and events that it delivers when they are due. To try it, run "almanac
+demo". To run a server, use "almanac start".
 
-Results go to stdout, messages and progress to stderr. With -o json a result is one
-JSON object a line; positions are strings, revisions are numbers with a _str beside
-them, and bytes that are not UTF-8 stand in <field>_base64.
+Output: results go to stdout, messages and progress to stderr. With -o json, each result is one
+JSON object on its own line. Event positions are strings. Revisions are numbers, repeated as
+strings in <field>_str. Bytes that are not valid UTF-8 appear in <field>_base64.
 
-A time is RFC 3339, milliseconds since 1970, or as people write it: "2026-11-29 09:00",
-"29.11.2026 9:00", "Nov 29 9am", "monday 17:30", "tomorrow 9:00", "09:00". It is local,
-unless --tz names a zone or an offset stands behind it: "9:00 +0530". A date with two
-meanings (01/02/2027) is refused, and so is a time that does not exist or comes twice
-because clocks change. Where only the past can be meant, monday is the last one.
-Durations are written like 90m, 1d12h, 2w, 100ms; a day is 24 hours.
-Sizes are written like 512MiB, 256Mi or 512m (powers of 1024), or like 1GB or 1G (of 1000).
+Times: use RFC 3339, milliseconds since 1970, or a form such as "2026-11-29 09:00", "29.11.2026
+9:00", "Nov 29 9am", "monday 17:30", "tomorrow 9:00" or "09:00". A time is local unless you pass
+--tz or append an offset, as in "9:00 +0530". Ambiguous dates (01/02/2027) are rejected, and so
+are times that a daylight saving change skips or repeats. Where a time must be in the past,
+"monday" means last Monday.
 
-If no node answers, a command gives up after 3 seconds, or after --request-timeout if you
-give it.
+Durations: 100ms, 90m, 1d12h or 2w. A day is 24 hours.
 
-Default limits: a key has at most 4 KiB, an etcd request 1.5 MiB, an event's payload
-4 MiB, a batch 16 MiB or 10,000 events; a due time lies at most 100 years ahead.
+Sizes: 512MiB, 256Mi and 512m use powers of 1024; 1GB and 1G use powers of 1000.
 
-Exit codes: 0 done, 1 error, 2 usage, 3 the deadline passed.`
+Connecting: if no node responds, a command fails after 3 seconds, or after --request-timeout if
+you pass that flag.
+
+Default limits: 4 KiB per key, 1.5 MiB per etcd request, 4 MiB per event payload, and 16 MiB or
+10,000 events per batch. An event can be scheduled up to 100 years ahead.
+
+Exit codes: 0 success, 1 error, 2 invalid usage, 3 timeout.`
 
 // run executes one command line and returns its exit code.
 func run(ctx context.Context, a *cli.App, args []string) int {
 	code := a.Run(ctx, newRootCommand(a), args)
-	if log, ok := a.Err.(*logging.Writer); ok { // a node has run
+	if log, ok := a.Err.(*logging.Writer); ok { // "almanac start" has installed its log writer, which must be drained
 		log.Close(logDrainTimeout)
 	}
 	return code
@@ -77,7 +80,7 @@ func run(ctx context.Context, a *cli.App, args []string) int {
 func newRootCommand(a *cli.App) *cobra.Command {
 	root := &cobra.Command{
 		Use:           "almanac",
-		Short:         "A distributed database for what is, what was, and what happens next",
+		Short:         "A distributed key-value store with a built-in event scheduler",
 		Long:          rootHelp,
 		Args:          cobra.ArbitraryArgs,
 		RunE:          cli.Group,

@@ -23,26 +23,25 @@ import (
 	"github.com/almanacdb/almanac/internal/server/node"
 )
 
-// stopTimeout limits the orderly part of stopping, in which the node hands over its leaderships
-// and finishes requests.
+// stopTimeout limits graceful shutdown, during which the node transfers its range leaderships and
+// finishes requests in flight.
 const stopTimeout = 10 * time.Second
 
 func newStartCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "start [--data-dir DIR]",
 		Example: "almanac start --data-dir /var/lib/almanac",
-		Short:   "Run a node",
-		Long: `Run a node until it gets SIGTERM or an interrupt; a second one ends it at once. Without
---data-dir its data goes to ./almanac-data.
+		Short:   "Run a server node",
+		Long: `Run a server node. The node stores its data in --data-dir, ./almanac-data by default. SIGTERM or
+Ctrl-C shuts it down gracefully, and a second signal stops it immediately.
 
-Alone it makes a cluster of one node. With --join it waits, with an empty data
-directory, until "almanac init" forms a cluster out of the nodes that name each other,
-or registers with the cluster that one of them belongs to. With data it resumes and
-ignores --join.
+Without --join, a new node forms a single-node cluster. With --join, a new node joins the
+cluster that one of the listed nodes belongs to. If there is no cluster yet, it waits until you
+run "almanac init". A node that already has data rejoins its cluster and ignores --join.
 
-Every flag can also be set in a YAML file (--config) and by an environment variable:
---data-dir is data-dir there and ALMANAC_DATA_DIR here. Flags win over the environment,
-which wins over the file.`,
+Every flag can also be set in a YAML file (--config) or in an environment variable. For example,
+--data-dir is data-dir in the file and ALMANAC_DATA_DIR in the environment. Flags override the
+environment, which overrides the file.`,
 		Args: cli.CheckArgs,
 	}
 	flags := cmd.Flags()
@@ -64,7 +63,7 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	o.Logger = slog.New(logHandler(lines, c))
 	o.LogDropped = lines.Dropped
 	lines.Tell(func(lost uint64) {
-		o.Logger.Warn("log lines were dropped, because nobody read them in time", "lines", lost)
+		o.Logger.Warn("log lines were dropped because stderr was not read fast enough", "lines", lost)
 	})
 	for _, warning := range c.Warnings {
 		o.Logger.Warn(warning)
@@ -80,7 +79,7 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	fmt.Fprintf(a.Err, "almanac %s: clients at %s, peers at %s, HTTP at %s://%s, data in %s\n",
 		version, n.Address(), n.PeerAddress(), scheme, n.HTTPAddress(), n.DataDir())
 	if root := n.RootCerts(); root != "" {
-		fmt.Fprintf(a.Err, "connections are encrypted; to use the cluster as root: almanac kv put hello world "+
+		fmt.Fprintf(a.Err, "connections use TLS; to connect as root, run for example: almanac kv put hello world "+
 			"--certs %s --endpoints %s\n", fault.Word(root), n.Address())
 	}
 	var failed error
@@ -94,8 +93,9 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	return failed
 }
 
-// redirectStderr makes a log of a.err, and sends everything that the process writes to stderr through
-// it. So a reader of stderr that stops or goes away can neither block the node nor end it.
+// redirectStderr replaces a.Err with a non-blocking log writer, and sends the output of package log
+// and of gRPC through it as well. A reader of stderr that stalls or exits can then neither block
+// the node nor kill it with SIGPIPE.
 func redirectStderr(a *cli.App) *logging.Writer {
 	signal.Ignore(syscall.SIGPIPE)
 	if a.Err == os.Stderr {
@@ -108,7 +108,7 @@ func redirectStderr(a *cli.App) *logging.Writer {
 	return lines
 }
 
-// logDrainTimeout is how long the process waits at its end for the reader of its last lines.
+// logDrainTimeout is how long the exiting process waits for its buffered log lines to be read.
 const logDrainTimeout = time.Second
 
 func logHandler(to io.Writer, c *config.Config) slog.Handler {

@@ -6,9 +6,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// nonblockingStderr returns the file for the log. If stderr is a pipe, it opens the pipe again without
-// blocking, for this process alone. Otherwise a panic or the dump on SIGQUIT, which Go writes
-// itself, could block forever if nobody reads.
+// nonblockingStderr returns the file to write the log to. If stderr is a pipe, it reopens the pipe
+// in non-blocking mode, which affects only this process. Otherwise the Go runtime, which writes
+// panics and SIGQUIT dumps directly to stderr, could block indefinitely on a full pipe.
 func nonblockingStderr() *os.File {
 	var st unix.Stat_t
 	if err := unix.Fstat(unix.Stderr, &st); err != nil || st.Mode&unix.S_IFMT != unix.S_IFIFO {
@@ -22,5 +22,6 @@ func nonblockingStderr() *os.File {
 		_ = unix.Close(fd)
 		return os.Stderr
 	}
-	return os.NewFile(uintptr(fd), "stderr") // os.File sees that fd does not block, and waits by itself
+	// os.File detects that fd is non-blocking, and waits in Go's poller when the pipe is full.
+	return os.NewFile(uintptr(fd), "stderr")
 }

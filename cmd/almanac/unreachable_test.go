@@ -14,8 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
-// With nothing listening, a command says soon what it tries, and fails within 3 s in our
-// words, unless it is told how long to wait.
+// If nothing listens at the endpoint, a command soon prints which address it is trying, and fails within 3 s with Almanac's own error message. --request-timeout overrides that limit.
 func TestUnreachableEndpointFailsFast(t *testing.T) {
 	address := unusedAddress(t)
 	refused := "no node answers at " + address + ": connection refused"
@@ -27,16 +26,16 @@ func TestUnreachableEndpointFailsFast(t *testing.T) {
 	}{
 		{"text", []string{"kv", "get", "k"}, cli.ExitError, []string{
 			"trying " + address + " ...", "error: " + refused + " (unavailable)",
-			"remedy: start one with `almanac start`, or name others with --endpoints",
+			"remedy: start a node with `almanac start`, or specify other nodes with --endpoints",
 		}},
 		{"json", []string{"topic", "list", "-o", "json"}, cli.ExitError, []string{
 			`{"trying":["` + address + `"]}`,
-			`{"error":"` + refused + "\",\"reason\":\"unavailable\",\"remedy\":\"start one with `almanac start`, or " +
+			`{"error":"` + refused + "\",\"reason\":\"unavailable\",\"remedy\":\"start a node with `almanac start`, or " +
 				"name others with --endpoints\"}",
 		}},
 		{"init", []string{"init"}, cli.ExitError, []string{
 			"error: " + refused + " (unavailable)",
-			"remedy: start one with `almanac start`, or name others with --endpoints",
+			"remedy: start a node with `almanac start`, or specify other nodes with --endpoints",
 		}},
 	} {
 		t.Run(test.name, func(t *testing.T) {

@@ -19,7 +19,7 @@ func walk(cmd *cobra.Command, visit func(*cobra.Command)) {
 	}
 }
 
-// words splits an example as a shell does, as far as examples go.
+// words splits an example into arguments. It supports single quotes only, which is enough for the examples.
 func words(line string) []string {
 	var out []string
 	for i, part := range strings.Split(line, "'") {
@@ -32,7 +32,7 @@ func words(line string) []string {
 	return out
 }
 
-// A value without its flag is told to which flag it belongs.
+// If a value is passed without its required flag, the error names that flag.
 func TestMissingFlagIsNamed(t *testing.T) {
 	r := newShell(t).run("event", "subscribe", "reminders", "me")
 	if r.code != cli.ExitUsage || !strings.Contains(r.err, "--group is missing") ||
@@ -41,8 +41,7 @@ func TestMissingFlagIsNamed(t *testing.T) {
 	}
 }
 
-// Every command shows an example that it understands, and says which argument is missing,
-// with its own usage line and that example.
+// Every command has an example that parses. If an argument is missing, the error names it and shows the usage line and the example.
 func TestEveryCommandHasExampleAndUsage(t *testing.T) {
 	s := newShell(t)
 	seen := 0
@@ -103,14 +102,14 @@ func TestUsageErrorsSuggestCorrections(t *testing.T) {
 		"status":                          "did you mean almanac cluster status?",
 		"kv":                              "commands: del, get, history, put",
 		"kv get a --prefx":                "did you mean --prefix?",
-		"kv get a --limit x":              `--limit "x" can't be read`,
+		"kv get a --limit x":              `invalid value for --limit: "x"`,
 		"kv put t -5":                     "almanac kv put -- ",
 		"event subscribe t":               "--group is missing",
 		"event publish t x --in soon":     "1d12h",
 		"event publish t x --tz Mars":     "Europe/Berlin",
-		"event publish t x --at 12345678": "seconds were probably meant",
+		"event publish t x --at 12345678": "if you meant seconds",
 		"kv put k --file /nowhere/at/all": "reading the value",
-		"kv put k v --file x":             "exclude one another",
+		"kv put k v --file x":             "cannot be combined",
 	} {
 		r := s.run(strings.Fields(line)...)
 		if r.code != cli.ExitUsage || !strings.Contains(r.err, says) || strings.Contains(r.err, "strconv") {

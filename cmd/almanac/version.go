@@ -14,20 +14,21 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// version is the version of this binary. Nodes tell it to one another.
+// version is the version of this binary. Nodes report it to each other.
 var version = buildVersion()
 
 func buildVersion() string {
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
 		return info.Main.Version
 	}
-	if hash, at, ok := parseArchiveCommit(archive); ok { // as Go names the version of a clone
+	if hash, at, ok := parseArchiveCommit(archive); ok { // the format of Go's pseudo-versions
 		return fmt.Sprintf("v0.0.0-%s-%.12s", at.Format("20060102150405"), hash)
 	}
 	return "dev"
 }
 
-// archive names the commit if the source comes from git archive; .gitattributes has git write it.
+// archive holds the commit hash and time if the source was exported with git archive, which fills
+// in the file as .gitattributes directs.
 //
 //go:embed commit.txt
 var archive string
@@ -38,8 +39,8 @@ func parseArchiveCommit(text string) (hash string, at time.Time, ok bool) {
 	return hash, time.Unix(n, 0).UTC(), err == nil
 }
 
-// buildCommit returns the commit from which the binary was built. It is empty if neither the build nor
-// an archive recorded it.
+// buildCommit returns the commit from which the binary was built. It is empty if neither the build
+// nor an archive recorded it.
 func buildCommit() (commit, when string, modified bool) {
 	info, _ := debug.ReadBuildInfo()
 	if info == nil {
@@ -61,7 +62,7 @@ func buildCommit() (commit, when string, modified bool) {
 	return commit, when, modified
 }
 
-// versionText returns everything that is known about the binary, in one line.
+// versionText returns the version, commit, Go version and platform of the binary in one line.
 func versionText() string {
 	commit, when, modified := buildCommit()
 	text := "commit not recorded"
@@ -77,7 +78,7 @@ func versionText() string {
 func newVersionCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "version",
-		Short:   "Say which version this is",
+		Short:   "Print the version of this binary",
 		Example: "almanac version",
 		Args:    cli.CheckArgs,
 		RunE: func(*cobra.Command, []string) error {

@@ -1,4 +1,5 @@
-// Package access has the commands that say who may do what: users, roles, tokens, and the switch.
+// Package access implements the commands for authentication and role-based access control: access,
+// user, role, token, login and whoami.
 package access
 
 import (
@@ -11,29 +12,35 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// grantsHelp says how grants are written.
+// grantsHelp describes the syntax of grants. It is appended to several help texts.
 const grantsHelp = `
-Grants are written like this:
-  read:shop/orders/17    one key of the keyspace shop; also write:
-  read:shop/orders/*     all keys that begin like this
-  write:shop/[a,m)       the keys from a up to m, without m
-  publish:mail-*         a topic, or all that begin like this; also subscribe:
-  manage:shop/*          make, change and delete the keyspace shop
-  manage:mail            make, change and delete the topic mail
-  view                   see the state of the cluster
-  admin                  change it, and who may do what`
+A grant is a permission, written in one of these forms:
+  read:shop/orders/17    read the key orders/17 in the keyspace shop (write: works the same way)
+  read:shop/orders/*     read all keys with the prefix orders/
+  write:shop/[a,m)       write the keys from a up to, but not including, m
+  publish:mail-*         publish to one topic or, with *, to all topics with a prefix
+  subscribe:mail-*       subscribe to such topics
+  manage:shop/*          create, change and delete the keyspace shop
+  manage:mail            create, change and delete the topic mail
+  view                   view the state of the cluster
+  admin                  change the cluster and manage permissions`
 
 // NewCommand returns almanac access.
 func NewCommand(a *cli.App) *cobra.Command {
 	access := &cobra.Command{
 		Use:     "access",
 		Example: "almanac access check ann read:shop/orders/17",
-		Short:   "Switch rights on and off, and explain them",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Enable, disable and check access control",
+		Long: `Enable, disable and check access control. While access control is enabled, clients must
+authenticate, and each user has only the permissions granted with "almanac user" and "almanac
+role".`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
-	access.AddCommand(newSetCommand(a, "on", true, "From now on, let users do only what they were granted"),
-		newSetCommand(a, "off", false, "Let everybody do everything"), newCheckCommand(a))
+	access.AddCommand(newSetCommand(a, "on", true,
+		"Enable access control, so that users have only the permissions granted to them"),
+		newSetCommand(a, "off", false, "Disable access control, so that every client has all permissions"),
+		newCheckCommand(a))
 	return access
 }
 
@@ -56,7 +63,8 @@ func newSetCommand(a *cli.App, name string, on bool, short string) *cobra.Comman
 	}
 }
 
-// pendingSuffix adds what nodes have yet to do, if there is anything.
+// pendingSuffix formats the server's description of the work that nodes have not finished yet, as a
+// suffix for a message. It returns "" if nothing is pending.
 func pendingSuffix(pending string) string {
 	if pending == "" {
 		return ""
@@ -64,18 +72,18 @@ func pendingSuffix(pending string) string {
 	return ", but " + pending
 }
 
-// warnPending prints what nodes have yet to do.
+// warnPending warns if a change is committed but not yet in effect on all nodes.
 func warnPending(a *cli.App, pending string) {
 	if pending != "" {
-		fmt.Fprintf(a.Err, "the change is made, but %s\n", pending)
+		fmt.Fprintf(a.Err, "the change is committed, but %s\n", pending)
 	}
 }
 
 func newCheckCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "check USER GRANT",
-		Short:   "Say whether a user may do something, and why",
-		Long:    "Say whether a user may do something, and why.\n" + grantsHelp,
+		Short:   "Check whether a user has a permission, and explain why",
+		Long:    "Check whether a user has a permission, and explain why.\n" + grantsHelp,
 		Example: "almanac access check ann read:shop/orders/17",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -99,7 +107,7 @@ func newCheckCommand(a *cli.App) *cobra.Command {
 func NewWhoAmICommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "whoami",
-		Short:   "Show which user you prove to be, and what you may do",
+		Short:   "Show the user that you are authenticated as, and your permissions",
 		Example: "almanac whoami --token-file ann.token",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -119,7 +127,7 @@ func NewWhoAmICommand(a *cli.App) *cobra.Command {
 	}
 }
 
-// addExpiry adds when a proof ends.
+// addExpiry adds the expiry time of a credential to r. An ms of 0 means that it never expires.
 func addExpiry(r *cli.Record, ms int64) *cli.Record {
 	text := "never"
 	if ms != 0 {

@@ -16,16 +16,17 @@ func NewLoginCommand(a *cli.App) *cobra.Command {
 	var ttl time.Duration
 	cmd := &cobra.Command{
 		Use:   "login USER",
-		Short: "Print a token that proves a user for some time, for his password",
-		Long: `Print a token that proves a user for some time, for his password. It asks for the password in a
-terminal. Other commands take the token with --token-file.`,
+		Short: "Log in with a password and print a temporary token",
+		Long: `Log in with a password and print a temporary token. The command prompts for the password, unless
+you pass --password-file. Save the token in a file, and pass that file to other commands with
+--token-file.`,
 		Example: "almanac login ann\nalmanac login ann --password-file password --for 8h",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if ttl != 0 && ttl < time.Second { // a login's expiry is in whole seconds
 				return cli.Usage(errors.New("--for must be at least 1s"), "use a lifetime from 1s to 8h")
 			}
-			password, err := a.ReadPassword(cmd.Context(), file, "password of "+args[0])
+			password, err := a.ReadPassword(cmd.Context(), file, "password for "+args[0])
 			if err != nil {
 				return err
 			}
@@ -34,11 +35,12 @@ terminal. Other commands take the token with --token-file.`,
 				if err != nil {
 					return err
 				}
-				return a.Emit(a.Out, (&cli.Record{}).Str("token", token).Num("lasts_ms", lifetime.Milliseconds()), token)
+				return a.Emit(a.Out, (&cli.Record{}).Str("token", token).Num("lasts_ms", lifetime.Milliseconds()),
+					token)
 			})
 		},
 	}
 	cmd.Flags().StringVar(&file, "password-file", "", "read the password from this file, or from stdin if it is -")
-	cli.SpanVar(cmd.Flags(), &ttl, "for", time.Hour, "how long it counts, up to 8h")
+	cli.SpanVar(cmd.Flags(), &ttl, "for", time.Hour, "how long the token is valid, at most 8h")
 	return cmd
 }

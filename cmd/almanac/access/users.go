@@ -17,12 +17,12 @@ func NewUserCommand(a *cli.App) *cobra.Command {
 	user := &cobra.Command{
 		Use:     "user",
 		Example: "almanac user add ann read:shop/orders/*",
-		Short:   "Say what users may do",
+		Short:   "Manage users and their permissions",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
 	user.AddCommand(newUserAddCommand(a), newUserAlterCommand(a),
-		newDeleteCommand(a, "user", "Delete a user with all his tokens",
+		newDeleteCommand(a, "user", "Delete a user and revoke all of the user's tokens",
 			func(ctx context.Context, c *client.Client, name string) (string, error) {
 				r, err := c.Access.DeleteUser(ctx, name)
 				return r.GetPending(), err
@@ -41,9 +41,10 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 	var roles []string
 	var file string
 	cmd := &cobra.Command{
-		Use:     "add USER [GRANT...]",
-		Short:   "Make a user",
-		Long:    "Make a user. He proves who he is by a password, or by a token: almanac token add.\n" + grantsHelp,
+		Use:   "add USER [GRANT...]",
+		Short: "Create a user",
+		Long: "Create a user with the given grants and roles. The user can authenticate with a password\n" +
+			"(--new-password-file) or with a token (see \"almanac token add\").\n" + grantsHelp,
 		Example: "almanac user add ann read:shop/orders/* publish:mail-* --role staff",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -62,7 +63,7 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringSliceVar(&roles, "role", nil, "a role that he has")
+	cmd.Flags().StringSliceVar(&roles, "role", nil, "role to assign to the user; may be repeated")
 	newPasswordFlag(cmd, &file)
 	return cmd
 }
@@ -72,16 +73,17 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 	var file string
 	var noPassword bool
 	cmd := &cobra.Command{
-		Use:     "alter USER [GRANT...]",
-		Short:   "Grant a user more, or take something away",
-		Long:    "Grant a user more, or take something away.\n" + grantsHelp,
+		Use:   "alter USER [GRANT...]",
+		Short: "Change a user's permissions, roles or password",
+		Long: "Change a user's permissions, roles or password. Each GRANT is added; use --remove to remove one.\n" +
+			grantsHelp,
 		Example: "almanac user alter ann write:shop/orders/* --remove publish:mail-*\nalmanac user alter ann --revoke",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r.Name, r.Grants = args[0], args[1:]
 			if noPassword && cmd.Flags().Changed(newPasswordFile) {
-				return cli.Usage(errors.New("--new-password-file and --no-password are both given"),
-					"leave out one of them")
+				return cli.Usage(errors.New("--new-password-file and --no-password cannot be combined"),
+					"omit one of them")
 			}
 			password, err := readNewPassword(a, cmd, file)
 			if err != nil {
@@ -101,11 +103,11 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	removeFlag(cmd, &r.RemoveGrants)
-	cmd.Flags().StringSliceVar(&r.Roles, "role", nil, "a role to add")
-	cmd.Flags().StringSliceVar(&r.RemoveRoles, "remove-role", nil, "a role to take away")
+	cmd.Flags().StringSliceVar(&r.Roles, "role", nil, "role to assign to the user; may be repeated")
+	cmd.Flags().StringSliceVar(&r.RemoveRoles, "remove-role", nil, "role to remove from the user; may be repeated")
 	newPasswordFlag(cmd, &file)
-	cmd.Flags().BoolVar(&noPassword, "no-password", false, "take the password away")
-	cmd.Flags().BoolVar(&r.Revoke, "revoke", false, "end all tokens and certificates that were made for him before")
+	cmd.Flags().BoolVar(&noPassword, "no-password", false, "remove the user's password")
+	cmd.Flags().BoolVar(&r.Revoke, "revoke", false, "revoke all tokens and certificates issued to the user so far")
 	return cmd
 }
 
@@ -118,7 +120,7 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 		return "", nil
 	}
 	if file == "" {
-		return "", cli.Usage(errors.New("--new-password-file must not be empty"), "name a file, or - for stdin")
+		return "", cli.Usage(errors.New("specify a file, or - for stdin"), "name a file, or - for stdin")
 	}
 	password, err := a.ReadPassword(cmd.Context(), file, "password")
 	if err == nil && password == "" {
@@ -128,16 +130,17 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 	return password, err
 }
 
-// newPasswordFlag adds the flag for the password that a user gets. --password-file is that of the
-// caller.
+// newPasswordFlag adds --new-password-file, which sets the password of the user being created or
+// changed. The global --password-file authenticates the caller instead.
 func newPasswordFlag(cmd *cobra.Command, file *string) {
 	cmd.Flags().StringVar(file, newPasswordFile, "", "read the new password from this file, or from stdin if it is -")
 }
 
-// removeFlag adds the flag for grants to take away. Spans contain commas, so each grant needs a
-// flag.
+// removeFlag adds --remove. A grant for a key span contains a comma, so the flag is repeated for
+// each grant instead of taking a comma-separated list.
 func removeFlag(cmd *cobra.Command, grants *[]string) {
-	cmd.Flags().StringArrayVar(grants, "remove", nil, "a grant to take away, as it is listed")
+	cmd.Flags().StringArrayVar(grants, "remove", nil,
+		"grant to remove, written exactly as the list command shows it; may be repeated")
 }
 
 // NewRoleCommand returns almanac role.
@@ -145,12 +148,12 @@ func NewRoleCommand(a *cli.App) *cobra.Command {
 	role := &cobra.Command{
 		Use:     "role",
 		Example: "almanac role add staff read:shop/*",
-		Short:   "Say what users with a role may do",
+		Short:   "Manage roles, which are named sets of permissions for users",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
 	role.AddCommand(newRoleAddCommand(a), newRoleAlterCommand(a),
-		newDeleteCommand(a, "role", "Delete a role, and take it from all users",
+		newDeleteCommand(a, "role", "Delete a role and remove it from all users",
 			func(ctx context.Context, c *client.Client, name string) (string, error) {
 				r, err := c.Access.DeleteRole(ctx, name)
 				return r.GetPending(), err
@@ -167,9 +170,10 @@ func NewRoleCommand(a *cli.App) *cobra.Command {
 
 func newRoleAddCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:     "add ROLE [GRANT...]",
-		Short:   "Make a role",
-		Long:    "Make a role.\n" + grantsHelp,
+		Use:   "add ROLE [GRANT...]",
+		Short: "Create a role",
+		Long: "Create a role with the given grants. Assign it with \"almanac user alter USER --role ROLE\".\n" +
+			grantsHelp,
 		Example: "almanac role add staff read:shop/* view",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -189,9 +193,10 @@ func newRoleAddCommand(a *cli.App) *cobra.Command {
 func newRoleAlterCommand(a *cli.App) *cobra.Command {
 	r := &almanacv1.AlterRoleRequest{}
 	cmd := &cobra.Command{
-		Use:     "alter ROLE [GRANT...]",
-		Short:   "Grant the users with a role more, or take something away",
-		Long:    "Grant the users with a role more, or take something away.\n" + grantsHelp,
+		Use:   "alter ROLE [GRANT...]",
+		Short: "Add or remove the permissions of a role",
+		Long: "Add or remove the permissions of a role. Each GRANT is added; use --remove to remove one.\n" +
+			grantsHelp,
 		Example: "almanac role alter staff write:shop/* --remove view",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -215,12 +220,14 @@ func NewTokenCommand(a *cli.App) *cobra.Command {
 	token := &cobra.Command{
 		Use:     "token",
 		Example: "almanac token add billing ann >billing.token",
-		Short:   "Make and end proofs of users for programs",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Create, list and revoke API tokens",
+		Long: `Create, list and revoke API tokens. A token is a secret with which a program authenticates as a
+user, without a password.`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	token.AddCommand(newTokenAddCommand(a),
-		newDeleteCommand(a, "token", "End a token",
+		newDeleteCommand(a, "token", "Revoke a token",
 			func(ctx context.Context, c *client.Client, name string) (string, error) {
 				r, err := c.Access.DeleteToken(ctx, name)
 				return r.GetPending(), err
@@ -239,18 +246,19 @@ func newTokenAddCommand(a *cli.App) *cobra.Command {
 	var ttl time.Duration
 	cmd := &cobra.Command{
 		Use:   "add TOKEN USER [GRANT...]",
-		Short: "Make a token, and print what its bearer sends",
-		Long: `Make a token, and print what its bearer sends. Nobody can ask for it again. With grants, its
-bearer may do no more than these, and no more than the user. Commands take it with --token-file,
-and over HTTP it stands in a header: "Authorization: Bearer TOKEN".
-` + grantsHelp,
+		Short: "Create an API token for a user and print its secret",
+		Long: `Create an API token for a user and print its secret. TOKEN is a name for the token. The secret
+is printed only once and cannot be retrieved later. Pass it to commands with --token-file, or
+over HTTP in the header "Authorization: Bearer SECRET".
+
+The token has the permissions of USER. If you list grants, it is further restricted to those.` + grantsHelp,
 		Example: "almanac token add billing ann --for 90d >billing.token",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			t := &almanacv1.Token{Name: args[0], User: args[1], Grants: args[2:]}
 			if ttl < 0 {
 				return cli.Usage(errors.New("--for must not be negative"),
-					"leave it out for a token that never expires")
+					"omit it for a token that never expires")
 			}
 			if ttl > 0 {
 				t.EndMs = time.Now().Add(ttl).UnixMilli()
@@ -265,7 +273,7 @@ and over HTTP it stands in a header: "Authorization: Bearer TOKEN".
 			})
 		},
 	}
-	cli.SpanVar(cmd.Flags(), &ttl, "for", 0, "how long it counts (default: until it is deleted)")
+	cli.SpanVar(cmd.Flags(), &ttl, "for", 0, "how long the token is valid (default: until it is deleted)")
 	return cmd
 }
 
@@ -296,7 +304,7 @@ func newDeleteCommand(
 func newListCommand(a *cli.App, what string, show func(ctx context.Context, c *client.Client) error) *cobra.Command {
 	return &cobra.Command{
 		Use:     "list",
-		Short:   "Show all " + what + "s",
+		Short:   "List all " + what + "s",
 		Example: "almanac " + what + " list",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -23,7 +23,7 @@ func abortRestores(ctx context.Context, a *cli.App, c *client.Client) error {
 		return err
 	}
 	if response.GetAborted() == nil {
-		return fault.New(fault.Unimplemented, "the node runs a version that cannot abort a restore").
+		return fault.New(fault.Unimplemented, "the node's version does not support aborting a restore").
 			WithRemedy("upgrade all nodes, or run the restore again until it succeeds")
 	}
 	var list []*cli.Record

@@ -18,10 +18,10 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// chunks is how many the keyspace of a cluster has.
+// chunks is the number of chunks in the fake cluster's keyspace.
 const chunks = 3 * maxConcurrency
 
-// cluster answers the calls of backups and restores for one keyspace, and notes how it is asked.
+// cluster fakes the backup and restore calls for one keyspace, and records the requests.
 type cluster struct {
 	moment time.Duration // how long it takes to find one
 
@@ -68,7 +68,7 @@ func (c *cluster) count(n int) {
 	c.most = max(c.most, c.loading)
 }
 
-// run runs a command line, and returns what it said if it failed.
+// run runs a command line, and returns its error output if it failed.
 func (c *cluster) run(t *testing.T, args ...string) (failure string) {
 	node := clienttest.Start()
 	defer node.Stop()
@@ -88,7 +88,7 @@ func (c *cluster) run(t *testing.T, args ...string) (failure string) {
 	return ""
 }
 
-// Backups and restores leave the nodes time for other clients, unless they hurry.
+// Backups and restores are throttled unless the user disables the throttle.
 func TestThrottlingOfBackupAndRestore(t *testing.T) {
 	for _, test := range []struct {
 		flag          string
@@ -108,8 +108,7 @@ func TestThrottlingOfBackupAndRestore(t *testing.T) {
 	}
 }
 
-// A node's ten tries take longer than a request may. The command waits for them, unless its user
-// has set a limit.
+// A node's ten attempts at a snapshot take longer than the default request timeout. The command waits for all of them, unless the user passes --request-timeout.
 func TestCreateWaitsForSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := cluster{moment: 170 * time.Second}

@@ -1,4 +1,4 @@
-// Package backup has the commands that make backups and restore them.
+// Package backup implements the commands that create, list, verify, prune and restore backups.
 package backup
 
 import (
@@ -26,9 +26,11 @@ func NewCommand(a *cli.App) *cobra.Command {
 	backup := &cobra.Command{
 		Use:     "backup",
 		Example: "almanac backup create /mnt/backups",
-		Short:   "Save all keys and events as of one moment",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Create, list, verify and prune backups",
+		Long: `Create, list, verify and prune backups. A backup is a consistent snapshot of all keys and
+events, stored in a local directory or in S3. To restore one, use "almanac restore".`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	backup.AddCommand(newCreateCommand(a), newListCommand(a), newVerifyCommand(a), newPruneCommand(a))
 	return backup
@@ -38,19 +40,20 @@ func newCreateCommand(a *cli.App) *cobra.Command {
 	var s backupRun
 	cmd := &cobra.Command{
 		Use:   "create TO",
-		Short: "Save all keys and events as of one moment",
-		Long: `Save all keys and events as of one moment, in a directory of this machine or in S3. It is as if
-all nodes had lost their power at that moment: everything that was answered before the command
-began is there, and nothing that began after it ended.
+		Short: "Back up all keys and events as a consistent snapshot",
+		Long: `Back up all keys and events as a consistent snapshot. TO is a directory on this machine or an
+s3:// URL. The backup contains every write that was acknowledged before the command started, and
+none that started after it finished, as if all nodes had lost power at the same instant.
 
-Writes wait for the moment, for some milliseconds. What the last backup there has already is not
-sent again. Clients go first, so nodes on busy machines give their records slowly, unless you say
---hurry.
+Writes pause for a few milliseconds while the snapshot is taken. Backups are incremental: data
+that the previous backup in TO already contains is not sent again. They are also throttled to
+protect client traffic, so they are slow on busy machines unless you pass --hurry.
 
-If a range has lost its majority, there is no such moment. --without leaves out the keyspace or
-topic that it belongs to, so that the rest can be saved.`,
-		Example: "almanac backup create /mnt/backups\nalmanac backup create s3://company-backups/almanac\nalmanac " +
-			"backup create /mnt/backups --without carts",
+If a range (a shard of the data) has lost the majority of its replicas, no consistent snapshot
+is possible. Use --without to omit the affected keyspace or topic and back up the rest.`,
+		Example: `almanac backup create /mnt/backups
+almanac backup create s3://company-backups/almanac
+almanac backup create /mnt/backups --without carts`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			to, err := archive.Open(args[0])
@@ -61,13 +64,14 @@ topic that it belongs to, so that the rest can be saved.`,
 		},
 	}
 	cmd.Flags().StringArrayVar(&s.exclude, "without", nil,
-		"leave out the keyspace and the topic of this name; may be repeated")
+		"omit the keyspace or topic (or both) with this name; may be repeated")
 	cmd.Flags().BoolVar(&s.noThrottle, "hurry", false,
-		"read as fast as the nodes can, even if that slows their clients down")
+		"read as fast as the nodes can, even if that slows down their clients")
 	return cmd
 }
 
-// create makes a backup.
+// create takes a backup and prints its summary. If a node loses its snapshot, create starts over
+// with a new snapshot, up to maxAttempts times.
 func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to *archive.Archive) error {
 	now := time.Now()
 	into, err := to.Begin(ctx, archive.Name(now, uint16(rand.Uint32())), now)
@@ -81,7 +85,7 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 		if !errors.As(err, new(snapshotLostError)) || attempt == maxAttempts || ctx.Err() != nil {
 			break
 		}
-		fmt.Fprintf(a.Err, "%s; the backup begins again, and sends only what it has not sent yet\n", err)
+		fmt.Fprintf(a.Err, "%s; restarting the backup, without resending the data that is already stored\n", err)
 	}
 	if err != nil {
 		return err
@@ -94,7 +98,8 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 	return a.List([]*cli.Record{r})
 }
 
-// warn reports what a later restore from this location might not expect.
+// warn prints warnings about conditions that could surprise the user in a later restore from this
+// location.
 func (s *backupRun) warn() {
 	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
 		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of %s; "+
@@ -113,7 +118,9 @@ func (s *backupRun) omissions(m *almanacv1.BackupsBeginResponse) (list []archive
 	for _, o := range m.GetOmitted() {
 		list = append(list, archive.Owner{Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId()})
 	}
-	if len(list) == 0 { // An older node does not report them, and a name may be of either kind.
+	// An older node does not report omissions. Each excluded name may be a keyspace or a topic, so
+	// list both.
+	if len(list) == 0 {
 		for _, name := range s.exclude {
 			list = append(list, archive.Owner{Keyspace: name}, archive.Owner{Topic: name})
 		}
@@ -121,15 +128,16 @@ func (s *backupRun) omissions(m *almanacv1.BackupsBeginResponse) (list []archive
 	return list
 }
 
-// maxAttempts is how many moments a backup saves at most, if nodes lose them.
+// maxAttempts is how many snapshots a backup tries before it fails.
 const maxAttempts = 5
 
-// snapshotLostError is the error of a node that did not give what it had at the moment. Another moment may do.
+// snapshotLostError reports that a node failed to return data from its snapshot. The backup can be
+// retried with a new snapshot.
 type snapshotLostError struct{ error }
 
 func (e snapshotLostError) Unwrap() error { return e.error }
 
-// backupRun is a backup that is being made.
+// backupRun is the state of a backup in progress.
 type backupRun struct {
 	app        *cli.App
 	client     *client.Client
@@ -137,42 +145,44 @@ type backupRun struct {
 	exclude    []string
 	noThrottle bool
 	manifest   archive.Manifest
-	pause      int64 // in ms
+	pause      int64 // how long writes were paused for the snapshot, in milliseconds
 	meter      interface {
 		Show(n uint64, what string)
 		Clear()
 	}
 
 	mu    sync.Mutex
-	bytes uint64 // of records
+	bytes uint64 // size of the records saved so far
 }
 
-// snapshotTimeout is about how long a node looks for a moment if none of its tries finds one.
+// snapshotTimeout is roughly how long a node takes to exhaust all its attempts at a consistent
+// snapshot.
 const snapshotTimeout = 3 * time.Minute
 
-// begin finds a moment.
+// begin asks the cluster to take a consistent snapshot (rule S7).
 func (s *backupRun) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse, error) {
 	ctx, cancel := s.app.ExtendTimeout(ctx, snapshotTimeout)
 	defer cancel()
 	notice := time.AfterFunc(15*time.Second, func() {
 		fmt.Fprintln(s.app.Err,
-			"there was no moment yet at which all ranges were still; the node goes on looking for one")
+			"no consistent snapshot yet, because not all ranges could be paused at once; the node keeps trying")
 	})
 	defer notice.Stop()
 	return s.client.Backups.Begin(ctx, s.exclude...)
 }
 
-// saveSnapshot saves the cluster as of one moment.
+// saveSnapshot takes one consistent snapshot of the cluster, and stores its ranges and its
+// manifest.
 func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	m, err := s.begin(ctx)
 	if err != nil {
 		return err
 	}
-	nodes := make(map[uint64][]int) // the ranges of each, by their places
+	nodes := make(map[uint64][]int) // for each node, the indexes of its ranges in m
 	for i, r := range m.GetRanges() {
 		nodes[r.GetNodeId()] = append(nodes[r.GetNodeId()], i)
 	}
-	defer func() { // a node that does not hear of it keeps its snapshot for a minute
+	defer func() { // a node that misses this request releases its snapshot after a minute
 		end := &almanacv1.BackupsEndRequest{Id: m.GetId(), NodeIds: slices.Sorted(maps.Keys(nodes))}
 		_ = s.client.Backups.End(context.WithoutCancel(ctx), end)
 	}()
@@ -194,7 +204,9 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	for finished := false; !finished && err == nil; {
 		s.bytes, s.manifest.Ranges = 0, make([]archive.Range, len(m.GetRanges()))
 		all, shared := errgroup.WithContext(ctx)
-		for _, ranges := range nodes { // all at once, because a node forgets the moment if nobody asks for it
+		// Read from all nodes concurrently, because a node releases its snapshot if it receives no
+		// requests for it.
+		for _, ranges := range nodes {
 			all.Go(func() error {
 				for _, i := range ranges {
 					if err := s.save(shared, m, i); err != nil {
@@ -211,7 +223,8 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	return err
 }
 
-// save saves the i-th range.
+// save stores the chunks of the i-th range of the snapshot. It reuses those that the previous
+// backup already has.
 func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse, i int) error {
 	from, r := m.GetRanges()[i], &s.manifest.Ranges[i]
 	*r = archive.Range{
@@ -234,17 +247,21 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 		}
 		return nil
 	}
-	request := &almanacv1.BackupsChunkRequest{Id: m.GetId(), NodeId: from.GetNodeId(), RangeId: r.ID, Hurry: s.noThrottle}
+	request := &almanacv1.BackupsChunkRequest{
+		Id: m.GetId(), NodeId: from.GetNodeId(), RangeId: r.ID, Hurry: s.noThrottle,
+	}
 	for {
 		chunk, sum := s.to.Known(r.ID, request.From)
 		request.Known = sum
 		got, err := s.client.Backups.Chunk(ctx, request)
 		if err != nil {
-			return snapshotLostError{fmt.Errorf("node %d did not give the records of range %d: %w", request.NodeId, r.ID, err)}
+			return snapshotLostError{
+				fmt.Errorf("node %d did not return the records of range %d: %w", request.NodeId, r.ID, err),
+			}
 		}
 		if !got.GetSame() {
 			if len(got.GetRecords()) == 0 {
-				return nil // there are none
+				return nil // the range has no more records
 			}
 			if chunk, err = s.to.Put(ctx, r.ID, request.From, got.GetRecords()); err != nil {
 				return err
@@ -258,7 +275,7 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 	}
 }
 
-// count shows how far the backup is.
+// count adds bytes to the total and updates the progress meter.
 func (s *backupRun) count(bytes int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -18,19 +18,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Guards contain the id of their keyspace, so a restore translates it. A guard reads the keyspace
-// that is restored together with its topic, or else the cluster's keyspace of the same name. If
-// there is neither, it gets a reference to the name, and waits until such a keyspace exists.
+// An event guard contains the ID of the keyspace that it reads, and a restore assigns new IDs, so
+// it must translate them. A restored guard reads the keyspace that is restored together with its
+// topic, or else the cluster's keyspace of the same name. If there is neither, the guard gets a
+// reference to the name, and waits until such a keyspace exists.
 
 // guardedKeyspace is a keyspace of the backed-up cluster, and its counterpart in this cluster.
 type guardedKeyspace struct {
 	owner    *archive.Owner
 	omitted  bool    // the backup lacks its keys
-	restored *target // nil if the keyspace is not restored now
-	existing uint64  // id of the cluster's keyspace of the same name; 0 if there is none
+	restored *target // nil if this restore does not include the keyspace
+	existing uint64  // ID of the cluster's keyspace of the same name; 0 if there is none
 }
 
-// id returns the id that restored guards get. The targets must have been created.
+// id returns the keyspace ID to write into restored guards. The targets must already have been
+// created.
 func (k *guardedKeyspace) id() uint64 {
 	switch {
 	case k.restored != nil:
@@ -41,8 +43,8 @@ func (k *guardedKeyspace) id() uint64 {
 	return uint64(catalogue.NameRef(k.owner.Keyspace))
 }
 
-// guardedKeyspaces returns the keyspaces that the backup knows, by each id that a guard may
-// contain.
+// guardedKeyspaces returns the keyspaces that the backup contains or omits, indexed by every ID
+// under which a guard may refer to them.
 func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
 	list, err := w.client.Keyspaces.List(ctx)
 	if err != nil {
@@ -75,7 +77,7 @@ func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedK
 	return byID, nil
 }
 
-// mapKeyspaces gives each topic the translation of keyspace ids for its guards.
+// mapKeyspaces gives each topic target the mapping from old to new keyspace IDs for its guards.
 func (w *restoreRun) mapKeyspaces() {
 	ids := make(map[uint64]uint64, len(w.keyspaces))
 	for old, k := range w.keyspaces {
@@ -88,7 +90,8 @@ func (w *restoreRun) mapKeyspaces() {
 	}
 }
 
-// checkGuards warns about undecided guards that will not read the keyspace that they read before.
+// checkGuards warns about guards that have not been evaluated yet and that will read a different
+// keyspace after the restore.
 func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	if w.keyspaces, err = w.guardedKeyspaces(ctx); err != nil {
 		return err
@@ -120,7 +123,8 @@ func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	return nil
 }
 
-// checkGuarded checks one keyspace that undecided guards of a topic read.
+// checkGuarded checks one keyspace that a topic's unevaluated guards read. It warns, or returns an
+// error if the guards could not work.
 func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64) error {
 	switch k := w.keyspaces[id]; {
 	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
@@ -150,8 +154,9 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 	return nil
 }
 
-// checkFilled rejects a topic whose guards would read an empty keyspace in place of one that had
-// keys, or may have had them. Guards only wait for a keyspace that does not exist.
+// checkFilled rejects a topic whose guards would read an empty keyspace instead of one that had
+// keys, or may have had them. Such guards would be evaluated at once, because guards wait only for
+// a keyspace that does not exist.
 func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
 	name := k.owner.Keyspace
 	if !k.omitted && !slices.ContainsFunc(w.backup.Of(k.owner), func(r *archive.Range) bool {
@@ -186,10 +191,11 @@ func (w *restoreRun) sameCluster(ctx context.Context) (bool, error) {
 	return status.GetClusterId() == w.backup.Cluster, err
 }
 
-// scanGuards adds the keyspaces that undecided guards in a range of a topic read to used.
+// scanGuards adds to used the IDs of the keyspaces that unevaluated guards in one range of a topic
+// read.
 func (w *restoreRun) scanGuards(ctx context.Context, r *archive.Range, used map[uint64]bool) error {
-	// The index of undecided guards is the last family of a range, so for most ranges the last
-	// chunk shows that there are none.
+	// The index of unevaluated guards is the last key family of a range. So for most ranges,
+	// reading the last chunk is enough to show that there are none.
 	indexed := false
 	for i := range slices.Backward(r.Chunks) {
 		chunk, err := w.from.Get(ctx, &r.Chunks[i])

@@ -17,8 +17,10 @@ import (
 
 func newListCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:     "list FROM",
-		Short:   "Show the backups in a directory or in S3, the oldest first",
+		Use:   "list FROM",
+		Short: "List the backups at a location, oldest first",
+		Long: `List the backups at a location, oldest first. FROM is a directory on this machine or an s3://
+URL.`,
 		Example: "almanac backup list /mnt/backups",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -33,13 +35,16 @@ func newListCommand(a *cli.App) *cobra.Command {
 
 func newVerifyCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:     "verify FROM",
-		Short:   "Read all backups in a directory or in S3, and show those that are whole",
+		Use:   "verify FROM",
+		Short: "Check the backups at a location for missing or corrupt data",
+		Long: `Check the backups at a location for missing or corrupt data. FROM is a directory on this machine
+or an s3:// URL. The command reads all data, lists the intact backups, and reports an error for
+each of the others.`,
 		Example: "almanac backup verify /mnt/backups",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			meter, bytes := cli.NewMeter(a), uint64(0)
-			read := make(map[string]error) // by chunk, because backups share them
+			read := make(map[string]error) // result for each chunk; backups share chunks, so each is read once
 			intact, err := listBackups(cmd.Context(), a, args[0], func(from *archive.Archive, name string) error {
 				defer meter.Clear()
 				m, err := from.Read(cmd.Context(), name)
@@ -62,16 +67,18 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 			})
 			if err == nil && intact == 0 {
 				err = fault.New(fault.NotFound, "there is no backup in %s",
-					args[0]).WithRemedy("make one: almanac backup create %s", fault.Word(args[0]))
+					args[0]).WithRemedy("create one: almanac backup create %s", fault.Word(args[0]))
 			}
 			return err
 		},
 	}
 }
 
-// listBackups lists the backups whose names pass a check, and returns their number. The error names all
-// others.
-func listBackups(ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error) (int, error) {
+// listBackups prints the backups at place that pass check, and returns how many did. The returned
+// error describes each of the others.
+func listBackups(
+	ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error,
+) (int, error) {
 	from, err := archive.Open(place)
 	if err != nil {
 		return 0, err

@@ -15,9 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// chooseBackup returns the backup with a name or, without a name, the latest one. There is no
-// latest one among the backups of several clusters: the newest may be that of the new, empty
-// cluster.
+// chooseBackup returns the named backup, or the latest one if name is empty. If the location holds
+// backups of several clusters, a name is required, because the latest backup may be that of the
+// new, empty cluster.
 func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*archive.Manifest, error) {
 	if name != "" {
 		return from.Read(ctx, strings.TrimSuffix(name, ".json")) // the name of its file is accepted too
@@ -41,9 +41,10 @@ func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*arc
 				e.Name, cli.Printable([]byte(id)))
 		}
 	}
-	return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so you must name the backup",
+	return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so --backup is required",
 		len(clusters)),
-		"add the latest of one cluster: "+strings.Join(choices, " or ")+"; almanac backup list shows all")
+		"choose the latest backup of one cluster: "+strings.Join(choices,
+			" or ")+"; almanac backup list shows all backups")
 }
 
 // check verifies that everything can be restored, before anything is changed. A dry run also reads
@@ -92,8 +93,8 @@ func (w *restoreRun) checkChunks(ctx context.Context, read bool) error {
 	return reads.Wait()
 }
 
-// confirmErasure warns if the restore erases a history that the backup does not contain, and asks
-// for confirmation on a terminal.
+// confirmErasure warns if the restore would erase key history that the backup does not contain, and
+// asks for confirmation on a terminal.
 func (w *restoreRun) confirmErasure(skipPrompt bool) error {
 	for _, t := range w.targets {
 		if t.ErasesUntil == 0 {
@@ -108,8 +109,7 @@ func (w *restoreRun) confirmErasure(skipPrompt bool) error {
 	return nil
 }
 
-// warnOmitted names the keyspaces and topics that a restore of the entire backup does not bring
-// back.
+// warnOmitted warns about each keyspace and topic that was excluded from the backup.
 func (w *restoreRun) warnOmitted() {
 	for i := range w.backup.Omitted {
 		o := &w.backup.Omitted[i]

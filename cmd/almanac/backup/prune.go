@@ -16,21 +16,25 @@ func newPruneCommand(a *cli.App) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "prune FROM --keep 30d",
-		Short: "Delete old backups, and what only they need",
-		Long: `Delete the backups that are older than --keep, such as 36h, 30d, 2w, 6mo or 1y. A month counts as
-31 days and a year as 366. The unit m means minutes.
+		Short: "Delete old backups and the data that only they use",
+		Long: `Delete the backups that are older than --keep, such as 36h, 30d, 2w, 6mo or 1y. A month counts
+as 31 days and a year as 366. The unit m means minutes. FROM is a directory on this machine or
+an s3:// URL.
 
-An old backup is deleted only if a later backup of the same cluster replaces it: one that is intact
-and omits nothing that the old one has. The newest complete backup of each cluster therefore stays,
-whatever its age. To check this, prune reads the chunks in which the two backups differ.
+An old backup is deleted only if a later backup of the same cluster replaces it: one that is
+intact and omits nothing that the old one has. The newest complete backup of each cluster is
+therefore kept, whatever its age.
 
-Chunks that no backup needs are deleted once they are a week old, because a backup in progress may
-still use them. Files that Almanac did not write are never deleted.`,
+Backups store their data in chunks, which they share. To check that the later backup is intact,
+prune reads the chunks in which the two differ. Chunks that no backup uses are deleted once they
+are a week old, because a backup in progress may still need them. Files that Almanac did not
+write are never deleted.`,
 		Example: "almanac backup prune /mnt/backups --keep 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("keep") {
-				return cli.Usage(errors.New("--keep is missing"), "say how old backups may become: --keep 30d")
+				return cli.Usage(errors.New("--keep is missing"),
+					"specify how long to keep backups, for example --keep 30d")
 			}
 			if keep.duration < 0 {
 				return cli.Usagef("--keep must not be negative")
@@ -60,7 +64,7 @@ still use them. Files that Almanac did not write are never deleted.`,
 			return a.List([]*cli.Record{r})
 		},
 	}
-	cmd.Flags().Var(&keep, "keep", "how old backups may become, for example 30d, 6mo or 1y")
+	cmd.Flags().Var(&keep, "keep", "how long to keep backups, for example 30d, 6mo or 1y")
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// restoreFlags is a restore as the command line asks for it.
+// restoreFlags are the flags of `almanac restore`.
 type restoreFlags struct {
 	backup            string
 	keyspaces, topics []string
@@ -32,27 +32,32 @@ func NewRestoreCommand(a *cli.App) *cobra.Command {
 	var r restoreFlags
 	cmd := &cobra.Command{
 		Use:   "restore FROM",
-		Short: "Bring back what a backup has: all of it, or some keyspaces and topics",
-		Long: `Bring back what a backup in a directory or in S3 has: all of it, or the keyspaces and topics that
-you name. They must not exist any more, or get another name: orders=orders-before. The keyspace
-default must be empty instead. Nobody can read or write there until everything is back.
+		Short: "Restore a backup, entirely or only selected keyspaces and topics",
+		Long: `Restore a backup, entirely or only selected keyspaces and topics. FROM is a directory on this
+machine or an s3:// URL.
 
-The past of keys is readable up to the moment of the backup. Consumer groups are paused, because
-they may have had events after that moment which they would now get again.
+A keyspace or topic to restore must not exist in the cluster, unless you restore it under a new
+name, as in --keyspace orders=orders-before. The keyspace named default always exists, so it
+must be empty instead. Clients cannot read or write the restored data until the restore is
+complete.
 
-With --at, keyspaces come back as they were earlier. Topics have no such history, and come back as
-of the backup.
+Keys are restored with their history up to the time of the backup. Consumer groups are restored
+paused, because they would receive events again that they may have processed after the backup.
 
-Restoring into default erases its history of deleted keys. The command warns first if that history
-has changes that the backup lacks, and asks for confirmation on a terminal.
+--at restores keyspaces to an earlier point in time. Topics have no such history, and are always
+restored as of the backup.
 
-If a restore was interrupted, run it again: it starts over, or continues with --resume. To abandon
-it, run "almanac restore --abort" without FROM. That deletes the keyspaces and topics named
-"NAME (being restored)" and makes default usable again.`,
-		Example: "almanac restore /mnt/backups\nalmanac restore /mnt/backups --topic reminders\nalmanac restore " +
-			"/mnt/backups --keyspace orders=orders-before\n" +
-			"almanac restore /mnt/backups --keyspace orders=orders-before --at 'yesterday 17:00'\nalmanac restore " +
-			"--abort",
+Restoring into default erases its history of deleted keys. If that history has changes that the
+backup lacks, the command warns first, and asks for confirmation on a terminal.
+
+If a restore was interrupted, run it again: it starts over, or continues with --resume. To
+abandon it, run "almanac restore --abort" without FROM. That deletes the keyspaces and topics
+named "NAME (being restored)" and makes default usable again.`,
+		Example: `almanac restore /mnt/backups
+almanac restore /mnt/backups --topic reminders
+almanac restore /mnt/backups --keyspace orders=orders-before
+almanac restore /mnt/backups --keyspace orders=orders-before --at 'yesterday 17:00'
+almanac restore --abort`,
 		Args: r.checkArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !r.abort {
@@ -65,24 +70,26 @@ it, run "almanac restore --abort" without FROM. That deletes the keyspaces and t
 		},
 	}
 	cmd.Flags().StringVar(&r.backup, "backup", "",
-		"name of the backup (default: the latest, if all are of one cluster)")
+		"name of the backup to restore (default: the latest, if all backups are of one cluster)")
 	cmd.Flags().StringArrayVar(&r.keyspaces, "keyspace", nil,
-		"restore only this keyspace, or K=NEW to give it another name; may be repeated")
+		"restore only this keyspace; use OLD=NEW to rename it; may be repeated")
 	cmd.Flags().StringArrayVar(&r.topics, "topic", nil,
-		"restore only this topic, or T=NEW to give it another name; may be repeated")
-	cmd.Flags().StringVar(&r.at, "at", "", "restore keyspaces as of this time or revision, which is before the backup")
+		"restore only this topic; use OLD=NEW to rename it; may be repeated")
+	cmd.Flags().StringVar(&r.at, "at", "",
+		"restore keyspaces as of this time or revision, which must be before the backup")
 	cmd.Flags().BoolVar(&r.users, "users", false,
-		"also restore users, roles and passwords, but no tokens; root is never changed")
+		"also restore users, roles and passwords, but not tokens; root is never changed")
 	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore of the same data")
 	cmd.Flags().BoolVar(&r.noThrottle, "hurry", false,
-		"send more at a time; for a cluster that has no other clients, which would wait")
+		"load more data concurrently, which slows down other clients of the cluster")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check the cluster and read the backup, but change nothing")
 	cmd.Flags().BoolVar(&r.abort, "abort", false, "discard the data of all unfinished restores; takes no FROM")
 	cli.YesFlag(cmd, &r.yes)
 	return cmd
 }
 
-// checkArgs rejects anything beside --abort that would suggest a narrower or harmless effect.
+// checkArgs validates the arguments. With --abort it rejects FROM and all restore flags, because
+// they would wrongly suggest that the abort is limited to them, or harmless.
 func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
@@ -90,7 +97,8 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	conflicting := []string{"backup", "keyspace", "topic", "at", "users", "resume", "hurry", "dry-run"}
 	if len(args) > 0 || slices.ContainsFunc(conflicting, cmd.Flags().Changed) {
 		return cli.Usage(
-			errors.New("--abort discards all unfinished restores, and takes neither FROM nor a restore's flags"),
+			errors.New(
+				"--abort discards all unfinished restores, so it cannot be combined with FROM or other restore flags"),
 			"run: almanac restore --abort")
 	}
 	return nil
@@ -145,7 +153,7 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, location string) err
 	})
 }
 
-// target is a keyspace or topic that is restored.
+// target is a keyspace or topic to restore, with its ranges in the backup.
 type target struct {
 	*almanacv1.BackupTarget
 	owner *archive.Owner
@@ -159,7 +167,7 @@ func (t *target) kind() string {
 	return "keyspace"
 }
 
-// setRestoreRevision has keyspaces come back as they were at a time or revision.
+// setRestoreRevision makes the keyspaces among targets restore as of when, a time or a revision.
 func setRestoreRevision(targets []target, when string) error {
 	at, err := cli.ParseRevision(when)
 	if err != nil {
@@ -172,13 +180,13 @@ func setRestoreRevision(targets []target, when string) error {
 		}
 	}
 	if !found {
-		return cli.Usage(errors.New("--at needs a keyspace: only keys have a history"),
-			"leave it out; topics come back as of the backup")
+		return cli.Usage(errors.New("--at requires a keyspace to restore, because only keys have a history"),
+			"omit --at; topics are always restored as of the backup")
 	}
 	return nil
 }
 
-// targets returns what is restored, and under which names.
+// targets returns the keyspaces and topics of m that the flags select, with their new names.
 func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 	add := func(o *archive.Owner, name string) {
 		t := &almanacv1.BackupTarget{Name: name, Revision: m.Revision, HasGroups: true, Owner: &almanacv1.BackupOwner{
@@ -206,12 +214,12 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 				return slices.ContainsFunc(m.Owners, func(o archive.Owner) bool { return name(&o) == some })
 			})
 			if slices.ContainsFunc(list, func(t target) bool { return t.kind() == what && t.Name == renamed }) {
-				return cli.Usagef("two %ss cannot both be called %q", what, renamed)
+				return cli.Usagef("cannot restore two %ss under the same name %q", what, renamed)
 			}
 			has, found := []string{}, false
 			for i := range m.Owners {
 				switch o := &m.Owners[i]; name(o) {
-				case "": // it is of the other kind
+				case "": // a topic when looking for a keyspace, or the reverse
 				case old:
 					found = true
 					add(o, renamed)
@@ -221,7 +229,7 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 			}
 			if !found {
 				return cli.Usage(fmt.Errorf("backup %s has no %s %q", m.Name, what, old),
-					"it has "+cmp.Or(strings.Join(has, ", "), "none"))
+					"the backup contains: "+cmp.Or(strings.Join(has, ", "), "none"))
 			}
 		}
 		return nil
@@ -232,7 +240,8 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 	return list, pick(r.topics, "topic", func(o *archive.Owner) string { return o.Topic })
 }
 
-// rename reads OLD or OLD=NEW. Names may have a = too, so OLD is the longest one that is known.
+// rename parses OLD or OLD=NEW. Names may themselves contain "=", so OLD is the longest prefix that
+// is a known name.
 func rename(spec string, known func(string) bool) (old, renamed string) {
 	if known(spec) || !strings.Contains(spec, "=") {
 		return spec, spec
@@ -244,7 +253,7 @@ func rename(spec string, known func(string) bool) (old, renamed string) {
 	return spec[:at], spec[at+1:]
 }
 
-// results shows what was restored, or would be.
+// results returns one output record for each target that was restored, or would be in a dry run.
 func results(m *archive.Manifest, targets []target) []*cli.Record {
 	list := make([]*cli.Record, len(targets))
 	for i := range targets {

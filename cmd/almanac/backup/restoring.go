@@ -18,7 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// restoreRun is a restore under way.
+// restoreRun is the state of a restore in progress.
 type restoreRun struct {
 	app        *cli.App
 	client     *client.Client
@@ -31,26 +31,27 @@ type restoreRun struct {
 	// confirmed is set by --yes.
 	confirmed bool
 
-	keyspaces map[uint64]*guardedKeyspace // by the ids that guards in the backup contain
+	keyspaces map[uint64]*guardedKeyspace // indexed by the keyspace IDs that guards in the backup contain
 
 	mu    sync.Mutex
 	meter interface {
 		Show(n uint64, what string)
 		Clear()
 	}
-	made  uint64 // targets
-	bytes uint64 // that are there again
+	made  uint64 // number of targets created so far
+	bytes uint64 // size of the records loaded so far
 }
 
 const (
-	// maxConcurrency is how many targets are made at the same time, and how many chunks are under way.
+	// maxConcurrency is how many targets are created concurrently, and how many chunks are in
+	// flight.
 	maxConcurrency = 8
-	// throttledConcurrency is how many of these chunks the cluster gets at the same time, unless the restore
-	// hurries. The workers of nodes store them one after another, and the requests of other clients
-	// wait behind them.
+	// throttledConcurrency is how many of those chunks a throttled restore sends to the cluster at
+	// a time. A node's workers store chunks one at a time, and the requests of other clients queue
+	// behind them.
 	throttledConcurrency = 2
-	// perRangeTimeout is the time that a step gets for each range that it is about, on top of the usual
-	// one.
+	// perRangeTimeout is added to the request timeout of a restore step for each range that the
+	// step involves.
 	perRangeTimeout = 200 * time.Millisecond
 )
 
@@ -60,7 +61,8 @@ func (w *restoreRun) step(targets ...*almanacv1.BackupTarget) *almanacv1.Backups
 	}
 }
 
-// do does a step. There may be thousands of ranges to make or to open.
+// do sends one step of the restore to the cluster. It extends the timeout, because a step may
+// create or open thousands of ranges.
 func (w *restoreRun) do(ctx context.Context, step *almanacv1.BackupsLoadRequest) ([]*almanacv1.BackupTarget, error) {
 	ranges := 0
 	for _, t := range step.Targets {
@@ -92,7 +94,9 @@ func (w *restoreRun) run(ctx context.Context) error {
 	if err := w.load(ctx); err != nil {
 		return err
 	}
-	if w.users { // before the names: an interrupted restore can be resumed until everything has its name
+	// Restore users before the targets get their final names, because an interrupted restore can be
+	// resumed only until then.
+	if w.users {
 		usersStep := w.step()
 		usersStep.Users, usersStep.Roles = w.backup.Users, w.backup.Roles
 		if _, err := w.do(ctx, usersStep); err != nil {
@@ -117,7 +121,7 @@ func (w *restoreRun) makeAll(ctx context.Context, kind string) error {
 	return making.Wait()
 }
 
-// make makes an empty keyspace or topic for a target.
+// make creates an empty keyspace or topic for a target.
 func (w *restoreRun) make(ctx context.Context, t *target) error {
 	made, err := w.do(ctx, w.step(t.BackupTarget))
 	if err != nil {
@@ -128,11 +132,11 @@ func (w *restoreRun) make(ctx context.Context, t *target) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.made++
-	w.meter.Show(w.made, fmt.Sprintf("of %d keyspaces and topics made", len(w.targets)))
+	w.meter.Show(w.made, fmt.Sprintf("of %d keyspaces and topics created", len(w.targets)))
 	return nil
 }
 
-// load brings all records, those of several ranges and chunks at the same time.
+// load sends the records of all targets to the cluster, several chunks at a time.
 func (w *restoreRun) load(caller context.Context) error {
 	work, ctx := errgroup.WithContext(caller)
 	work.SetLimit(maxConcurrency)
@@ -140,7 +144,8 @@ func (w *restoreRun) load(caller context.Context) error {
 	if w.noThrottle {
 		slots = make(chan struct{}, maxConcurrency)
 	}
-	for i, more := 0, true; more && ctx.Err() == nil; i++ { // the i-th chunk of each range, so that all nodes have work
+	// Send the i-th chunk of every range in round i, which spreads the work over all nodes.
+	for i, more := 0, true; more && ctx.Err() == nil; i++ {
 		more = false
 		for j := range w.targets {
 			t := &w.targets[j]
@@ -152,10 +157,11 @@ func (w *restoreRun) load(caller context.Context) error {
 			}
 		}
 	}
-	return cmp.Or(work.Wait(), caller.Err()) // the loop also ends when the caller's context does
+	return cmp.Or(work.Wait(), caller.Err()) // the loop above also stops if the caller cancels
 }
 
-// chunk brings the records of a chunk. It takes one of the places while the cluster works on them.
+// chunk reads one chunk from the backup and sends it to the cluster. It holds one of the slots
+// while the cluster processes it.
 func (w *restoreRun) chunk(ctx context.Context, t *target, c *archive.Chunk, slots chan struct{}) error {
 	records, err := w.from.Get(ctx, c)
 	if err != nil {
@@ -193,7 +199,7 @@ func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error 
 			t.kind(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).
 			WithRemedy("restart the nodes with more --memory")
 	}
-	// The halves go in order, because a resumed restore checks only the last record of a request.
+	// Send the halves in order, because a resumed restore checks only the last record of a request.
 	for half := range slices.Chunk(list, (len(list)+1)/2) {
 		var part []byte
 		for _, r := range half {
@@ -206,11 +212,12 @@ func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error 
 	return nil
 }
 
-// printNotes says what is not as it was.
+// printNotes reports the targets that an earlier run had already restored, and settings that differ
+// from the backup.
 func (w *restoreRun) printNotes() {
 	for _, t := range w.targets {
 		if t.Complete {
-			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and stays as it is\n",
+			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and is left unchanged\n",
 				t.kind(), t.Name)
 		} else if t.Note != "" {
 			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.kind(), fault.Word(t.Name))
@@ -218,7 +225,8 @@ func (w *restoreRun) printNotes() {
 	}
 }
 
-// showPausedGroups shows how many events each restored group would get now, and how to go on.
+// showPausedGroups lists the restored consumer groups with the number of events that each would
+// receive, and the commands to resume it or to skip those events.
 func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 	var list []*cli.Record
 	for i := range w.targets {
@@ -231,7 +239,7 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 			return err
 		}
 		for _, g := range groups {
-			if !g.GetPolicy().GetPaused() { // it was resumed after an earlier run
+			if !g.GetPolicy().GetPaused() { // the user resumed it after an earlier run
 				continue
 			}
 			known, err := w.client.Groups.Describe(ctx, t.Name, g.GetName())

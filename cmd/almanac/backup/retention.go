@@ -17,7 +17,8 @@ type retention struct {
 	mayMeanMonths bool // set for a value such as 6m, which other backup tools read as months
 }
 
-// calendarDays has the longest length of each unit, so that prune never keeps less than was meant.
+// calendarDays maps each calendar unit to its maximum length in days, so that prune never keeps
+// less than the user intended.
 var calendarDays = map[string]float64{"mo": 31, "month": 31, "y": 366, "yr": 366, "year": 366}
 
 var (
@@ -39,13 +40,13 @@ func (r *retention) Set(text string) error {
 		return strconv.FormatFloat(n*days, 'f', -1, 64) + "d"
 	})
 	if calendar && minutes {
-		return fault.New(fault.Invalid, "in %q, m would mean minutes",
+		return fault.New(fault.Invalid, "%q is ambiguous: m means minutes, not months",
 			text).WithRemedy("write mo for months, as in 1y6mo")
 	}
 	duration, err := config.ParseSpan(inDays)
 	if err != nil {
-		return fault.New(fault.Invalid, "%q is not a duration",
-			text).WithRemedy("write it like 36h, 30d, 2w, 6mo or 1y")
+		return fault.New(fault.Invalid, "%q is not a valid duration",
+			text).WithRemedy("use a duration such as 36h, 30d, 2w, 6mo or 1y")
 	}
 	*r = retention{duration, fewMinutes.MatchString(text)}
 	return nil

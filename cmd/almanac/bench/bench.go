@@ -1,5 +1,5 @@
-// Package bench has the commands that make load and measure it, on any cluster or on chains of its
-// own.
+// Package bench implements the benchmark commands. Most of them generate load on an existing
+// cluster; `bench chain` starts its own.
 package bench
 
 import (
@@ -35,49 +35,48 @@ type benchFlags struct {
 	over            time.Duration
 	pending         int64
 	dueIn           time.Duration
-	conflicts       atomic.Int64 // of transactions, see workload.Keys
+	conflicts       atomic.Int64 // number of transaction conflicts; see workload.Keys
 	seed            uint64
 
 	countSet    bool // --count was given
-	keyed       bool // --keys was given, or events need keys
+	keyed       bool // events get ordering keys, because --keys or --ordered was given
 	durationSet bool // --duration was given
 }
 
-const benchHelp = `Make load and measure it. Results go to stdout, progress to stderr.
+const benchHelp = `Generate load and measure throughput and latency. Results go to stdout, progress to stderr.
 
-Each of --clients sends a request, waits for the answer, then sends the next. With
---rate, requests go out on a schedule of that many operations a second in all, whatever
-became of those before, as long as no more than --clients are outstanding; latency
-counts from the scheduled time. refused counts operations that a busy server refused
-until the client gave up; errors counts those that failed otherwise. --batch puts that many
-operations into one request: a transaction of kv, a batch
-of events. ops counts operations, latencies are those of requests. The same --seed
-gives the same keys.
+Each of the --clients sends a request, waits for the response, and then sends the next. With
+--rate, requests are instead sent on a fixed schedule, regardless of earlier responses, as long
+as at most --clients are outstanding. Latency is then measured from the scheduled time. --batch
+puts several operations into one request: a transaction of keys, or a batch of events. The same
+--seed generates the same keys.
 
-A scan counts each key that it reads. Missing keys are written first, --batch in a request.`
+In the results, "operations" counts operations, while latencies are per request. "refused"
+counts operations that an overloaded server rejected until the client stopped retrying, and
+"errors" counts all other failures.`
 
 // NewCommand returns almanac bench.
 func NewCommand(a *cli.App) *cobra.Command {
 	bench := &cobra.Command{
 		Use:     "bench",
 		Example: "almanac bench kv",
-		Short:   "Make load and measure it",
+		Short:   "Generate load and measure throughput and latency",
 		Long:    benchHelp,
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
 	bench.AddCommand(
-		newWorkCommand(a, "kv", "Put or get random keys", benchKV),
-		newWorkCommand(a, "txn", "Read keys and write them, in transactions", benchTxn),
-		newWorkCommand(a, "event", "Publish events that are due at once (put), receive them (get), or both (mixed)",
+		newWorkCommand(a, "kv", "Benchmark reads and writes of random keys", benchKV),
+		newWorkCommand(a, "txn", "Benchmark read-modify-write transactions", benchTxn),
+		newWorkCommand(a, "event", "Benchmark publishing and receiving events that are due immediately",
 			benchEvent),
-		newWorkCommand(a, "timer", "Publish events that are due later and measure their lateness", benchTimer),
+		newWorkCommand(a, "timer", "Benchmark how late scheduled events are delivered", benchTimer),
 		newChainCommand(a),
 	)
 	return bench
 }
 
-// newWorkCommand returns one of the bench commands, with the flags that they share.
+// newWorkCommand returns the bench subcommand named work, which runs do and prints its result.
 func newWorkCommand(
 	a *cli.App, work, short string, do func(context.Context, *cli.App, *benchFlags) (*cli.Record, error),
 ) *cobra.Command {
@@ -103,9 +102,9 @@ func newWorkCommand(
 	}
 	f.register(cmd.Flags())
 	if work == "txn" {
-		cmd.Flags().StringVar(&f.op, "shape", "transfer", "transfer: each reads and writes two keys that are far "+
-			"apart; hot: all read and write the same key; consume: each acks --batch events, and writes a key and "+
-			"publishes an event for each")
+		cmd.Flags().StringVar(&f.op, "shape", "transfer", "kind of transaction: transfer (updates two distant keys), "+
+			"hot (all update the same key), or consume (acks --batch events, and writes a key and publishes an event "+
+			"for each)")
 	} else {
 		cmd.Flags().StringVar(&f.op, "op", "put",
 			"put, get or mixed (half of each); kv: also scan, which reads all keys")
@@ -115,7 +114,7 @@ func newWorkCommand(
 	}
 	if work == "kv" {
 		cmd.Flags().StringVar(&f.consistency, "consistency", "linearizable", keys.Consistencies)
-		cmd.Flags().IntVar(&f.hot, "hot", 0, "read and write only this many of the keys; 0 means all")
+		cmd.Flags().IntVar(&f.hot, "hot", 0, "use only this many of the keys, to create a hot spot; 0 means all")
 	}
 	return cmd
 }
@@ -148,13 +147,13 @@ func (f *benchFlags) register(flags *pflag.FlagSet) {
 	flags.Uint64Var(&f.seed, "seed", 1, "of all random choices")
 }
 
-// node returns the node that --target names; 0: it names none.
+// node returns the node ID in --target, or 0 if --target is not a node ID.
 func (f *benchFlags) node() uint64 {
 	id, _ := strconv.ParseUint(f.target, 10, 63)
 	return id
 }
 
-// source returns the node that --target has gets sent to.
+// source returns the replica that serves reads, according to --target.
 func (f *benchFlags) source() client.ReadSource {
 	if f.target == "leader" {
 		return client.Leader
@@ -162,7 +161,8 @@ func (f *benchFlags) source() client.ReadSource {
 	return client.Node(f.node())
 }
 
-// dial opens one of the clients that share a load. With --target all, it talks to no other node.
+// dial opens one of the clients that generate the load. With --target all, the client connects only
+// to endpoint.
 func (f *benchFlags) dial(ctx context.Context, a *cli.App, endpoint string) (*client.Client, error) {
 	o := a.Options([]string{endpoint})
 	if f.target == "all" {
@@ -175,53 +175,54 @@ func (f *benchFlags) check(work string) error {
 	consumes := work == "txn" && f.op == "consume"
 	if f.batch == 0 {
 		f.batch = 1
-		if work == "timer" || consumes { // timer measures firing, so publishing must not slow it down
+		if work == "timer" || consumes { // timer measures delivery, so publishing must not be the bottleneck
 			f.batch = 100
 		}
 	}
 	switch {
 	case work == "txn" && f.op != "transfer" && f.op != "hot" && !consumes:
-		return cli.Usagef("--shape is transfer, hot or consume, not %q", f.op)
+		return cli.Usagef("--shape must be transfer, hot or consume, not %q", f.op)
 	case consumes && f.api == "etcd":
-		return cli.Usagef("etcd has no events: --api etcd does not go with --shape consume")
+		return cli.Usagef("--api etcd cannot be combined with --shape consume, because etcd has no events")
 	case work == "txn" && !consumes && (f.batch > 1 || f.keys < 2):
 		return cli.Usagef(
-			"a transaction is one operation, and needs two keys: leave out --batch, and let --keys be at least 2")
+			"--shape transfer and hot do not support --batch, and require --keys to be at least 2")
 	case work != "txn" && f.op != "put" && f.op != "get" && f.op != "mixed" && (f.op != "scan" || work != "kv"):
-		return cli.Usagef("--op is put, get, mixed or, with bench kv, scan, not %q", f.op)
+		return cli.Usagef("--op must be put, get, mixed or (for bench kv only) scan, not %q", f.op)
 	case f.api != "almanac" && f.api != "etcd":
-		return cli.Usagef("--api is almanac or etcd, not %q", f.api)
+		return cli.Usagef("--api must be almanac or etcd, not %q", f.api)
 	case f.target != "auto" && f.target != "all" && f.target != "leader" &&
 		(f.node() == 0 || work != "kv" || f.api == "etcd"):
-		return cli.Usagef("--target is auto, all, leader or, with bench kv, the id of a node, not %q", f.target)
+		return cli.Usagef("--target must be auto, all, leader or (for bench kv with Almanac's API) a node ID, not %q",
+			f.target)
 	case f.hot < 0 || f.hot > 0 && (f.hot > f.keys || f.hot < f.batch || f.op == "scan"):
-		return cli.Usagef("--hot is at least --batch and at most --keys, and does not go with scans")
+		return cli.Usagef("--hot must be between --batch and --keys, and cannot be combined with --op scan")
 	case f.consistency != "" && f.consistency != "linearizable" && (f.api == "etcd" || f.op == "scan" || f.batch > 1):
-		return cli.Usagef("--consistency is for single gets of Almanac's API")
+		return cli.Usagef("--consistency cannot be combined with --api etcd, --op scan, or a --batch above 1")
 	case f.api == "etcd" && work != "kv" && work != "txn":
-		return cli.Usagef("etcd has no events: --api etcd goes with bench kv and txn")
+		return cli.Usagef("--api etcd works only with bench kv and bench txn, because etcd has no events")
 	case f.clients < 1 || f.batch < 1 || f.keys < 1 || f.size < 0:
-		return cli.Usagef("--clients, --batch and --keys are at least 1, --size is not negative")
+		return cli.Usagef("--clients, --batch and --keys must be at least 1, and --size must not be negative")
 	case work == "kv" && f.batch > f.keys:
-		return cli.Usagef("--batch is at most --keys: a transaction writes no key twice")
+		return cli.Usagef("--batch must not exceed --keys, because a transaction cannot write a key twice")
 	case f.countSet && f.count < 1:
-		return cli.Usagef("--count is at least 1")
+		return cli.Usagef("--count must be at least 1")
 	case f.durationSet && f.duration <= 0, f.over <= 0, f.dueIn <= 0:
-		return cli.Usagef("--duration, --over and --due-in are above 0")
+		return cli.Usagef("--duration, --over and --due-in must be greater than 0")
 	case f.members < 1 || f.groups < 1:
-		return cli.Usagef("--groups and --members are at least 1")
+		return cli.Usagef("--groups and --members must be at least 1")
 	case f.held < 0:
-		return cli.Usagef("--hold is not negative")
+		return cli.Usagef("--hold must not be negative")
 	case f.nacked < 0 || f.nacked > 100:
-		return cli.Usagef("--nack-percent is between 0 and 100")
+		return cli.Usagef("--nack-percent must be between 0 and 100")
 	case f.rate < 0 || f.pending < 0:
-		return cli.Usagef("--rate and --pending are not negative")
+		return cli.Usagef("--rate and --pending must not be negative")
 	}
 	return nil
 }
 
-// load returns the load that the flags describe. It ends at the count if only --count was
-// given, and otherwise after the duration.
+// load returns the load that the flags describe. --duration limits it, unless only --count was
+// given.
 func (f *benchFlags) load(count int64, request func(client int) workload.Request) workload.Load {
 	l := workload.Load{Clients: f.clients, Batch: f.batch, Rate: f.rate, Seed: f.seed, Count: count, Request: request}
 	if f.durationSet || !f.countSet {
@@ -230,7 +231,7 @@ func (f *benchFlags) load(count int64, request func(client int) workload.Request
 	return l
 }
 
-// record returns the fields that every bench reports.
+// record returns the output fields that all benchmarks share.
 func (f *benchFlags) record(work string, t workload.Tally) *cli.Record {
 	r := (&cli.Record{}).Str("work", work)
 	if work != "timer" {

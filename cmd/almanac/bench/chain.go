@@ -22,12 +22,12 @@ type chainFlags struct {
 	seed           uint64
 }
 
-// figure is one of the figures that the authors of CRAQ show.
+// figure is one experiment, named after the corresponding figure in the CRAQ paper.
 type figure struct {
 	name           string
-	members, sizes []int // unless the user chooses others
+	members, sizes []int // default chain lengths and value sizes
 	measure        func(*chain, context.Context, int) ([]*point, error)
-	compare        func([]*point) []string // with the paper, in sentences
+	compare        func([]*point) []string // summarizes the results and compares them with the paper
 }
 
 var figures = []figure{
@@ -46,38 +46,40 @@ func figureNames() []string {
 	return names
 }
 
-const chainBenchHelp = `Measure what the authors of CRAQ measured (Terrace and Freedman, USENIX ATC 2009). For each
-length of the chain, the command starts a cluster of its own on this machine, one process a
-member, and removes it afterwards.
+const chainBenchHelp = `Reproduce the experiments of the paper on CRAQ, the chain replication protocol that Almanac
+implements (Terrace and Freedman, USENIX ATC 2009). For each chain length, the command starts a
+temporary cluster on this machine, with one process per chain member. FIGURE is one or more of:
+  throughput  reads, writes and compare-and-sets per second, by chain length
+  mixed       reads of 16 keys, while writes to those keys rise from zero to the chain's maximum
+  split       how many of those reads are clean, that is, served without querying the tail
+  latency     latency of reads, of reads of a key being written, and of writes, by chain length
+  failure     reads and writes over time, while the head, a middle member and the tail are
+              killed and restarted
 
-throughput  reads, writes and compare-and-sets a second, by members
-mixed       reads of 16 keys while writes to the same keys rise from none to all that the chain takes
-split       how many of those reads are clean: the replica need not ask the tail
-latency     of reads, of reads of a key that is being written, and of writes, by members
-failure     reads and writes over time while the head, a middle member and the tail are killed and come back
+In the results, mode craq means that all members serve reads, and mode cr that only the tail
+does, as in plain chain replication. Mode raft is a Raft keyspace with the same number of
+replicas on the same nodes.
 
-In mode craq all members serve reads; in mode cr only the tail does, as in plain chain replication. The
-rows of raft are from a keyspace with as many replicas on the same nodes.
-
-All members share this machine. So compare the CPU time that all nodes together spend on a read, not reads
-a second: if it stays the same while the chain grows, each further machine adds as many reads as the first
-one serves. In mixed, it leaves out what the same writes cost alone. In failure, writes wait until the dead
-node surely serves no reads any more; reads wait only for keys that are being written, if the tail is dead.`
+All members share this machine, so compare the total CPU time per read instead of reads per
+second. If it stays constant as the chain grows, read throughput would scale linearly with one
+machine per member. In mixed, the CPU time per read excludes the cost of the writes, which is
+measured separately. In failure, writes stall until the dead node's read lease has certainly
+expired. Reads stall only if the tail is dead, and only for keys that are being written.`
 
 func newChainCommand(a *cli.App) *cobra.Command {
 	f := &chainFlags{}
 	cmd := &cobra.Command{
 		Use:     "chain FIGURE...",
 		Example: "almanac bench chain throughput --members 1,3",
-		Short:   "Measure chains as the authors of CRAQ did, with a cluster of its own",
+		Short:   "Benchmark chain replication (CRAQ) on a temporary local cluster",
 		Long:    chainBenchHelp,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) == 0 {
-				return cli.Usagef("argument FIGURE is missing: %s", strings.Join(figureNames(), ", "))
+				return cli.Usagef("argument FIGURE is missing: choose from %s", strings.Join(figureNames(), ", "))
 			}
 			for _, name := range args {
 				if !slices.Contains(figureNames(), name) {
-					return cli.Usagef("there is no figure %q; the figures are %s",
+					return cli.Usagef("unknown figure %q; choose from %s",
 						name, strings.Join(figureNames(), ", "))
 				}
 			}
@@ -99,33 +101,34 @@ func newChainCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.IntSliceVar(&f.members, "members", nil, "lengths of the chain, 1 to 9 (default: depends on the figure)")
-	flags.IntSliceVar(&f.sizes, "size", nil, "bytes of a value (default: depends on the figure)")
-	flags.IntVar(&f.clients, "clients", 64, "clients at the same time")
-	cli.SpanVar(flags, &f.duration, "duration", 2*time.Second, "how long to measure each number")
-	flags.Uint64Var(&f.seed, "seed", 1, "of all random choices")
+	flags.IntSliceVar(&f.members, "members", nil,
+		"chain lengths to measure, each 1 to 9 (default: depends on the figure)")
+	flags.IntSliceVar(&f.sizes, "size", nil, "value sizes to measure, in bytes (default: depends on the figure)")
+	flags.IntVar(&f.clients, "clients", 64, "number of concurrent clients")
+	cli.SpanVar(flags, &f.duration, "duration", 2*time.Second, "duration of each measurement")
+	flags.Uint64Var(&f.seed, "seed", 1, "seed for all random choices")
 	return cmd
 }
 
 func (f *chainFlags) check(names []string) error {
 	for _, n := range f.members {
 		if n < 1 || n > base.MaxChain {
-			return cli.Usagef("--members are 1 to %d, not %d", base.MaxChain, n)
+			return cli.Usagef("--members must be between 1 and %d, not %d", base.MaxChain, n)
 		}
 		if n < 3 && (slices.Contains(names, "failure") || slices.Contains(names, "split")) {
-			return cli.Usagef("the figures failure and split need chains of 3 members or more, not %d", n)
+			return cli.Usagef("the figures failure and split require chains of at least 3 members, not %d", n)
 		}
 	}
 	for _, size := range f.sizes {
 		if size < 0 || size > 1<<20 {
-			return cli.Usagef("--size is 0 to %d, not %d", 1<<20, size)
+			return cli.Usagef("--size must be between 0 and %d, not %d", 1<<20, size)
 		}
 	}
 	switch {
 	case f.clients < 1:
-		return cli.Usagef("--clients is at least 1")
+		return cli.Usagef("--clients must be at least 1")
 	case f.duration <= 0:
-		return cli.Usagef("--duration is above 0")
+		return cli.Usagef("--duration must be greater than 0")
 	}
 	return nil
 }
@@ -162,7 +165,8 @@ func (f *figure) show(ctx context.Context, a *cli.App, flags *chainFlags) error 
 	return err
 }
 
-// points measures a figure with a chain of n members, which exists only for that.
+// points starts a temporary cluster with a chain of n members, and measures the figure for each
+// value size.
 func (f *figure) points(
 	ctx context.Context, a *cli.App, flags *chainFlags, n int, sizes []int,
 ) (points []*point, err error) {
@@ -185,19 +189,19 @@ func (f *figure) points(
 	return points, nil
 }
 
-// point is one row of a figure. What was not measured is not a number.
+// point is one row of a figure. Values that were not measured are NaN.
 type point struct {
 	figure, mode           string
 	members, size, clients int
-	writes, reads          float64 // a second
-	writeCPU, readCPU      float64 // of all nodes, in µs for each operation
-	clean, dirty           float64 // reads that a replica served alone, and those for which it asked the tail
-	p50, p95, p99          float64 // ms
+	writes, reads          float64 // operations per second
+	writeCPU, readCPU      float64 // CPU time of all nodes per operation, in µs
+	clean, dirty           float64 // number of reads served locally (clean) and after querying the tail (dirty)
+	p50, p95, p99          float64 // latency in ms
 	at                     float64 // ms since the load began
 
-	share float64 // of the writes that the chain takes; figure mixed
-	// The longest times without a write and without a read, since the node was killed; figure
-	// failure.
+	share float64 // write rate as a fraction of the chain's maximum; figures mixed and split
+	// writeGap and readGap are the longest intervals without a successful write or read since the
+	// node was killed. Only the figure "failure" sets them.
 	writeGap, readGap time.Duration
 }
 

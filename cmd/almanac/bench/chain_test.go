@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Each figure ends with sentences that put it beside the paper's.
+// Each figure ends with a summary that compares its results with the CRAQ paper.
 func TestComparisons(t *testing.T) {
 	points := func(list ...point) (out []*point) {
 		for _, p := range list {

@@ -24,18 +24,18 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// chain is a keyspace of one chain, in a cluster whose nodes all have a replica. Another keyspace
-// replicates by raft, to compare.
+// chain is a temporary cluster with a keyspace that consists of one chain, with a replica on every
+// node. A second keyspace uses Raft, for comparison.
 type chain struct {
 	a       *cli.App
 	flags   *chainFlags
 	dir     string
 	cluster *localcluster.Cluster
 	client  *client.Client
-	readers []*client.Client // one for each node, in the order of cluster.Nodes; each talks to that node alone
+	readers []*client.Client // one per node, in the order of cluster.Nodes; each connects only to its node
 }
 
-// The keyspaces have the names of their protocols.
+// Each keyspace is named after its replication protocol.
 const (
 	byChain = "chain"
 	byRaft  = "raft"
@@ -89,13 +89,13 @@ func startChain(ctx context.Context, a *cli.App, flags *chainFlags, n int) (_ *c
 		}
 		c.readers = append(c.readers, reader)
 	}
-	return c, localcluster.Until(within, "the chain to be whole", func() (bool, error) {
+	return c, localcluster.Until(within, "all members of the chain to be serving", func() (bool, error) {
 		now, err := c.state(within)
 		return err == nil && now.GetState() == "serving" && len(now.GetMembers()) == n, nil
 	})
 }
 
-// raftSupports says whether a range can replicate by raft with n replicas.
+// raftSupports reports whether a Raft range may have n replicas.
 func raftSupports(n int) bool { return wire.CheckReplicas(base.ProtocolRaft, n) == nil }
 
 // stop ends all processes and removes their data.
@@ -107,24 +107,24 @@ func (c *chain) stop() {
 		_ = c.client.Close()
 	}
 	if c.cluster != nil {
-		c.cluster.KillAll() // nobody needs the data
+		c.cluster.KillAll() // the data is discarded, so a graceful stop is unnecessary
 	}
 	_ = os.RemoveAll(c.dir)
 }
 
-// state returns the chain as placement sees it.
+// state returns the placement service's view of the chain.
 func (c *chain) state(ctx context.Context) (*almanacv1.Chain, error) {
 	list, err := c.client.Cluster.Chains(ctx, 0, byChain, "")
 	if err != nil {
 		return nil, err
 	}
 	if len(list) != 1 {
-		return nil, fmt.Errorf("keyspace %s has %d chains", byChain, len(list))
+		return nil, fmt.Errorf("keyspace %s must consist of exactly one chain, but has %d", byChain, len(list))
 	}
 	return list[0], nil
 }
 
-// process returns the index of a node in cluster.Nodes, and in readers.
+// process returns the index of the node with the given ID in cluster.Nodes and in readers.
 func (c *chain) process(ctx context.Context, node uint64) (int, error) {
 	nodes, err := c.client.Cluster.Nodes(ctx)
 	if err != nil {
@@ -137,10 +137,10 @@ func (c *chain) process(ctx context.Context, node uint64) (int, error) {
 			}
 		}
 	}
-	return 0, fmt.Errorf("no process runs node %d", node)
+	return 0, fmt.Errorf("node %d is not one of the benchmark's processes", node)
 }
 
-// everywhere returns a keyspace as each node serves it.
+// everywhere returns one store per node, each of which reads the keyspace from that node.
 func (c *chain) everywhere(keyspace string) (stores []workload.Store) {
 	for _, r := range c.readers {
 		stores = append(stores, workload.Almanac(r, keyspace))
@@ -148,7 +148,7 @@ func (c *chain) everywhere(keyspace string) (stores []workload.Store) {
 	return stores
 }
 
-// atTail returns the chain as its tail serves it.
+// atTail returns a single store that reads the chain's keyspace from its tail.
 func (c *chain) atTail(ctx context.Context) ([]workload.Store, error) {
 	now, err := c.state(ctx)
 	if err != nil {
@@ -161,23 +161,24 @@ func (c *chain) atTail(ctx context.Context) ([]workload.Store, error) {
 	return []workload.Store{workload.Almanac(c.readers[i], byChain)}, nil
 }
 
-// writer returns a keyspace for writes, which go to the node that orders them.
+// writer returns a store for writes to the keyspace, which the client routes to the leader.
 func (c *chain) writer(keyspace string) workload.Store { return workload.Almanac(c.client, keyspace) }
 
-// load returns a load on the chain. The number of operations is limited by time alone.
+// load returns a load that runs for the configured duration, with no limit on the number of
+// operations.
 func (c *chain) load(clients int, request func(int) workload.Request) workload.Load {
 	return workload.Load{Clients: clients, Batch: 1, Duration: c.flags.duration, Seed: c.flags.seed, Request: request}
 }
 
-// keys returns requests on random ones of n keys.
+// keys returns a generator of requests that apply op to keys chosen at random from n keys.
 func (c *chain) keys(op workload.Op, n, size int, stores ...workload.Store) func(int) workload.Request {
 	return workload.Keys{
 		Stores: stores, Op: op, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute,
 	}.Request
 }
 
-// measure makes loads at the same time. It returns what each did, and the CPU time that all nodes
-// used.
+// measure runs the loads concurrently. It returns the result of each, and the CPU time that all
+// nodes used meanwhile.
 func (c *chain) measure(ctx context.Context, loads ...workload.Load) ([]workload.Tally, time.Duration, error) {
 	before, err := c.cpu(ctx)
 	if err != nil {
@@ -229,5 +230,5 @@ func nodeCPU(ctx context.Context, address string) (time.Duration, error) {
 			return time.Duration(seconds * float64(time.Second)), err
 		}
 	}
-	return 0, errors.Join(lines.Err(), fmt.Errorf("the node at %s does not tell its CPU time", address))
+	return 0, errors.Join(lines.Err(), fmt.Errorf("the metrics of the node at %s do not include its CPU time", address))
 }

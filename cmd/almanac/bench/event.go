@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// eventBench is a run of bench event or bench timer. It has a topic of its own.
+// eventBench is one run of an event benchmark. It creates its own topic.
 type eventBench struct {
 	workload.Events
 	a *cli.App
@@ -66,7 +66,7 @@ func (b *eventBench) close() {
 	}
 }
 
-// remove deletes the topic. It only prints a failure.
+// remove deletes the topic. A failure is printed but does not fail the benchmark.
 func (b *eventBench) remove(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), b.a.Timeout)
 	defer cancel()
@@ -103,7 +103,7 @@ func benchEvent(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	return f.record("event", t), nil
 }
 
-// benchConsume handles events in transactions.
+// benchConsume runs `bench txn --shape consume`, which processes events in transactions.
 func benchConsume(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, error) {
 	b, err := newEventBench(ctx, a, f)
 	if err != nil {
@@ -146,7 +146,8 @@ func benchTimer(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	return f.record("timer", fired.Tally).Num("early", fired.Early).Num("missing", fired.Missing), nil
 }
 
-// publishPending publishes events that stay pending, and reports the rate and the memory of the nodes.
+// publishPending publishes events that stay pending, and reports the publish rate and the nodes'
+// memory use before and after.
 func (b *eventBench) publishPending(ctx context.Context) (*cli.Record, error) {
 	before, err := b.memory(ctx)
 	if err != nil {
@@ -162,13 +163,13 @@ func (b *eventBench) publishPending(ctx context.Context) (*cli.Record, error) {
 	if err != nil {
 		return nil, err
 	}
-	fmt.Fprintf(b.a.Err, "topic %s keeps the pending events; delete it when done\n", b.Topic)
+	fmt.Fprintf(b.a.Err, "topic %s still holds the pending events; delete it when you no longer need them\n", b.Topic)
 	r := b.f.record("timer", t).Str("topic", b.Topic).Num("pending", t.Ops)
 	r.List("rss_before_bytes", before)
 	return r.List("rss_bytes", after), nil
 }
 
-// memory returns the resident memory of all living nodes in bytes, by node_id.
+// memory returns the resident memory of each live node in bytes, ordered by node ID.
 func (b *eventBench) memory(ctx context.Context) ([]uint64, error) {
 	states, err := nodeStates(ctx, b.a, b.Subscriber)
 	sizes := make([]uint64, len(states))

@@ -14,10 +14,10 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// sampleInterval is the time between two points of figure failure.
+// sampleInterval is the time between two points of the figure "failure".
 const sampleInterval = 250 * time.Millisecond
 
-// gapMeter counts operations, and the longest time between two of them.
+// gapMeter counts operations, and tracks the longest interval between two of them.
 type gapMeter struct {
 	done atomic.Int64
 
@@ -34,7 +34,7 @@ func (p *gapMeter) record() {
 	p.gap, p.last = max(p.gap, now.Sub(p.last)), now
 }
 
-// reset begins a new longest time.
+// reset clears the longest interval recorded so far.
 func (p *gapMeter) reset() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -47,7 +47,7 @@ func (p *gapMeter) longest() time.Duration {
 	return max(p.gap, time.Since(p.last))
 }
 
-// counted has a pulse count the requests that succeed.
+// counted wraps a request generator so that p records every successful request.
 func (p *gapMeter) counted(request func(int) workload.Request) func(int) workload.Request {
 	return func(i int) workload.Request {
 		send := request(i)
@@ -61,19 +61,19 @@ func (p *gapMeter) counted(request func(int) workload.Request) func(int) workloa
 	}
 }
 
-// outage is a run of figure failure.
+// outage is one run of the figure "failure".
 type outage struct {
 	*chain
 	began         time.Time
 	reads, writes gapMeter
 	victim        uint64                          // the node that is killed
-	place         string                          // where it stood
-	killed        bool                            // it is down
-	now           atomic.Pointer[almanacv1.Chain] // as placement saw it last
+	place         string                          // the victim's place in the chain: head, middle or tail
+	killed        bool                            // the victim has not been restarted yet
+	now           atomic.Pointer[almanacv1.Chain] // the placement service's latest view of the chain
 	points        []*point
 }
 
-// failure kills the head, a middle member and the tail in turn, and starts each again.
+// failure kills and restarts the head, a middle member and the tail, one at a time, under load.
 func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	if err := c.fill(ctx, byChain, chainKeys, size); err != nil {
 		return nil, err
@@ -85,21 +85,22 @@ func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	defer work.Wait()
 	defer end()
 	reads := c.load(c.flags.clients, o.reads.counted(c.keys(workload.Get, chainKeys, size, c.everywhere(byChain)...)))
-	writes := c.load(c.flags.clients, o.writes.counted(c.compareAndSet(size))) // of other keys, so that reads are clean
+	// The writes use different keys than the reads, so that the reads are clean.
+	writes := c.load(c.flags.clients, o.writes.counted(c.compareAndSet(size)))
 	for _, l := range []workload.Load{reads, writes} {
-		l.Duration = 0 // until background ends
+		l.Duration = 0 // run until background is cancelled
 		work.Go(func() { _, _ = l.Run(background, c.a.Err) })
 	}
 	work.Go(func() { o.follow(background) })
 	for _, place := range []string{"head", "middle", "tail"} {
 		if err := o.kill(ctx, place); err != nil {
-			return nil, fmt.Errorf("the %s: %w", place, err)
+			return nil, fmt.Errorf("failure of the %s member: %w", place, err)
 		}
 	}
 	return o.points, nil
 }
 
-// follow looks at the chain until ctx ends.
+// follow polls the state of the chain until ctx is done.
 func (o *outage) follow(ctx context.Context) {
 	for ctx.Err() == nil {
 		pollCtx, cancel := context.WithTimeout(ctx, time.Second)
@@ -114,7 +115,8 @@ func (o *outage) follow(ctx context.Context) {
 	}
 }
 
-// kill kills a member, waits until the others go on without it, and starts it again.
+// kill kills the member at place, waits until the chain continues without it, restarts it, and
+// waits until it is serving again. It records points throughout.
 func (o *outage) kill(ctx context.Context, place string) error {
 	now, err := o.state(ctx)
 	if err != nil {
@@ -124,7 +126,7 @@ func (o *outage) kill(ctx context.Context, place string) error {
 	position := map[string]uint32{"head": 1, "middle": 2, "tail": uint32(len(now.GetMembers()))}[place]
 	i := slices.IndexFunc(now.GetMembers(), func(m *almanacv1.ChainMember) bool { return m.GetPosition() == position })
 	if i < 0 {
-		return errors.New("the chain is not whole")
+		return errors.New("the chain has no member at the position to kill")
 	}
 	o.place, o.victim = place, now.GetMembers()[i].GetNodeId()
 	process, err := o.process(ctx, o.victim)
@@ -150,7 +152,8 @@ func (o *outage) kill(ctx context.Context, place string) error {
 	return o.sample(ctx, func() bool { return o.role() == "serving" && o.now.Load().GetState() == "serving" })
 }
 
-// role returns the victim's role in the chain, or killed until it has lost the one that it had.
+// role returns the victim's role in the chain. It returns "killed" while the victim is dead but
+// still listed as serving.
 func (o *outage) role() string {
 	for _, m := range o.now.Load().GetMembers() {
 		switch {
@@ -164,7 +167,8 @@ func (o *outage) role() string {
 	return "gone"
 }
 
-// sample adds points until something holds, and then for the duration of a measurement.
+// sample records points until holds returns true, and then for the duration of one more
+// measurement.
 func (o *outage) sample(ctx context.Context, holds func() bool) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
@@ -175,7 +179,8 @@ func (o *outage) sample(ctx context.Context, holds func() bool) error {
 	for since.IsZero() || time.Since(since) < o.flags.duration {
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("the chain did not change as it should: it is %s", o.now.Load().GetState())
+			return fmt.Errorf("timed out waiting for the chain to reconfigure; its state is %s",
+				o.now.Load().GetState())
 		case <-tick.C:
 		}
 		now, r, w := time.Now(), o.reads.done.Load(), o.writes.done.Load()
@@ -191,7 +196,7 @@ func (o *outage) sample(ctx context.Context, holds func() bool) error {
 	return nil
 }
 
-// compareFailure says how long reads and writes paused.
+// compareFailure summarizes how long reads and writes stalled in each failure.
 func compareFailure(points []*point) (lines []string) {
 	for _, p := range points {
 		if p.writeGap > 0 {

@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	chainKeys = 1000 // of most figures
-	hotKeys   = 16   // that are read and written at the same time
+	chainKeys = 1000 // number of keys in most figures
+	hotKeys   = 16   // number of keys that are read and written concurrently
 )
 
-// writeShares are the parts of all possible writes under which reads are measured.
+// writeShares are the write rates at which reads are measured, as fractions of the chain's maximum.
 var writeShares = []float64{0, 0.25, 0.5, 0.75, 1}
 
 // fill writes n keys of a keyspace, so that reads find them.
@@ -33,14 +33,14 @@ func (c *chain) fill(ctx context.Context, keyspace string, n, size int) error {
 	return keys.Fill(ctx, 4, 100, io.Discard)
 }
 
-// readPoint returns a point of a load that only reads.
+// readPoint converts the result of a read-only load to a point.
 func readPoint(mode string, clients int, t workload.Tally, cpu time.Duration) *point {
 	p := newPoint(mode, clients)
 	p.reads, p.readCPU = t.PerSecond(), perOp(cpu, t.Ops)
 	return p.timed(t)
 }
 
-// writePoint returns a point of a load that only writes.
+// writePoint converts the result of a write-only load to a point.
 func writePoint(mode string, clients int, t workload.Tally, cpu time.Duration) *point {
 	p := newPoint(mode, clients)
 	p.writes, p.writeCPU = t.PerSecond(), perOp(cpu, t.Ops)
@@ -93,8 +93,8 @@ func (c *chain) throughput(ctx context.Context, size int) (points []*point, err 
 	return points, nil
 }
 
-// compareAndSet returns requests that write a key if nobody else did since the last time. Each
-// client has a key of its own.
+// compareAndSet returns a generator of conditional writes, each of which requires the key to be
+// unchanged since the client's previous write. Each client has its own key.
 func (c *chain) compareAndSet(size int) func(int) workload.Request {
 	kv, values := c.client.WithKeyspace(byChain), workload.NewFiller(c.flags.seed, size)
 	return func(i int) workload.Request {
@@ -115,8 +115,8 @@ func (c *chain) compareAndSet(size int) func(int) workload.Request {
 	}
 }
 
-// compareThroughput says how reads would grow if each member had a machine of its own, by the CPU
-// time that a read costs.
+// compareThroughput estimates, from the CPU time per read, how read throughput would scale if each
+// member had its own machine.
 func compareThroughput(points []*point) (lines []string) {
 	for _, one := range points {
 		if one.members != 1 || one.mode != "craq" {
@@ -134,7 +134,8 @@ func compareThroughput(points []*point) (lines []string) {
 	return lines
 }
 
-// mixed measures reads of a few keys, while writes to them rise to all that the chain takes.
+// mixed measures reads of a few hot keys while the rate of writes to them rises to the chain's
+// maximum.
 func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, hotKeys, size); err != nil {
 		return nil, err
@@ -179,7 +180,7 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 			if share > 0 {
 				p.writes, p.writeCPU = done[1].PerSecond(), alone
 				if p.readCPU -= alone * float64(done[1].Ops) / float64(done[0].Ops); p.readCPU <= 0 {
-					p.readCPU = math.NaN() // the machine had other work, or the time was too short
+					p.readCPU = math.NaN() // measurement noise: the machine was busy, or the run too short
 				}
 			}
 			points = append(points, p)
@@ -188,8 +189,8 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// compareMixed says how many reads remain for the same CPU time while half of all possible writes
-// go on.
+// compareMixed summarizes how many reads per CPU second remain at half of the maximum write rate,
+// relative to no writes.
 func compareMixed(points []*point) (lines []string) {
 	paper := map[string]string{"craq": "all members (the paper: 68 %)", "cr": "the tail alone (the paper: 34 %)"}
 	for _, half := range points {
@@ -205,8 +206,8 @@ func compareMixed(points []*point) (lines []string) {
 	return lines
 }
 
-// split counts clean and dirty reads at the members before the tail, while writes to the same keys
-// rise. The tail has nobody to ask.
+// split counts clean and dirty reads while the rate of writes to the same keys rises. It leaves out
+// the tail, where every read is clean.
 func (c *chain) split(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, hotKeys, size); err != nil {
 		return nil, err
@@ -251,7 +252,7 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// pathCounted returns reads of hot keys, which count how they were served.
+// pathCounted returns a generator of reads of the hot keys, which counts them as clean or dirty.
 func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int) workload.Request {
 	return func(i int) workload.Request {
 		kv := readers[i%len(readers)].WithKeyspace(byChain)
@@ -270,7 +271,7 @@ func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int)
 	}
 }
 
-// compareSplit says how many reads were clean under all writes that the chain takes.
+// compareSplit summarizes the share of reads that were clean at the maximum write rate.
 func compareSplit(points []*point) (lines []string) {
 	for _, p := range points {
 		if p.share == 1 {
@@ -309,9 +310,9 @@ func (c *chain) latency(ctx context.Context, size int) (points []*point, err err
 	return points, nil
 }
 
-// compareLatency says what members add to a write.
+// compareLatency summarizes how write latency grows with the length of the chain.
 func compareLatency(points []*point) (lines []string) {
-	shorter := make(map[int]*point) // by size
+	shorter := make(map[int]*point) // the point of the previous chain length, by value size
 	for _, p := range points {
 		if p.mode != "write" || p.clients != 1 {
 			continue

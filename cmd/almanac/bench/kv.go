@@ -62,7 +62,7 @@ func benchTxn(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, erro
 	}
 	n := int64(0)
 	for node, now := range recoveries(ctx, a) {
-		n += max(0, now-before[node]) // it may have started anew
+		n += max(0, now-before[node]) // the counter resets if the node restarts
 	}
 	return r.Num("recoveries", n), nil
 }
@@ -79,9 +79,9 @@ func benchUpdates(ctx context.Context, a *cli.App, f *benchFlags) (r *cli.Record
 	return r.Num("conflicts", f.conflicts.Load()), nil
 }
 
-// recoveries returns how many transactions of silent nodes each node has ended. Nodes that do not
-// answer soon are left out: one may have died under the load, which is no reason to lose the
-// result.
+// recoveries returns, for each node, how many transactions it has resolved on behalf of an
+// unresponsive coordinator. Nodes that do not respond quickly are omitted: a node may have died
+// under the load, and that must not discard the benchmark's result.
 func recoveries(ctx context.Context, a *cli.App) map[uint64]int64 {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
@@ -96,7 +96,8 @@ func recoveries(ctx context.Context, a *cli.App) map[uint64]int64 {
 	return by
 }
 
-// nodeStates returns the states of the living nodes that answer, by node_id, and why others do not.
+// nodeStates returns the status of each live node that responds, ordered by node ID, and the errors
+// of those that do not.
 func nodeStates(ctx context.Context, a *cli.App, in *client.Client) (states []*almanacv1.NodeStatus, err error) {
 	nodes, err := in.Cluster.Nodes(ctx)
 	for _, n := range nodes {

@@ -1,5 +1,6 @@
-// Package cli has what the commands of almanac share: the connection to the cluster, results as
-// text and as JSON, errors with advice, and flags for values as people write them.
+// Package cli contains the code that the almanac commands share: connecting to the cluster,
+// printing results as text or JSON, reporting errors with a suggested remedy, and parsing times,
+// durations and sizes.
 package cli
 
 import (
@@ -19,45 +20,46 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// App is what the commands of a run share: where they read and write, and how they reach the
-// cluster.
+// App holds the state that all commands share: the standard streams, the global flags, and the
+// function that connects to the cluster.
 type App struct {
 	In       io.Reader
 	Out, Err io.Writer
 
 	Endpoints   []string
-	Certs       string // directory with certificates; empty: connections are not encrypted
-	Keyspace    string // of the keys that commands read and write
+	Certs       string // certificate directory; if empty, connections are not encrypted
+	Keyspace    string // keyspace in which commands read and write keys
 	output      string
 	Timeout     time.Duration
 	credentials credentials
-	timeoutSet  bool // the user gave --request-timeout
+	timeoutSet  bool // the user passed --request-timeout
 	tryingOnce  sync.Once
 
-	// set by tests: treat stdin and stderr as a terminal
+	// Terminal makes the commands treat stdin and stderr as a terminal. Only tests set it.
 	Terminal bool
-	Dial     func(ctx context.Context, o client.Options) (*client.Client, error) // replaced by tests
+	// Dial opens a client. Tests replace it.
+	Dial func(ctx context.Context, o client.Options) (*client.Client, error)
 }
 
-// Flags adds the flags that all commands have.
+// Flags adds the global flags to the root command.
 func (a *App) Flags(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringSliceVar(&a.Endpoints, "endpoints", defaultEndpoints(),
-		"client addresses of some nodes, in any order: host:port, or host for port 7400 (env ALMANAC_ENDPOINTS)")
+		"addresses of one or more nodes, as host:port or as host for port 7400 (env ALMANAC_ENDPOINTS)")
 	flags.StringVar(&a.Certs, "certs", config.Getenv("ALMANAC_CERTS"),
-		"directory with your certificate, for nodes that encrypt: ca.crt, tls.crt and tls.key (env ALMANAC_CERTS)")
-	flags.StringVarP(&a.output, "output", "o", "text", "text or json")
+		"directory with ca.crt, tls.crt and tls.key, to connect with TLS (env ALMANAC_CERTS)")
+	flags.StringVarP(&a.output, "output", "o", "text", "output format: text or json")
 	SpanVar(flags, &a.Timeout, "request-timeout", 30*time.Second,
-		"the most time that one request may take; if given, also to find a node that answers")
+		"timeout for each request; if you pass it, also the timeout for connecting")
 	a.credentials.flags(root)
 	root.SetFlagErrorFunc(flagError)
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		a.timeoutSet = cmd.Flags().Changed("request-timeout")
 		if a.output != "text" && a.output != "json" {
-			return Usagef("--output is text or json, not %q", a.output)
+			return Usagef("--output must be text or json, not %q", a.output)
 		}
 		if a.Timeout <= 0 {
-			return Usagef("--request-timeout is above 0")
+			return Usagef("--request-timeout must be greater than 0")
 		}
 		var err error
 		if a.Certs, err = datadir.LocalPath(a.Certs); err != nil {
@@ -88,10 +90,11 @@ func (a *App) Run(ctx context.Context, root *cobra.Command, args []string) int {
 	return exitCode(err)
 }
 
-// JSON says whether the user wants results as JSON.
+// JSON reports whether the user requested JSON output.
 func (a *App) JSON() bool { return a.output == "json" }
 
-// requestsJSON looks for the output flag in a command line that could not be parsed.
+// requestsJSON reports whether args select JSON output. It serves to format the error for a command
+// line that could not be parsed.
 func requestsJSON(args []string) bool {
 	for i, arg := range args {
 		switch arg {
@@ -113,11 +116,11 @@ func (a *App) Open(ctx context.Context) (*client.Client, error) {
 	return a.Dial(ctx, a.Options(a.Endpoints))
 }
 
-// connectTimeout is how long a command looks for a node that answers, unless the user gives
+// connectTimeout is how long a command tries to reach a node, unless the user passes
 // --request-timeout.
 const connectTimeout = 2500 * time.Millisecond
 
-// reportTrying prints, once, the addresses at which no node has answered yet.
+// reportTrying prints the addresses that have not responded yet. It prints at most once.
 func (a *App) reportTrying(addresses []string) {
 	a.tryingOnce.Do(func() {
 		if a.JSON() {
@@ -129,7 +132,7 @@ func (a *App) reportTrying(addresses []string) {
 	})
 }
 
-// Options returns how to reach a cluster at some addresses.
+// Options returns the client options for connecting to the given endpoints.
 func (a *App) Options(endpoints []string) client.Options {
 	o := client.Options{
 		Certs:      a.Certs,
@@ -141,7 +144,9 @@ func (a *App) Options(endpoints []string) client.Options {
 		ConnectFor: connectTimeout,
 		Trying:     a.reportTrying,
 	}
-	if a.timeoutSet { // the last failure says more than that the time is over, so tries end a little earlier
+	// Stop retrying shortly before the timeout, so that the user sees the last failure, which is
+	// more informative than "deadline exceeded".
+	if a.timeoutSet {
 		o.ConnectFor = a.Timeout - a.Timeout/10
 		o.RetryFor = o.ConnectFor
 	}
@@ -153,7 +158,8 @@ func (a *App) Options(endpoints []string) client.Options {
 	return o
 }
 
-// ExtendTimeout gives a request more time than usual, unless the user has given --request-timeout.
+// ExtendTimeout returns a context for a slow request. Its timeout is the default request timeout
+// plus more. If the user passed --request-timeout, that value applies unchanged.
 func (a *App) ExtendTimeout(ctx context.Context, more time.Duration) (context.Context, context.CancelFunc) {
 	if a.timeoutSet {
 		more = 0

@@ -25,7 +25,7 @@ func TestResultsAreWrittenAfterInterrupt(t *testing.T) {
 	}
 }
 
-// Who gives a command more time gets it.
+// An explicit --request-timeout also extends the time for connecting.
 func TestRequestTimeoutAppliesToConnecting(t *testing.T) {
 	a := &App{Timeout: 40 * time.Second, timeoutSet: true}
 	if o := a.Options([]string{"a:1"}); o.ConnectFor != 36*time.Second || o.RetryFor != 36*time.Second {

@@ -15,24 +15,26 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// YesFlag adds the flag --yes, with which a command does not ask.
+// YesFlag adds the flag --yes, which skips the confirmation prompt.
 func YesFlag(cmd *cobra.Command, yes *bool) {
-	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask")
+	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
 }
 
-// Confirm asks before the command does something that cannot be undone. Without a terminal it
-// cannot ask: then the command goes on, unless it would delete everything, which needs --yes.
+// Confirm asks the user to confirm an irreversible action, which doing describes, and returns an
+// error if the user declines. Without a terminal it cannot ask, and the action proceeds. The
+// exception is an action that deletes everything (all is set), which then requires --yes.
 func (a *App) Confirm(yes, all bool, doing string) error {
 	switch {
 	case yes:
 		return nil
 	case !a.interactive():
 		if all {
-			return Usage(fmt.Errorf("%s needs --yes where there is no terminal to ask in", doing), "add --yes")
+			return Usage(fmt.Errorf("%s requires --yes when there is no terminal for a confirmation prompt", doing),
+				"add --yes")
 		}
 		return nil
 	}
-	fmt.Fprintf(a.Err, "%s can't be undone. Go on? [y/N] ", doing)
+	fmt.Fprintf(a.Err, "%s cannot be undone. Continue? [y/N] ", doing)
 	answer, err := bufio.NewReader(a.In).ReadString('\n')
 	if err != nil {
 		fmt.Fprintln(a.Err)
@@ -44,21 +46,22 @@ func (a *App) Confirm(yes, all bool, doing string) error {
 		return &client.Error{
 			Reason:  client.ReasonCancelled,
 			Message: doing + " was not confirmed, and nothing was done",
-			Remedy:  "answer y, or add --yes",
+			Remedy:  "type y at the prompt, or add --yes",
 		}
 	}
 	return nil
 }
 
-// StderrIsTerminal says whether a person sees messages at once.
+// StderrIsTerminal reports whether stderr is a terminal, so that a user sees messages immediately.
 func (a *App) StderrIsTerminal() bool { return a.Terminal || IsTerminal(a.Err) }
 
-// interactive says whether a person can see a question and answer it.
+// interactive reports whether a user can see a prompt and reply to it.
 func (a *App) interactive() bool {
 	return a.Terminal || IsTerminal(a.In) && IsTerminal(a.Err)
 }
 
-// Content returns the value of an argument or of --file. For both, - means stdin.
+// Content returns the contents of file or, if file is empty, arg itself. In both, "-" means stdin.
+// what names the value in error messages.
 func (a *App) Content(arg, file, what string) (b []byte, err error) {
 	switch {
 	case file == "-", file == "" && arg == "-":
@@ -76,7 +79,7 @@ func (a *App) Content(arg, file, what string) (b []byte, err error) {
 	}
 	if err != nil {
 		return nil, Usage(fmt.Errorf("reading the %s: %w", what, err),
-			"name a file that this user may read, or - for stdin")
+			"specify a readable file, or - for stdin")
 	}
 	return b, nil
 }

@@ -13,40 +13,43 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// credentials is what proves who makes the calls, if not a certificate: a token, or a user's password.
+// credentials are the token, or the user name and password, with which the client authenticates.
+// Client certificates are configured separately, in App.Certs.
 type credentials struct {
 	tokenFile, passwordFile string
 
 	token, user, password string
-	insecure              bool // it may travel in clear text
+	insecure              bool // allow sending the token or password to other machines without TLS
 }
 
 func (p *credentials) flags(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringVar(&p.tokenFile, "token-file", config.Getenv("ALMANAC_TOKEN_FILE"),
-		"file with a token that proves who you are (env ALMANAC_TOKEN_FILE)")
-	flags.StringVar(&p.user, "user", "", "who you are, if a password proves it; the command asks for it")
+		"authenticate with the token in this file (env ALMANAC_TOKEN_FILE)")
+	flags.StringVar(&p.user, "user", "",
+		"authenticate as this user; prompts for the password unless you pass --password-file")
 	flags.StringVar(&p.passwordFile, "password-file", "", "read the password from this file, or from stdin if it is -")
-	flags.BoolVar(&p.insecure, "insecure", false, "send tokens and passwords to other machines too, in clear text")
+	flags.BoolVar(&p.insecure, "insecure", false, "allow sending tokens and passwords to other machines without TLS")
 }
 
-const tokenFileRemedy = "name a file with the token that `almanac token add` or `almanac login` printed"
+const tokenFileRemedy = "specify a file that contains the token printed by `almanac token add` or `almanac login`"
 
-// loadCredentials reads the proof that the flags name.
+// loadCredentials reads the token or password that the flags specify.
 func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 	p := &a.credentials
 	switch {
 	case cmd.CommandPath() == "almanac login" && p.user == "":
-		// It needs no token, and may be replacing the token file.
+		// Login needs no token, and the shell may have just truncated the token file to receive the
+		// new one.
 		return nil
 	case p.user != "" && cmd.Flags().Changed("token-file"):
-		return Usage(errors.New("--user and --token-file are both given"),
-			"a token says who you are; leave out one of them")
+		return Usage(errors.New("--user and --token-file cannot be combined"),
+			"omit one of them; a token already identifies its user")
 	case p.user != "":
-		p.password, err = a.ReadPassword(cmd.Context(), p.passwordFile, "password of "+p.user)
+		p.password, err = a.ReadPassword(cmd.Context(), p.passwordFile, "password for "+p.user)
 		return err
 	case p.passwordFile != "":
-		return Usage(errors.New("--password-file is given without --user"), "name the user: --user NAME")
+		return Usage(errors.New("--password-file requires --user"), "add --user NAME")
 	case p.tokenFile != "":
 		path, err := config.InputPath(p.tokenFile)
 		if err != nil {
@@ -62,21 +65,22 @@ func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 		}
 		words := strings.Fields(text)
 		if len(words) != 1 {
-			return Usage(fmt.Errorf("%s has %d words, and a token is one", p.tokenFile, len(words)), tokenFileRemedy)
+			return Usage(fmt.Errorf("%s must contain exactly one token, but contains %d words",
+				p.tokenFile, len(words)), tokenFileRemedy)
 		}
 		p.token = words[0]
 	}
 	return nil
 }
 
-// ReadPassword reads a password from a file, from stdin if the file is -, or asks for it if there
-// is none.
+// ReadPassword reads a password from file, or from stdin if file is "-". If file is empty, it
+// prompts on the terminal. what is the text of the prompt.
 func (a *App) ReadPassword(ctx context.Context, file, what string) (string, error) {
 	if file == "" {
 		in := terminal(a.In)
 		if in == nil {
-			return "", Usage(fmt.Errorf("nobody can be asked for the %s", what),
-				"name a file that has it, or - for stdin")
+			return "", Usage(fmt.Errorf("cannot prompt for the %s: stdin is not a terminal", what),
+				"specify a file that contains the password, or - for stdin")
 		}
 		fmt.Fprintf(a.Err, "%s: ", what)
 		defer fmt.Fprintln(a.Err)
@@ -93,7 +97,8 @@ func (a *App) ReadPassword(ctx context.Context, file, what string) (string, erro
 	return strings.TrimRight(text, "\r\n"), nil // Editors end a file with a newline.
 }
 
-// readHiddenLine reads a line that the terminal does not show. If ctx ends, the terminal is again as it was.
+// readHiddenLine reads a line from the terminal without echo. If ctx is cancelled first, it
+// restores the terminal's previous mode.
 func readHiddenLine(ctx context.Context, in *os.File) (string, error) {
 	before, err := term.GetState(in.Fd())
 	if err != nil {

@@ -30,9 +30,9 @@ func TestCredentialFlags(t *testing.T) {
 		{"--user ann --password-file DIR/password", client.Options{User: "ann", Password: "pens"}, ""},
 		{"--user ann --password-file -", client.Options{User: "ann", Password: "from stdin"}, ""},
 		{"--token-file DIR/log", client.Options{}, "3 words"},
-		{"--user ann", client.Options{}, "nobody can be asked"},
+		{"--user ann", client.Options{}, "cannot prompt"},
 		{"--password-file DIR/password", client.Options{}, "--user"},
-		{"--user ann --token-file DIR/token", client.Options{}, "both given"},
+		{"--user ann --token-file DIR/token", client.Options{}, "cannot be combined"},
 	} {
 		var got client.Options
 		var out, said bytes.Buffer

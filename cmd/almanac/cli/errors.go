@@ -36,20 +36,20 @@ func exitCode(err error) int {
 	return ExitError
 }
 
-// failure is an error as JSON.
+// failure describes the error that ended a command. It is also the JSON form of that error.
 type failure struct {
 	Error  string `json:"error"`
 	Reason string `json:"reason"`
 	Remedy string `json:"remedy"`
 
-	RetryAfterMS int64 `json:"retry_after_ms,omitempty"` // with rate_limited
+	RetryAfterMS int64 `json:"retry_after_ms,omitempty"` // set only for the reason rate_limited
 
-	usage []string // for usage errors: how to call the command
+	usage []string // usage line and example; set only for usage errors
 }
 
 func describe(cmd *cobra.Command, err error) failure {
 	var e *client.Error
-	var f *fault.Error // from a node in this process
+	var f *fault.Error // returned by a node that runs in this process
 	var unwritten outputError
 	var out failure
 	switch {
@@ -57,7 +57,7 @@ func describe(cmd *cobra.Command, err error) failure {
 		out = failure{
 			Error:  err.Error(),
 			Reason: "output",
-			Remedy: "look where the output goes; what was asked for may have been done all the same",
+			Remedy: "check the file or pipe that receives the output; the operation itself may have succeeded",
 		}
 	case errors.As(err, &e):
 		out = failure{
@@ -86,19 +86,20 @@ func describe(cmd *cobra.Command, err error) failure {
 	}
 	if partly {
 		out.Remedy = strings.TrimPrefix(out.Remedy+"; ", "; ") + cmp.Or(half.remedy,
-			"repeat the command: it goes on with what is left")
+			"run the command again to process the remainder")
 	}
 	return out
 }
 
-// remedies are for errors without a remedy, or with one that does not mention flags. Most of
-// these errors come from this process or from the connection, so no server could give advice.
+// remedies holds the default remedy for each error reason. It applies to errors that have no
+// remedy, or only the client library's generic one, which does not mention flags. Most of these
+// errors arise in this process or in the connection, so no server could supply a remedy.
 var remedies = map[string]string{
-	string(client.ReasonUnavailable): "start one with `almanac start`, or name others with --endpoints",
-	string(client.ReasonDeadline): "check that a node runs there, and --endpoints; or allow more time with " +
+	string(client.ReasonUnavailable): "start a node with `almanac start`, or specify other nodes with --endpoints",
+	string(client.ReasonDeadline): "check --endpoints and that the nodes are running, or allow more time with " +
 		"--request-timeout",
-	string(client.ReasonInternal): "see the logs of the nodes",
-	string(client.ReasonTooLarge): "send less at once",
+	string(client.ReasonInternal): "check the logs of the nodes",
+	string(client.ReasonTooLarge): "send less data in each request",
 }
 
 // report prints the error with which a command ended, as text or as JSON.

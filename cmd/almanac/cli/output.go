@@ -23,17 +23,17 @@ import (
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
-// Record is a result: named values in a fixed order. It is printed as a JSON object or as a row
-// of text.
+// Record is one result of a command: named values in a fixed order. It is printed as a JSON object
+// or as a row of a table.
 type Record struct{ fields []field }
 
 // field is a value of a record. It can have several JSON members, such as a revision and the
 // same number as a string.
 type field struct {
 	name string
-	head string // its name in text output
-	text string // its value in text output
-	json string // its encoded JSON members
+	head string // column header in text output
+	text string // value in text output
+	json string // encoded JSON members, separated by commas
 }
 
 func (r *Record) add(name, text string, members ...string) *Record {
@@ -50,13 +50,14 @@ func (r *Record) Str(name, v string) *Record {
 	return r.add(name, Printable([]byte(v)), member(name, jsonString(v)))
 }
 
-// Num adds a whole number.
+// Num adds an integer.
 func (r *Record) Num(name string, v int64) *Record {
 	s := strconv.FormatInt(v, 10)
 	return r.add(name, s, member(name, s))
 }
 
-// Float adds a number, or null if there was nothing to measure.
+// Float adds a floating-point number. NaN and infinity mean "not measured", and become null in JSON
+// and "-" in text.
 func (r *Record) Float(name string, v float64, decimals int) *Record {
 	if math.IsNaN(v) || math.IsInf(v, 0) {
 		return r.add(name, "-", member(name, "null"))
@@ -65,7 +66,7 @@ func (r *Record) Float(name string, v float64, decimals int) *Record {
 	return r.add(name, s, member(name, s))
 }
 
-// Flag adds a yes or no.
+// Flag adds a boolean, which text output shows as yes or no.
 func (r *Record) Flag(name string, v bool) *Record {
 	text := "no"
 	if v {
@@ -74,8 +75,8 @@ func (r *Record) Flag(name string, v bool) *Record {
 	return r.add(name, text, member(name, strconv.FormatBool(v)))
 }
 
-// Revision adds a number and the same number as a string, because JSON readers may use doubles,
-// which cannot hold it exactly.
+// Revision adds a revision. JSON output repeats it as a string in <name>_str, because many JSON
+// parsers use float64, which cannot represent it exactly.
 func (r *Record) Revision(name string, v uint64) *Record {
 	s := strconv.FormatUint(v, 10)
 	return r.add(name, s, member(name, s), member(name+"_str", `"`+s+`"`))
@@ -90,24 +91,24 @@ func (r *Record) Bytes(name string, v []byte) *Record {
 	return r.add(name, Printable(v), member(name+"_base64", encoded))
 }
 
-// Shown sets the text output of the last value.
+// Shown overrides the text output of the most recently added value. JSON is not affected.
 func (r *Record) Shown(text string) *Record {
 	r.fields[len(r.fields)-1].text = text
 	return r
 }
 
-// Named sets the name of the last value in text output.
+// Named overrides the column header of the most recently added value. JSON is not affected.
 func (r *Record) Named(head string) *Record {
 	r.fields[len(r.fields)-1].head = head
 	return r
 }
 
-// As sets the name and the text output of the last value.
+// As overrides both the column header and the text output of the most recently added value.
 func (r *Record) As(head, text string) *Record {
 	return r.Named(head).Shown(text)
 }
 
-// Node adds a node_id. 0 becomes null.
+// Node adds a node ID. The ID 0 means no node, and becomes null in JSON and "-" in text.
 func (r *Record) Node(name string, id uint64) *Record {
 	if id == 0 {
 		return r.add(name, "-", member(name, "null"))
@@ -133,8 +134,8 @@ func (r *Record) Texts(name string, list []string, between string) *Record {
 	return r.add(name, strings.Join(list, between), member(name, "["+strings.Join(encoded, ",")+"]"))
 }
 
-// Headers adds an object of strings. Values that are not valid UTF-8 stand in another one,
-// headers_base64.
+// Headers adds an event's headers as a JSON object of strings. Values that are not valid UTF-8 go
+// into a second object, headers_base64.
 func (r *Record) Headers(headers []client.Header) *Record {
 	var texts, valid, others []string
 	for _, h := range headers {
@@ -161,8 +162,8 @@ func (r *Record) Objects(name, text string, list []*Record) *Record {
 	return r.add(name, text, member(name, "["+strings.Join(encoded, ",")+"]"))
 }
 
-// Column adds a text that says what several values mean together. JSON output has those values
-// instead.
+// Column adds one text column that summarizes several values. JSON output contains the individual
+// values instead of the text.
 func (r *Record) Column(head, text string, values *Record) *Record {
 	members := make([]string, len(values.fields))
 	for i, f := range values.fields {
@@ -200,18 +201,18 @@ func Printable(v []byte) string {
 	return strconv.Quote(s)
 }
 
-// EnumText returns a value of an enumeration of the API as the command line writes it.
+// EnumText formats a protobuf enum value for output: without its prefix, in lower case.
 func EnumText(value fmt.Stringer, prefix string) string {
 	return strings.ToLower(strings.TrimPrefix(value.String(), prefix))
 }
 
-// EmitJSON writes a result as a line of JSON, whatever --output says.
+// EmitJSON writes a result as one line of JSON, regardless of --output.
 func (a *App) EmitJSON(r *Record) error {
 	_, err := a.Out.Write(r.appendJSON(nil))
 	return err
 }
 
-// Emit writes a single result of many, as JSON or as the given text.
+// Emit writes one result to w as a line: r in JSON mode, and text otherwise.
 func (a *App) Emit(w io.Writer, r *Record, text string) error {
 	var line []byte
 	if a.JSON() {
@@ -242,7 +243,7 @@ func (a *App) List(records []*Record) error {
 	return err
 }
 
-// Details writes a result with many values, as a JSON line or with one value on each line.
+// Details writes a single result: as a line of JSON, or as text with one name and value per line.
 func (a *App) Details(r *Record) error {
 	var b bytes.Buffer
 	if a.JSON() {
@@ -258,7 +259,7 @@ func (a *App) Details(r *Record) error {
 	return err
 }
 
-// DropEmpty leaves out the columns that have no value in any row.
+// DropEmpty removes the columns that have no value in any row.
 func DropEmpty(records []*Record) []*Record {
 	for i := len(records[0].fields) - 1; i >= 0; i-- {
 		if !slices.ContainsFunc(records, func(r *Record) bool { return r.fields[i].text != "-" }) {
@@ -286,7 +287,7 @@ func cells(r *Record) []string {
 	return texts
 }
 
-// writeAlignedTable writes a table whose columns are aligned with spaces.
+// writeAlignedTable writes a plain table whose columns are aligned with spaces.
 func writeAlignedTable(b io.Writer, records []*Record) {
 	w := tabwriter.NewWriter(b, 0, 0, 2, ' ', 0)
 	_, _ = w.Write([]byte(strings.Join(heads(records[0]), "\t") + "\n"))
@@ -313,10 +314,10 @@ func borderedTable(records []*Record) string {
 	return t.String()
 }
 
-// IsTerminal says whether a stream is a terminal.
+// IsTerminal reports whether a stream is a terminal.
 func IsTerminal(stream any) bool { return terminal(stream) != nil }
 
-// terminal returns the terminal that a stream is; nil if it is none.
+// terminal returns the file behind a stream if it is a terminal, and nil otherwise.
 func terminal(stream any) *os.File {
 	switch s := stream.(type) {
 	case *stdoutWriter:

@@ -52,8 +52,7 @@ func TestByteCount(t *testing.T) {
 	}
 }
 
-// What was not measured is null for programs, and a column without any value is not shown to
-// people.
+// A value that was not measured is null in JSON, and text output omits columns without any value.
 func TestUnmeasuredValuesAreNullOrOmitted(t *testing.T) {
 	none := math.NaN()
 	records := []*Record{
@@ -68,7 +67,7 @@ func TestUnmeasuredValuesAreNullOrOmitted(t *testing.T) {
 	}
 }
 
-// A frame takes the place of the one before, and never more than the terminal has.
+// A frame overwrites the previous one, and never exceeds the size of the terminal.
 func TestFrame(t *testing.T) {
 	if got, want := frame([]string{"wide line", "ok", "too much"}, 4,
 		3), "\x1b[Hwide\x1b[K\nok\x1b[K\n\x1b[J"; got != want {

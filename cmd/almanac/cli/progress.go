@@ -6,10 +6,11 @@ import (
 	"io"
 )
 
-// meter shows in a terminal how far long work is, in a line of its own.
+// meter shows the progress of a long operation on one terminal line, which it overwrites.
 type meter struct{ to io.Writer }
 
-// NewMeter returns a meter that shows nothing if nobody would see it.
+// NewMeter returns a progress meter on stderr. It prints nothing in JSON mode, or if stderr is not
+// a terminal.
 func NewMeter(a *App) meter {
 	if a.JSON() || !a.StderrIsTerminal() {
 		return meter{io.Discard}
@@ -17,12 +18,13 @@ func NewMeter(a *App) meter {
 	return meter{a.Err}
 }
 
+// Show displays the count n, followed by its unit.
 func (m meter) Show(n uint64, what string) { fmt.Fprintf(m.to, "\r%d %s", n, what) }
 
 // Clear removes the line, so that the result can take its place.
 func (m meter) Clear() { fmt.Fprint(m.to, "\r\x1b[K") }
 
-// partialError is the error of work that was partly done.
+// partialError is the error of an operation that was partly completed.
 type partialError struct {
 	error
 	remedy string
@@ -30,12 +32,13 @@ type partialError struct {
 
 func (e partialError) Unwrap() error { return e.error }
 
-// Partial returns the error of work that was partly done. remedy says how to do the rest. If it is
-// empty, the same command does it.
+// Partial marks err as the error of a partly completed operation. remedy explains how to complete
+// it. An empty remedy means that the user can run the same command again.
 func Partial(err error, remedy string) error { return partialError{err, remedy} }
 
-// RunWithCount runs work that tells how many events it has changed, and shows it. The record r gets their
-// number as done, also if the work stopped half-way.
+// RunWithCount runs work and displays the number of changed events that work reports through
+// progress. It then prints r with the final count in a field named by done, even if work failed
+// after making some progress.
 func (a *App) RunWithCount(done string, r *Record, work func(progress func(uint64)) error) error {
 	n, m := uint64(0), NewMeter(a)
 	err := work(func(so uint64) {

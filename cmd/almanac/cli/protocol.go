@@ -7,35 +7,38 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// ProtocolChange is the change of a keyspace or topic to another protocol, as flags ask for it.
+// ProtocolChange holds the flags that switch a keyspace or topic to another replication protocol.
 type ProtocolChange struct {
 	To string
 	WaitFlags
 }
 
-// Flags adds the flags that ask for the change and say how long to wait for it.
+// Flags adds --protocol and the flags that control waiting for the change.
 func (p *ProtocolChange) Flags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&p.To, "protocol", "", "change how its ranges replicate: raft, or chain")
+	cmd.Flags().StringVar(&p.To, "protocol", "", "switch to this replication protocol: raft or chain")
 	p.WaitFlags.Flags(cmd)
 }
 
-// ProtocolProgress is how far a change of protocol is.
+// ProtocolProgress is the progress of a protocol change: Left of the Ranges still have to switch to
+// Protocol.
 type ProtocolProgress struct {
 	Protocol     string
 	Ranges, Left uint32
 }
 
-// Show shows how far the change is, until all ranges have followed. now is its state, and look
-// returns later ones.
+// Show prints the progress of the change until all ranges have switched, and then the result. now
+// is the initial progress, and poll fetches the current one.
 func (p *ProtocolChange) Show(
-	ctx context.Context, a *App, kind, name string, now ProtocolProgress, poll func(context.Context) (ProtocolProgress, error),
+	ctx context.Context, a *App, kind, name string, now ProtocolProgress,
+	poll func(context.Context) (ProtocolProgress, error),
 ) error {
 	if err := p.Until(ctx, a, "see almanac "+kind+" describe", func(ctx context.Context) (string, bool, error) {
 		next, err := poll(ctx)
 		if err == nil {
 			now = next
 		}
-		return fmt.Sprintf("%d of %d ranges still change to %s", now.Left, now.Ranges, now.Protocol), now.Left == 0, err
+		return fmt.Sprintf("%d of %d ranges have yet to switch to %s",
+			now.Left, now.Ranges, now.Protocol), now.Left == 0, err
 	}); err != nil {
 		return err
 	}

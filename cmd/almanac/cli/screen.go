@@ -8,8 +8,8 @@ import (
 	"github.com/charmbracelet/x/term"
 )
 
-// Frame shows lines in a terminal in place of what was there, as far as they fit. It reads no keys:
-// so the terminal stays in its usual mode, and the last frame stays when the command ends.
+// Frame replaces the contents of the terminal with lines, truncated to fit. It reads no keyboard
+// input, so the terminal stays in its normal mode and the last frame remains visible on exit.
 func (a *App) Frame(lines []string) error {
 	width, height := 80, 24
 	if r, ok := a.Out.(*stdoutWriter); ok {
@@ -23,8 +23,8 @@ func (a *App) Frame(lines []string) error {
 	return err
 }
 
-// frame goes to the first line, and leaves nothing of what was there. The last line stays free, for
-// the prompt.
+// frame returns the text and escape sequences that overwrite the whole screen with lines. It leaves
+// the last row free for the shell prompt.
 func frame(lines []string, width, height int) string {
 	const home, clearLine, clearRest = "\x1b[H", "\x1b[K\n", "\x1b[J"
 	var b strings.Builder
@@ -35,7 +35,7 @@ func frame(lines []string, width, height int) string {
 	return b.String() + clearRest
 }
 
-// Lines returns a table with aligned columns, for a frame.
+// Lines formats records as the lines of an aligned table, for use with Frame.
 func Lines(records []*Record) []string {
 	if len(records) == 0 {
 		return nil

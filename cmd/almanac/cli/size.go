@@ -6,7 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// ByteCount formats a size in bytes for people.
+// ByteCount formats a size with a binary unit, such as "1.5 MiB".
 func ByteCount(n uint64) string {
 	if n < 1<<10 {
 		return fmt.Sprintf("%d B", n)
@@ -31,7 +31,8 @@ func (n *ByteSize) Set(s string) error {
 	return err
 }
 
-// String implements pflag.Value. By "0", the help knows that there is no default to show.
+// String implements pflag.Value. It formats zero as "0", which makes pflag omit the default from
+// the help.
 func (n *ByteSize) String() string {
 	if *n == 0 {
 		return "0"

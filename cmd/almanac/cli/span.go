@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// SpanText formats a duration for people, in a form that config.ParseSpan reads.
+// SpanText formats a duration in a readable form, such as "1d12h", that config.ParseSpan accepts.
 func SpanText(d time.Duration) string {
 	switch {
 	case d < time.Second:
@@ -31,7 +31,7 @@ func SpanText(d time.Duration) string {
 	return text
 }
 
-// span is the value of a flag for a duration. Its default is printed for people.
+// span is a duration flag whose default the help prints with SpanText.
 type span time.Duration
 
 // SpanVar adds a flag for a duration.

@@ -9,8 +9,9 @@ import (
 	"time"
 )
 
-// stdoutWriter writes to stdout. If nobody reads there, a write can block forever. So when the
-// command is interrupted, the current write gets a little more time and is then abandoned.
+// stdoutWriter writes to stdout. A write can block indefinitely if stdout is a pipe that is not
+// being read. So once the command is interrupted, a write gets writeGraceTimeout to finish and is
+// then abandoned.
 type stdoutWriter struct {
 	to    io.Writer
 	stop  <-chan struct{}
@@ -46,8 +47,8 @@ func (r *stdoutWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// stdinReader reads values and answers from stdin. If nobody writes there, a read can block forever.
-// So a read ends when the command is interrupted, and later reads fail.
+// stdinReader reads from stdin, where a read can block indefinitely. When the command is
+// interrupted, the current read returns and all later reads fail.
 type stdinReader struct {
 	from io.Reader
 	ctx  context.Context
@@ -75,9 +76,9 @@ func (in *stdinReader) Read(p []byte) (int, error) {
 	}
 }
 
-var errUnread = errors.New("nobody reads it")
+var errUnread = errors.New("standard output is not being read")
 
-// outputError says that the command could not write a result.
+// outputError reports that the command could not write its result to stdout.
 type outputError struct{ cause error }
 
 func (e outputError) Error() string {

@@ -8,8 +8,8 @@ import (
 	"golang.org/x/text/encoding/unicode"
 )
 
-// DecodeText returns the content of a text file as UTF-8 without a byte-order mark. It also reads
-// UTF-16, which Windows PowerShell writes for > and Notepad calls "Unicode".
+// DecodeText returns the content of a text file as UTF-8 without a byte-order mark. It also accepts
+// UTF-16, which Windows PowerShell writes for redirected output and Notepad calls "Unicode".
 func DecodeText(b []byte) (string, error) {
 	if order, ok := UTF16Order(b); ok {
 		decoded, err := unicode.UTF16(order, unicode.UseBOM).NewDecoder().Bytes(b)

@@ -20,15 +20,15 @@ type usageError struct {
 
 func (e usageError) Unwrap() error { return e.error }
 
-// Usage returns an error in the command line. hint is a sentence that says what the user may have
-// meant. It may be empty.
+// Usage marks err as a usage error, which has exit code 2. hint is the remedy, such as a suggested
+// correction, and may be empty.
 func Usage(err error, hint string) error { return usageError{err, hint} }
 
-// Usagef returns an error in the command line that speaks for itself.
+// Usagef formats a usage error that needs no separate remedy.
 func Usagef(format string, args ...any) error { return Usage(fmt.Errorf(format, args...), "") }
 
-// Positional returns the names of a command's arguments from its usage line. The first required
-// ones must be given.
+// Positional returns the names of a command's positional arguments, taken from its usage line, and
+// how many of them are required. The required ones come first.
 func Positional(cmd *cobra.Command) (names []string, required int) {
 	for _, word := range strings.Fields(cmd.Use)[1:] {
 		name, optional := strings.CutPrefix(word, "[")
@@ -43,12 +43,13 @@ func Positional(cmd *cobra.Command) (names []string, required int) {
 	return names, required
 }
 
-// CheckArgs compares the given arguments with the command's usage line.
+// CheckArgs validates the positional arguments against the command's usage line.
 func CheckArgs(cmd *cobra.Command, args []string) error {
 	names, required := Positional(cmd)
-	if n := len(names); n > 0 && strings.HasSuffix(names[n-1], "...") && len(args) > n { // as many as the user likes
+	// the last argument is variadic
+	if n := len(names); n > 0 && strings.HasSuffix(names[n-1], "...") && len(args) > n {
 		if slices.Contains(args[n:], "") {
-			return Usagef("an argument %s is empty", strings.TrimSuffix(names[n-1], "..."))
+			return Usagef("argument %s must not be empty", strings.TrimSuffix(names[n-1], "..."))
 		}
 		args = args[:n]
 	}
@@ -58,20 +59,20 @@ func CheckArgs(cmd *cobra.Command, args []string) error {
 	case len(args) < required:
 		return Usagef("arguments %s are missing", strings.Join(names[len(args):required], " and "))
 	case len(args) > len(names) && len(names) == 0:
-		return Usagef("%s takes no arguments, and got %q", cmd.CommandPath(), args[0])
+		return Usagef("%s takes no arguments, but got %q", cmd.CommandPath(), args[0])
 	case len(args) > len(names) && missingFlag(cmd) != "":
 		flag := missingFlag(cmd)
 		return usageError{fmt.Errorf("%s is missing", flag), fmt.Sprintf("write %s %s", flag, args[len(names)])}
 	case len(args) > len(names):
 		return Usage(
-			fmt.Errorf("argument %q is one too many after %s", args[len(names)], strings.Join(names, " ")),
-			"an argument with spaces in it stands in quotes",
+			fmt.Errorf("unexpected argument %q after %s", args[len(names)], strings.Join(names, " ")),
+			"put quotes around an argument that contains spaces",
 		)
 	}
 	return nil
 }
 
-// missingFlag returns the first flag that the usage line demands and the user did not give.
+// missingFlag returns the first flag that the usage line requires and the user did not pass, or "".
 func missingFlag(cmd *cobra.Command) string {
 	for _, word := range strings.Fields(cmd.Use) {
 		if name, ok := strings.CutPrefix(word, "--"); ok && !cmd.Flags().Changed(name) {
@@ -81,21 +82,23 @@ func missingFlag(cmd *cobra.Command) string {
 	return ""
 }
 
-// Group runs if the user calls a command that only has subcommands.
+// Group is the RunE function of a command that only groups subcommands. It reports an unknown or
+// missing subcommand. For the root command without arguments, it prints the help.
 func Group(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) > 0:
 		return Usage(
-			fmt.Errorf("there is no command %q", cmd.CommandPath()+" "+args[0]), didYouMean(commandsLike(cmd, args[0])),
+			fmt.Errorf("unknown command %q", cmd.CommandPath()+" "+args[0]), didYouMean(commandsLike(cmd, args[0])),
 		)
 	case cmd.HasParent():
-		return Usagef("%q needs a subcommand", cmd.CommandPath())
+		return Usagef("%q requires a subcommand", cmd.CommandPath())
 	}
 	return cmd.Help()
 }
 
-// commandsLike returns the commands that the user may have meant. It looks below cmd first, and
-// then in all groups, because users of other tools leave out the group.
+// commandsLike returns the commands whose names resemble word. It searches the subcommands of cmd
+// first, and then those of all groups, because users of other tools often omit the group ("put" for
+// "kv put").
 func commandsLike(cmd *cobra.Command, word string) []string {
 	var near []string
 	for _, c := range cmd.Commands() {
@@ -129,7 +132,7 @@ func flagError(cmd *cobra.Command, err error) error {
 			hint = fmt.Sprintf("put -- before arguments that begin with a dash: %s -- %s",
 				cmd.CommandPath(), strings.Join(names, " "))
 		}
-		return Usage(fmt.Errorf("there is no flag %s", word), hint)
+		return Usage(fmt.Errorf("unknown flag %s", word), hint)
 	case errors.As(err, &unknown):
 		var near []string
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
@@ -137,15 +140,15 @@ func flagError(cmd *cobra.Command, err error) error {
 				near = append(near, "--"+f.Name)
 			}
 		})
-		return Usage(fmt.Errorf("there is no flag --%s", unknown.GetSpecifiedName()), didYouMean(near))
+		return Usage(fmt.Errorf("unknown flag --%s", unknown.GetSpecifiedName()), didYouMean(near))
 	case errors.As(err, &invalid):
-		return Usagef("--%s %q can't be read: %w",
+		return Usagef("invalid value for --%s: %q: %w",
 			invalid.GetFlag().Name, invalid.GetValue(), trimParserPrefix(invalid.Unwrap()))
 	}
 	return Usage(err, "")
 }
 
-// trimParserPrefix removes the prefix of Go's parsers, such as strconv.ParseUint: parsing "x".
+// trimParserPrefix removes a prefix such as `strconv.ParseUint: parsing "x": ` from an error.
 func trimParserPrefix(err error) error {
 	text := err.Error()
 	if strings.HasPrefix(text, "strconv.") {
@@ -161,8 +164,8 @@ func didYouMean(near []string) string {
 	return "did you mean " + strings.Join(near, " or ") + "?"
 }
 
-// similar says whether a word was probably meant to be name: it is the beginning of name, or one
-// or two letters are wrong.
+// similar reports whether word is probably a misspelling of name: it is a prefix of name, or within
+// an edit distance of two (one for short names).
 func similar(word, name string) bool {
 	if len(word) > 1 && strings.HasPrefix(name, word) {
 		return true
@@ -174,8 +177,8 @@ func similar(word, name string) bool {
 	return editDistance([]rune(strings.ToLower(word)), []rune(name)) <= wrong
 }
 
-// editDistance returns how many letters must be inserted, deleted or replaced to turn a into b. Two
-// neighbours that changed places count once.
+// editDistance returns the number of insertions, deletions, substitutions and transpositions of
+// adjacent letters that turn a into b (the optimal string alignment distance).
 func editDistance(a, b []rune) int {
 	var before, last []int
 	row := make([]int, len(b)+1)
@@ -199,8 +202,8 @@ func editDistance(a, b []rune) int {
 	return row[len(b)]
 }
 
-// usageLines returns how to call a command: its usage line, its subcommands, and an
-// example.
+// usageLines returns the lines that follow a usage error: the command's usage, its subcommands, an
+// example, and a pointer to --help.
 func usageLines(cmd *cobra.Command) []string {
 	var lines []string
 	if cmd.HasAvailableSubCommands() {
@@ -221,8 +224,8 @@ func usageLines(cmd *cobra.Command) []string {
 	return append(lines, "more: "+cmd.CommandPath()+" --help")
 }
 
-// UsageRemedy returns advice for a usage error: what the user may have meant, or which values
-// the setting accepts. Other errors have none.
+// UsageRemedy returns the remedy of a usage error, such as a suggested correction or the accepted
+// values. It returns "" for other errors.
 func UsageRemedy(err error) string {
 	var wrong usageError
 	var f *fault.Error

@@ -10,24 +10,26 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// WaitFlags says how long a command waits for what it began in the cluster.
+// WaitFlags holds the flags that control how long a command waits for an asynchronous operation in
+// the cluster.
 type WaitFlags struct {
 	NoWait  bool
-	timeout time.Duration // 0: without end
+	timeout time.Duration // 0 means no limit
 }
 
-// Flags adds the flags that say how long to wait.
+// Flags adds --no-wait and --timeout.
 func (w *WaitFlags) Flags(cmd *cobra.Command) {
-	cmd.Flags().BoolVar(&w.NoWait, "no-wait", false, "only begin, and do not wait for the end")
+	cmd.Flags().BoolVar(&w.NoWait, "no-wait", false, "start the operation and return without waiting for it to finish")
 	SpanVar(cmd.Flags(), &w.timeout, "timeout", 0,
-		"how long to wait; the cluster goes on after that. 0 means until it is done")
+		"how long to wait for the operation, which continues after a timeout; 0 means no limit")
 }
 
-// pollInterval is the time between two looks at what a command waits for.
+// pollInterval is how often Until checks the progress of an operation.
 const pollInterval = 300 * time.Millisecond
 
-// Until calls look until that is done, and prints how far it is whenever that changes. If the time
-// is over first, the error has the remedy: the cluster goes on.
+// Until calls poll until it reports done, and prints the status that poll returns whenever it
+// changes. If the timeout expires first, Until returns a deadline error with the given remedy. The
+// operation itself continues in the cluster.
 func (w *WaitFlags) Until(
 	ctx context.Context, a *App, remedy string, poll func(context.Context) (now string, done bool, err error),
 ) error {
@@ -53,7 +55,11 @@ func (w *WaitFlags) Until(
 		}
 		select {
 		case <-ctx.Done():
-			return &client.Error{Reason: client.ReasonDeadline, Message: lastStatus + "; it goes on", Remedy: remedy}
+			return &client.Error{
+				Reason:  client.ReasonDeadline,
+				Message: lastStatus + "; the operation continues in the background",
+				Remedy:  remedy,
+			}
 		case <-time.After(pollInterval):
 		}
 	}

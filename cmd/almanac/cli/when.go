@@ -11,32 +11,36 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-const timeFormatsRemedy = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", "yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`
+const timeFormatsRemedy = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", ` +
+	`"yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`
 
-// TimeParser is one of the functions below.
+// TimeParser is the signature of ParseWhen, ParsePast and ParseDue.
 type TimeParser func(s string, now time.Time, zone *time.Location) (time.Time, error)
 
-// ParseWhen parses a time as people write it: RFC 3339, milliseconds since 1970, or a day and a
-// time of day in zone. It refuses a time that could mean two instants, or none. Of days that come
-// again, such as monday, it takes the next.
+// ParseWhen parses a time given as RFC 3339, as milliseconds since 1970, or as a day and a time of
+// day in zone. It rejects a time that is ambiguous or does not exist. A recurring day, such as
+// "monday", means its next occurrence.
 func ParseWhen(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	return calendar{now, zone, 1}.time(strings.TrimSpace(s))
 }
 
-// ParsePast parses a time that has passed. Of days that come again it takes the last.
+// ParsePast is like ParseWhen, but a recurring day, such as "monday", means its previous
+// occurrence.
 func ParsePast(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	return calendar{now, zone, -1}.time(strings.TrimSpace(s))
 }
 
-// ParseEarlier parses a time that has passed, in the local time zone. Times of today are meant too.
+// ParseEarlier is ParsePast in the local time zone. It also accepts a time of day that has already
+// passed today.
 func ParseEarlier(s string) (time.Time, error) {
 	zone := LocalZone()
 	y, m, d := time.Now().In(zone).Date()
 	return ParsePast(s, time.Date(y, m, d, 0, 0, 0, 0, zone), zone)
 }
 
-// ParseRevision parses a revision, or a time that has passed: then it returns the first revision of
-// that time. Numbers of milliseconds are too small to be revisions.
+// ParseRevision parses a revision or a past time. For a time, it returns the first revision of that
+// millisecond. The two are distinguishable because a number of milliseconds is far smaller than any
+// real revision.
 func ParseRevision(s string) (uint64, error) {
 	if n, err := strconv.ParseUint(strings.TrimSpace(s), 10, 64); err == nil && base.Timestamp(n).Millis() >= year1973 {
 		return n, nil
@@ -45,9 +49,9 @@ func ParseRevision(s string) (uint64, error) {
 	return uint64(base.TimestampAt(min(at.UnixMilli(), base.MaxTimestamp.Millis()))), err
 }
 
-// ParseDue parses a due time, and refuses a day that has passed. What has an offset was written by
-// a program, which may be late by up to a day: then the event is due at once. So it is with
-// milliseconds, however late.
+// ParseDue parses the due time of an event, and rejects a day that has passed. Two forms usually
+// come from programs, which may run late, so they are accepted and make the event due immediately:
+// a time with a UTC offset up to one day in the past, and any past number of milliseconds.
 func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	s = strings.TrimSpace(s)
 	t, err := ParseWhen(s, now, zone)
@@ -60,24 +64,25 @@ func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 		first = now.AddDate(0, 0, -1)
 	}
 	if t.Before(first) {
-		return t, Usage(fmt.Errorf("time %q has passed: it was %s", s, ClockText(t.UnixMilli(), zone)),
-			"name a time to come; an event without one is due at once")
+		return t, Usage(fmt.Errorf("time %q is in the past: it means %s", s, ClockText(t.UnixMilli(), zone)),
+			"specify a future time, or omit the time to make the event due immediately")
 	}
 	return t, nil
 }
 
-// year1973 is in milliseconds since 1970. Smaller numbers are seconds.
+// year1973 is a time in 1973, in milliseconds since 1970. A smaller number is assumed to be a Unix
+// time in seconds, given by mistake.
 const year1973 = 1e11
 
-// fromEpoch converts milliseconds since 1970. It refuses a number that is so small that it must be
-// seconds. It accepts microseconds and nanoseconds: those times are so far ahead that nodes
-// refuse them.
+// fromEpoch converts milliseconds since 1970 to a time. It rejects a number so small that it must
+// be in seconds. It does not detect microseconds or nanoseconds: those yield times so far ahead
+// that the nodes reject them.
 func fromEpoch(s string, ms int64) (time.Time, error) {
 	if ms > 0 && ms < year1973 {
 		return time.Time{}, Usage(
-			fmt.Errorf("time %s: it is taken as milliseconds since 1970, which was %s",
+			fmt.Errorf("time %s is too early: as milliseconds since 1970, it means %s",
 				s, time.UnixMilli(ms).UTC().Format(time.DateTime)),
-			fmt.Sprintf("seconds were probably meant, %s: write %s000", time.Unix(ms, 0).UTC().Format(time.RFC3339), s),
+			fmt.Sprintf("if you meant seconds (%s), write %s000", time.Unix(ms, 0).UTC().Format(time.RFC3339), s),
 		)
 	}
 	return since1970(s, time.UnixMilli(ms))
@@ -85,16 +90,16 @@ func fromEpoch(s string, ms int64) (time.Time, error) {
 
 func since1970(s string, t time.Time) (time.Time, error) {
 	if t.UnixMilli() < 0 {
-		return t, Usagef("time %q is before 1970", s)
+		return t, Usagef("time %q must not be before 1970", s)
 	}
 	return t, nil
 }
 
-// calendar reads times.
+// calendar parses times relative to the current time and a time zone.
 type calendar struct {
-	now       time.Time // without a day, a time of day before this has passed
+	now       time.Time // a time of day without a day is rejected if it is earlier than this
 	zone      *time.Location
-	direction int // of days that come again it takes the next with 1, and the last with -1
+	direction int // 1 selects the next occurrence of a recurring day, -1 the previous one
 }
 
 func (c calendar) time(s string) (time.Time, error) {
@@ -104,7 +109,7 @@ func (c calendar) time(s string) (time.Time, error) {
 	local := s
 	if m := trailingOffset.FindStringSubmatch(s); m != nil {
 		if local, c.zone = m[1], offsetZone(m[2]); c.zone == nil {
-			return time.Time{}, Usage(fmt.Errorf("no time zone has the offset of time %q", s), timeFormatsRemedy)
+			return time.Time{}, Usage(fmt.Errorf("time %q has an invalid UTC offset", s), timeFormatsRemedy)
 		}
 	}
 	c.now = c.now.In(c.zone)
@@ -141,13 +146,13 @@ func (c calendar) dayAndClock(s string) (day, clock time.Time, err error) {
 	case err != nil:
 		return day, clock, err
 	case day.IsZero() || at < 0 && dayText == "":
-		return day, clock, Usage(fmt.Errorf("time %q can't be read", s), timeFormatsRemedy)
+		return day, clock, Usage(fmt.Errorf("cannot parse time %q", s), timeFormatsRemedy)
 	case at < 0:
-		return day, clock, Usage(fmt.Errorf("time %q names a day and no time of day", s),
+		return day, clock, Usage(fmt.Errorf("time %q has a day but no time of day", s),
 			fmt.Sprintf("write %q, or RFC 3339", dayText+" 09:00"))
 	case day.Equal(c.now) && clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
 		return day, clock, Usage(
-			fmt.Errorf("time %q has passed today: it is %s", s, c.now.Format("15:04:05 MST")),
+			fmt.Errorf("time %q has already passed today: it is now %s", s, c.now.Format("15:04:05 MST")),
 			fmt.Sprintf("did you mean \"tomorrow %s\"?", clock.Format("15:04")),
 		)
 	}
@@ -163,15 +168,15 @@ func timeOfDay(word string) (clock time.Time, err error) {
 	return clock, err
 }
 
-// day returns the day that words name, or the zero time. It returns c.now for today, unless the
-// words are its date.
+// day parses words as a day, and returns the zero time if it cannot. For today it returns c.now,
+// unless words give today's full date.
 func (c calendar) day(words []string) (time.Time, error) {
-	if len(words) > 1 { // such as Thu 2026-12-17, as this program prints it
+	if len(words) > 1 { // a leading weekday, as in ClockText's "Thu 2026-12-17"
 		if name, ok := weekday(words[0]); ok {
 			day, err := c.day(words[1:])
 			if err == nil && !day.IsZero() && day.Weekday() != name {
 				err = Usage(fmt.Errorf("%s is a %s, not a %s", day.Format(time.DateOnly), day.Weekday(), name),
-					"correct one of them")
+					"correct the weekday or the date")
 			}
 			return day, err
 		}
@@ -204,7 +209,8 @@ func (c calendar) day(words []string) (time.Time, error) {
 	return dayOrMonthFirst(text)
 }
 
-// weekday returns the next day of the week with a name, or the last one.
+// weekday returns the next or previous day with the given weekday, depending on c.direction. It
+// rejects today's weekday as ambiguous.
 func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 	week := c.now.AddDate(0, 0, 7*c.direction)
 	if c.now.Weekday() == name {
@@ -212,8 +218,8 @@ func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 		if c.direction < 0 {
 			other = "a week ago"
 		}
-		return week, Usage(fmt.Errorf("%q is today, or %s", text, other),
-			fmt.Sprintf("say \"today\", or %s", week.Format(time.DateOnly)))
+		return week, Usage(fmt.Errorf("%q is ambiguous: it can mean today or %s", text, other),
+			fmt.Sprintf("write \"today\" or %s", week.Format(time.DateOnly)))
 	}
 	for week.Weekday() != name {
 		week = week.AddDate(0, 0, -c.direction)
@@ -221,7 +227,8 @@ func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 	return week, nil
 }
 
-// yearOf returns the next day with the month and day of a date, or the last one.
+// yearOf completes a date that has no year. It returns the next or previous day with that month and
+// day, depending on c.direction.
 func (c calendar) yearOf(date time.Time) time.Time {
 	y, m, d := c.now.Date()
 	today := time.Date(y, m, d, 0, 0, 0, 0, time.UTC)
@@ -233,7 +240,7 @@ func (c calendar) yearOf(date time.Time) time.Time {
 	if in := time.Date(y, date.Month(), date.Day(), 0, 0, 0, 0, time.UTC); in.Day() == date.Day() {
 		return in
 	}
-	return time.Time{} // 29 February of a year without one
+	return time.Time{} // 29 February in a year that is not a leap year
 }
 
 // weekday returns the day of the week that a word names.
@@ -246,7 +253,8 @@ func weekday(word string) (time.Weekday, bool) {
 	return 0, false
 }
 
-// dayOrMonthFirst reads a date like 24/12/2026 or 12/24/2026. It refuses one that could be either.
+// dayOrMonthFirst parses a date such as 24/12/2026 or 12/24/2026. It rejects a date that has a
+// different meaning in each order.
 func dayOrMonthFirst(text string) (time.Time, error) {
 	text = strings.ReplaceAll(text, "-", "/")
 	european, notEuropean := time.Parse("2/1/2006", text)
@@ -260,13 +268,14 @@ func dayOrMonthFirst(text string) (time.Time, error) {
 		return european, nil
 	}
 	return time.Time{}, Usage(
-		fmt.Errorf("date %q means %s or %s", text, european.Format("2 January"), american.Format("2 January")),
+		fmt.Errorf("date %q is ambiguous: it can mean %s or %s",
+			text, european.Format("2 January"), american.Format("2 January")),
 		fmt.Sprintf("write %s or %s", european.Format(time.DateOnly), american.Format(time.DateOnly)),
 	)
 }
 
-// resolveLocalTime returns the instant at which clocks in a zone show a day and a time of day. If clocks
-// change then, there may be no such instant, or two.
+// resolveLocalTime returns the instant at which the clocks in zone show the given day and time of
+// day. It returns an error if a daylight saving change skips or repeats that time.
 func resolveLocalTime(s string, day, clock time.Time, zone *time.Location) (time.Time, error) {
 	y, m, d := day.Date()
 	shown := time.Date(y, m, d, clock.Hour(), clock.Minute(), clock.Second(), clock.Nanosecond(), time.UTC)
@@ -283,17 +292,17 @@ func resolveLocalTime(s string, day, clock time.Time, zone *time.Location) (time
 		return found[0], nil
 	case 0:
 		return time.Time{}, Usage(
-			fmt.Errorf("time %q does not exist in %s: clocks are put forward across it", s, zoneName(zone)),
-			"choose a time before or after that",
+			fmt.Errorf("time %q does not exist in %s: it is skipped when the clocks move forward", s, zoneName(zone)),
+			"choose a time before or after the clock change",
 		)
 	}
 	return time.Time{}, Usage(
-		fmt.Errorf("time %q comes twice in %s: clocks are put back across it", s, zoneName(zone)),
-		fmt.Sprintf("say which: %s or %s", found[0].Format(time.RFC3339), found[1].Format(time.RFC3339)),
+		fmt.Errorf("time %q occurs twice in %s, because the clocks move back", s, zoneName(zone)),
+		fmt.Sprintf("specify which one: %s or %s", found[0].Format(time.RFC3339), found[1].Format(time.RFC3339)),
 	)
 }
 
-// ClockText formats a time for people. It includes the zone.
+// ClockText formats milliseconds since 1970 as a readable time, including the zone.
 func ClockText(ms int64, zone *time.Location) string {
 	return time.UnixMilli(ms).In(zone).Format("Mon 2006-01-02 15:04:05.000 MST")
 }

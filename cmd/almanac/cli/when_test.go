@@ -46,7 +46,7 @@ func TestParseWhenAcceptsCommonFormats(t *testing.T) {
 		"2026-11-29T09:00:00-0500":        "2026-11-29T15:00:00+01:00",
 		"tomorrow 9:00 UTC":               "2026-11-29T10:00:00+01:00",
 		"24.12.2026 9:00":                 "2026-12-24T09:00:00+01:00",
-		"1.2.2027 9:00":                   "2027-02-01T09:00:00+01:00", // points stand behind the day everywhere
+		"1.2.2027 9:00":                   "2027-02-01T09:00:00+01:00", // with dots, the day always comes first
 		"2026/12/24 9:00":                 "2026-12-24T09:00:00+01:00",
 		"24/12/2026 9:00":                 "2026-12-24T09:00:00+01:00",
 		"12/24/2026, 9:00:00 AM":          "2026-12-24T09:00:00+01:00",
@@ -90,12 +90,12 @@ func TestParseWhenRejectsInvalidAndAmbiguousTimes(t *testing.T) {
 		"1066-10-14T09:00:00Z": "before 1970",
 		"1066-10-14 09:00":     "before 1970",
 		"01/02/2027 9:00":      "write 2027-02-01 or 2027-01-02",
-		"1-2-2027 9:00":        "means 1 February or 2 January",
+		"1-2-2027 9:00":        "can mean 1 February or 2 January",
 		"fri 2026-12-24 9:00":  "2026-12-24 is a Thursday, not a Friday",
 		"feb 29 9:00":          "RFC 3339",
 		"Dec 24":               "no time of day",
-		"28 nov 9:00":          "has passed today",
-		"9:00 +25:00":          "no time zone has the offset",
+		"28 nov 9:00":          "has already passed today",
+		"9:00 +25:00":          "has an invalid UTC offset",
 	} {
 		got, err := ParseWhen(s, now, berlin)
 		usage, ok := err.(usageError)
@@ -121,7 +121,7 @@ func TestParsingOfPastTimes(t *testing.T) {
 		!strings.Contains(err.(usageError).hint, "2026-11-21") {
 		t.Errorf("the day of today: %v", err)
 	}
-	// An event that was to come on a day that has passed is a mistake. A program may only be late.
+	// A due time on a past day is a mistake, unless it may come from a program that runs late.
 	for s, passed := range map[string]bool{
 		"yesterday 23:59": true, "2025-12-24 09:00": true, "27.11.2026 9:00": true, "2025-12-24T09:00:00Z": true,
 		"2026-11-27 09:00 +0100": true,
@@ -129,7 +129,7 @@ func TestParsingOfPastTimes(t *testing.T) {
 		"1766566800000": false,
 	} {
 		if _, err := ParseDue(s, now, berlin); (err != nil) != passed ||
-			err != nil && !strings.Contains(err.Error(), "has passed") {
+			err != nil && !strings.Contains(err.Error(), "is in the past") {
 			t.Errorf("due %s: %v", s, err)
 		}
 	}
@@ -152,8 +152,7 @@ func TestTimeZones(t *testing.T) {
 	}
 }
 
-// Every --at is either a time after 1970 or a usage error with advice.
-// A revision is itself, and a time is its first revision.
+// ParseRevision returns a revision unchanged, and converts a time to its first revision.
 func TestParseRevision(t *testing.T) {
 	for s, want := range map[string]uint64{
 		"471291478453780480": 471291478453780480, "1797834319439": 1797834319439 << 18,
@@ -168,6 +167,7 @@ func TestParseRevision(t *testing.T) {
 	}
 }
 
+// Any input either parses as a time after 1970 or yields a usage error with a remedy.
 func FuzzParseWhen(f *testing.F) {
 	for _, s := range []string{
 		"2026-11-21T04:00:00Z", "1763683200123", "1763683200", "-1", "9223372036854775807",

@@ -11,8 +11,8 @@ import (
 	_ "time/tzdata" // for machines without a database of time zones
 )
 
-// ZoneNamed returns the time zone that --tz names: one like Europe/Berlin, or an offset like
-// +01:00. Without a name it is that of this machine.
+// ZoneNamed parses the value of --tz: an IANA name such as Europe/Berlin, or an offset such as
+// +01:00. An empty name selects the local time zone.
 func ZoneNamed(name string) (*time.Location, error) {
 	name = strings.TrimSpace(name)
 	if name == "" {
@@ -23,22 +23,23 @@ func ZoneNamed(name string) (*time.Location, error) {
 	}
 	zone, err := time.LoadLocation(name)
 	if err != nil {
-		return nil, Usage(fmt.Errorf("there is no time zone %q", name), "name one like Europe/Berlin, +01:00 or UTC")
+		return nil, Usage(fmt.Errorf("unknown time zone %q", name),
+			"specify a zone such as Europe/Berlin, +01:00 or UTC")
 	}
 	return zone, nil
 }
 
-// unknownZone stands for a local time zone that TZ names and nobody knows. Times are printed in UTC
-// then, which they say. Local times that a user gives are refused.
+// unknownZone represents the local time zone when TZ names a zone that does not exist. Times are
+// then printed in UTC and labelled as such, and local times in the input are rejected.
 var unknownZone = time.FixedZone("UTC", 0)
 
 func errUnknownZone() error {
-	return Usage(fmt.Errorf("the local time zone is not known: there is none with the name TZ=%s", os.Getenv("TZ")),
-		"name one like Europe/Berlin, in TZ or with --tz")
+	return Usage(fmt.Errorf("the local time zone is unknown: TZ=%s is not a valid zone name", os.Getenv("TZ")),
+		"specify a zone such as Europe/Berlin, in TZ or with --tz")
 }
 
-// LocalZone returns the time zone of this machine. Go takes UTC, in silence, for a zone in TZ that
-// it does not know.
+// LocalZone returns the local time zone, or unknownZone if TZ is invalid. time.Local is not enough,
+// because Go falls back to UTC for an invalid TZ without reporting it.
 func LocalZone() *time.Location {
 	name := strings.TrimPrefix(os.Getenv("TZ"), ":")
 	if name == "" {
@@ -57,11 +58,11 @@ func LocalZone() *time.Location {
 	return zone
 }
 
-// trailingOffset finds an offset from UTC behind a time of day.
+// trailingOffset matches a time of day that is followed by a UTC offset.
 var trailingOffset = regexp.MustCompile(`(?i)^(.*(?::\d\d(?:[.,]\d+)?|[ap]m))\s*(z|utc|gmt|[+-]\d\d(?::?\d\d)?)$`)
 
-// offsetZone returns the time zone with an offset from UTC such as +05:30, +0530, +05 or Z; nil if
-// there is none.
+// offsetZone returns the fixed time zone for a UTC offset such as +05:30, +0530, +05 or Z. It
+// returns nil if s is not a valid offset.
 func offsetZone(s string) *time.Location {
 	s = strings.ToUpper(s)
 	if s == "UTC" || s == "GMT" {
@@ -85,7 +86,8 @@ func zoneName(zone *time.Location) string {
 	return zone.String()
 }
 
-// NameOfZone returns the name by which nodes know a time zone.
+// NameOfZone returns the IANA name of zone, which is how requests identify a time zone to the
+// nodes.
 func NameOfZone(zone *time.Location) (string, error) {
 	name := zone.String()
 	if zone == time.Local {
@@ -100,8 +102,8 @@ func NameOfZone(zone *time.Location) (string, error) {
 	case zone == unknownZone:
 		return "", errUnknownZone()
 	case err != nil || name == "":
-		return "", Usage(errors.New("nodes count by time zones that have names, and this one has none"),
-			"name one with --tz, like Europe/Berlin")
+		return "", Usage(errors.New("counting by time interval requires a named time zone, and this zone has no name"),
+			"specify one with --tz, such as Europe/Berlin")
 	}
 	return name, nil
 }

@@ -20,16 +20,19 @@ func newChainsCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "chains [RANGE]",
 		Example: "almanac cluster chains --keyspace prices\nalmanac cluster chains 7",
-		Short:   "Show the ranges that replicate by chains, and for what they wait",
-		Long: `Show the ranges that replicate by chains, each from head to tail, and for what they wait. Then
-come the replicas that do not serve, with their role:
+		Short:   "List the ranges that use chain replication, and their state",
+		Long: `List the ranges that use chain replication, and their state. A range is a shard of the data. In
+a chain, writes enter at the first replica (the head) and are committed by the last (the tail).
 
-joining  takes writes, and may lack earlier ones. That takes less than a second
-syncing  gets from the tail what it lacks. Large ranges need time; the setting snapshot-rate
-         allows more
-out      its node was silent, unreachable or too slow: start it, or look at its disk and
-         network. After the third time within ten minutes it waits a minute
-orphan   its data was given up: recover or discard it with "almanac cluster chain"`,
+Each row shows the nodes from head to tail, and what the chain is waiting for, if anything. A
+replica that is not serving is marked with its role:
+  joining  receives new writes but may lack earlier ones; this lasts less than a second
+  syncing  is copying missing data from the tail; to speed up large ranges, raise the cluster
+           setting snapshot-rate
+  out      its node was unresponsive, unreachable or too slow; start it, or check its disk and
+           network; after dropping out three times in ten minutes, it waits a minute to rejoin
+  orphan   the chain was recovered without this replica's data; use "almanac cluster chain
+           recover" or "almanac cluster chain discard"`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			id := uint64(0)
@@ -55,9 +58,9 @@ orphan   its data was given up: recover or discard it with "almanac cluster chai
 			})
 		},
 	}
-	cmd.Flags().StringVar(&keyspace, "keyspace", "", "only ranges of this keyspace")
-	cmd.Flags().StringVar(&topic, "topic", "", "only ranges of this topic")
-	cmd.Flags().Uint64Var(&node, "node", 0, "only ranges with a replica on this node")
+	cmd.Flags().StringVar(&keyspace, "keyspace", "", "list only ranges of this keyspace")
+	cmd.Flags().StringVar(&topic, "topic", "", "list only ranges of this topic")
+	cmd.Flags().Uint64Var(&node, "node", 0, "list only ranges with a replica on the node with this ID")
 	return cmd
 }
 
@@ -65,9 +68,13 @@ func newChainCommand(a *cli.App) *cobra.Command {
 	chain := &cobra.Command{
 		Use:     "chain",
 		Example: "almanac cluster chain reorder 7 2 3 1",
-		Short:   "Change a chain",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Change the replicas of a range that uses chain replication",
+		Long: `Change the replicas of a range that uses chain replication. A range is a shard of the data. In a
+chain, writes enter at the first replica (the head), pass through all others, and are committed
+by the last (the tail). "almanac cluster chains" shows the range and node IDs that these
+commands take.`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	chain.AddCommand(newChainReorderCommand(a), newChainAddCommand(a), newChainRemoveCommand(a),
 		newChainRecoverCommand(a), newChainDiscardCommand(a))
@@ -79,11 +86,14 @@ func newChainReorderCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "reorder RANGE NODE...",
 		Example: "almanac cluster chain reorder 7 2 3 1",
-		Short:   "Have writes pass through the nodes of a chain in this order, the head first",
+		Short:   "Change the order of the nodes in a replication chain",
+		Long: `Change the order of the nodes in a replication chain. List the IDs of all nodes that writes pass
+through, from the new head, where writes enter, to the new tail, which commits them. "almanac
+cluster chains" shows range IDs and the current order.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) < 2 {
-				return cli.Usagef("nodes are missing: name the range, then all nodes that its writes pass through, " +
-					"as almanac cluster chains shows them")
+				return cli.Usagef("arguments are missing: pass the range ID, then all nodes that its writes pass " +
+					"through, as shown by almanac cluster chains")
 			}
 			return nil
 		},
@@ -108,10 +118,17 @@ func newChainAddCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "add RANGE NODE",
 		Example: "almanac cluster chain add 7 4\nalmanac cluster chain add 7 4 --at 1",
-		Short:   "Give another node a replica of a chain",
-		Long: `Give another node a replica of a chain, and wait until it serves. If the chain has as many
-replicas as its keyspace or topic wants, it keeps one more from then on. The new replica is
-the tail, unless --at says where it goes once it has all data: 1 makes it the head.`,
+		Short:   "Add a replica on another node to a replication chain",
+		Long: `Add a replica on another node to a replication chain. RANGE and NODE are IDs; see "almanac
+cluster chains" and "almanac cluster nodes". The command waits until the replica is serving.
+
+The new replica first copies the range's data, and then joins at the end of the chain, as its
+tail. It never joins as the head, where writes enter, because the head must have all data. With
+--at, the chain is reordered once the replica is serving, so --at 1 does make it the head in
+that second step.
+
+If the chain already has as many replicas as its keyspace or topic specifies, its target number
+of replicas increases by one.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			node, err := parseID("NODE", args[1])
@@ -127,12 +144,13 @@ the tail, unless --at says where it goes once it has all data: 1 makes it the he
 			})
 		},
 	}
-	cmd.Flags().Uint32Var(&at, "at", 0, "its position, 1 for the head; 0: the last")
+	cmd.Flags().Uint32Var(&at, "at", 0,
+		"final position of the replica in the chain, where 1 is the head; 0 means the tail")
 	w.Flags(cmd)
 	return cmd
 }
 
-// extendChain gives a node a replica, and waits until it serves at its position.
+// extendChain adds a replica to a chain, and waits until it is serving at the requested position.
 func extendChain(
 	ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, change *almanacv1.ChangeChainRequest,
 ) error {
@@ -150,8 +168,8 @@ func extendChain(
 		i := slices.IndexFunc(chain.GetMembers(), func(m *almanacv1.ChainMember) bool { return m.GetNodeId() == node })
 		if i < 0 {
 			return "", false, &client.Error{Reason: client.ReasonCancelled,
-				Message: fmt.Sprintf("node %d is to have no replica any more", node),
-				Remedy:  "somebody else ended that; see almanac cluster chains"}
+				Message: fmt.Sprintf("node %d was removed from the chain before its replica was ready", node),
+				Remedy:  "check whether another user removed it; see almanac cluster chains"}
 		}
 		m := chain.GetMembers()[i]
 		there := m.GetRole() == base.RoleServing.String() &&
@@ -163,8 +181,8 @@ func extendChain(
 	return a.Details(changedRecord(chain))
 }
 
-// waitEffective waits until the nodes of a chain have taken over its last change, and returns the chain
-// as it is then.
+// waitEffective waits until the nodes of a chain have applied its latest configuration, and returns
+// the chain's state at that time.
 func waitEffective(
 	ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, chain *almanacv1.Chain,
 ) (*almanacv1.Chain, error) {
@@ -176,7 +194,7 @@ func waitEffective(
 			}
 			chain = now[0]
 		}
-		return "the nodes of the chain take over the change", chain.GetEffective(), nil
+		return "waiting for the nodes of the chain to apply the change", chain.GetEffective(), nil
 	})
 	return chain, err
 }
@@ -186,8 +204,11 @@ func newChainRemoveCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "remove RANGE NODE",
 		Example: "almanac cluster chain remove 7 4",
-		Short:   "Take the replica of a node out of a chain, which has one less from then on",
-		Args:    cli.CheckArgs,
+		Short:   "Remove a node's replica from a replication chain",
+		Long: `Remove a node's replica from a replication chain. The replica is not replaced: the chain's
+target number of replicas decreases by one. RANGE and NODE are IDs, as shown by "almanac cluster
+chains".`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			node, err := parseID("NODE", args[1])
 			if err != nil {
@@ -207,24 +228,27 @@ func newChainRecoverCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "recover RANGE --from NODE",
 		Example: "almanac cluster chain recover 7 --from 2 --accept-data-loss",
-		Short:   "Have a chain go on with the data of one node, if the nodes that surely had all are lost",
-		Long: `Have a chain go on with the data of one node, although acknowledged writes may be lost.
-That is only for chains whose last node with all data never comes back: make sure that it
-does not run any more. If it does come back, its replica is an orphan: it keeps its data and
-serves nothing, until you recover or discard it. Without --accept-data-loss the command
-changes nothing and says what would be lost.`,
+		Short:   "Restart a replication chain from one node's data, accepting data loss",
+		Long: `Restart a replication chain from one node's data, accepting data loss. Acknowledged writes may
+be lost.
+
+Use this command only if the last node that had all of the range's data is permanently lost, and
+make sure that it is no longer running. If that node does return, its replica becomes an orphan:
+it keeps its data but serves nothing, until you recover from it or discard it.
+
+Without --accept-data-loss, the command changes nothing and reports what would be lost.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if from == 0 {
-				return cli.Usagef("--from is missing: name the node whose data to go on with; almanac cluster chains " +
-					"shows what each has")
+				return cli.Usagef("--from is missing: specify the node whose data to keep; almanac cluster chains " +
+					"shows how much each node has")
 			}
 			return changeChain(cmd.Context(), a, cli.WaitFlags{NoWait: true}, args[0], &almanacv1.ChangeChainRequest{
 				Change: &almanacv1.ChangeChainRequest_Recover{Recover: from}, AcceptDataLoss: accept,
 			})
 		},
 	}
-	cmd.Flags().Uint64Var(&from, "from", 0, "the node whose data to go on with")
+	cmd.Flags().Uint64Var(&from, "from", 0, "ID of the node whose data the chain continues with")
 	acceptVar(cmd, &accept)
 	return cmd
 }
@@ -234,8 +258,12 @@ func newChainDiscardCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "discard RANGE NODE",
 		Example: "almanac cluster chain discard 7 1 --accept-data-loss",
-		Short:   "Destroy what a node kept when the chain went on without its data",
-		Args:    cli.CheckArgs,
+		Short:   "Delete an orphaned replica of a replication chain",
+		Long: `Delete an orphaned replica of a replication chain. A replica becomes an orphan when its chain is
+recovered from another node's data with "almanac cluster chain recover". It may hold the only
+copy of some acknowledged writes, so the command requires --accept-data-loss. RANGE and NODE are
+IDs, as shown by "almanac cluster chains".`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			node, err := parseID("NODE", args[1])
 			if err != nil {
@@ -251,11 +279,11 @@ func newChainDiscardCommand(a *cli.App) *cobra.Command {
 }
 
 func acceptVar(cmd *cobra.Command, accept *bool) {
-	cmd.Flags().BoolVar(accept, "accept-data-loss", false, "do it although acknowledged writes may be lost")
+	cmd.Flags().BoolVar(accept, "accept-data-loss", false, "proceed even though acknowledged writes may be lost")
 }
 
-// changeChain changes the chain of a range, waits until its nodes have taken that over, and shows
-// which nodes it has then.
+// changeChain requests a change to the chain of a range, waits until its nodes have applied it, and
+// prints the resulting members.
 func changeChain(
 	ctx context.Context, a *cli.App, w cli.WaitFlags, id string, change *almanacv1.ChangeChainRequest,
 ) (err error) {
@@ -275,7 +303,7 @@ func changeChain(
 	})
 }
 
-// changedRecord shows which nodes a chain has after a change, without those of orphans.
+// changedRecord returns the output for a changed chain. It omits orphaned replicas.
 func changedRecord(c *almanacv1.Chain) *cli.Record {
 	var members []uint64
 	for _, m := range c.GetMembers() {

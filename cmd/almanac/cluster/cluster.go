@@ -1,5 +1,5 @@
-// Package cluster has the commands that show the cluster and change it: its nodes, ranges, chains,
-// settings and keyspaces.
+// Package cluster implements the commands that inspect and administer a cluster: its nodes, ranges,
+// chains, settings and keyspaces.
 package cluster
 
 import (
@@ -20,9 +20,11 @@ func NewCommand(a *cli.App) *cobra.Command {
 	cluster := &cobra.Command{
 		Use:     "cluster",
 		Example: "almanac cluster status",
-		Short:   "Show the state of the cluster, and change its nodes and ranges",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Inspect and administer the cluster's nodes, ranges and settings",
+		Long: `Inspect and administer the cluster's nodes, ranges and settings. Data is sharded into ranges.
+Each range has replicas on several nodes, one of which is its leader.`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	cluster.AddCommand(newStatusCommand(a), newNodesCommand(a), newRangesCommand(a), newChainsCommand(a),
 		newChainCommand(a), newRoutingCommand(a), newLocksCommand(a), newSplitCommand(a),
@@ -35,8 +37,11 @@ func newStatusCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "status",
 		Example: "almanac cluster status",
-		Short:   "Say whether the cluster is well",
-		Args:    cli.CheckArgs,
+		Short:   "Show a summary of the cluster's health",
+		Long: `Show a summary of the cluster's health. It includes the number of live nodes, the ranges
+(shards) that lack replicas or a leader, the state of the timestamp oracle, and any problems
+that need attention.`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				s, err := c.Cluster.Status(cmd.Context())
@@ -96,15 +101,16 @@ func newRangesCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "ranges [KEY]",
 		Example: "almanac cluster ranges --by bytes --limit 10\nalmanac cluster ranges user/1",
-		Short:   "Show all ranges, or the one that owns a key",
-		Long: `Show all ranges, or with KEY the one that owns it, and why its replicas are where they are.
-The size is that of files, old versions of keys included. Live bytes are what a read of
-everything returns. Old bytes are versions that were replaced or deleted; the history of the
-keyspace says when they go.`,
+		Short:   "List the ranges (shards), or show the one that contains a key",
+		Long: `List the ranges (shards), or show the one that contains a key. With KEY, the command also
+explains why the range's replicas are on their nodes. The size columns are:
+  SIZE  size of the range's files, including old versions of keys
+  LIVE  size of the current data, as a full scan would return it
+  OLD   size of overwritten and deleted versions, kept as long as the keyspace's --history`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if by != "key" && by != "bytes" {
-				return cli.Usagef("--by is %q, want key or bytes", by)
+				return cli.Usagef("--by must be key or bytes, not %q", by)
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				ranges, err := rangesOf(cmd.Context(), c, keyspace, topic, args)
@@ -149,11 +155,11 @@ keyspace says when they go.`,
 			})
 		},
 	}
-	cmd.Flags().StringVar(&keyspace, "keyspace", "", "only ranges of this keyspace")
-	cmd.Flags().StringVar(&topic, "topic", "", "only ranges of this topic")
-	cmd.Flags().Uint64Var(&node, "node", 0, "only ranges with a replica on this node")
-	cmd.Flags().StringVar(&by, "by", "key", "order: key, or bytes for the largest first")
-	cmd.Flags().IntVar(&limit, "limit", 0, "only so many; 0 means all")
+	cmd.Flags().StringVar(&keyspace, "keyspace", "", "list only ranges of this keyspace")
+	cmd.Flags().StringVar(&topic, "topic", "", "list only ranges of this topic")
+	cmd.Flags().Uint64Var(&node, "node", 0, "list only ranges with a replica on the node with this ID")
+	cmd.Flags().StringVar(&by, "by", "key", "sort order: key, or bytes for the largest first")
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of ranges to list; 0 means all")
 	return cmd
 }
 
@@ -162,8 +168,10 @@ func newRoutingCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "routing",
 		Example: "almanac cluster routing --keyspace default",
-		Short:   "Show where the keys are, as clients know it",
-		Args:    cli.CheckArgs,
+		Short:   "Show the routing table that clients use to find the node for a key",
+		Long: `Show the routing table that clients use to find the node for a key. Each row is a range (a shard
+of the data), with its start and end keys, its leader and its replicas.`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				routes, err := c.Cluster.Routes(cmd.Context(), keyspace)
@@ -182,7 +190,7 @@ func newRoutingCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&keyspace, "keyspace", "", "only ranges of this keyspace")
+	cmd.Flags().StringVar(&keyspace, "keyspace", "", "list only ranges of this keyspace")
 	return cmd
 }
 
@@ -201,9 +209,10 @@ func newSplitCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "split [KEY]",
 		Example: "almanac cluster split user/5\nalmanac cluster split --topic reminders --partition 4",
-		Short:   "Cut a range in two: the new one starts at a key, or at a partition of a topic",
-		Long: `Cut a range in two: the new one starts at a key, or at a partition of a topic. It has the
-same replicas, and no data moves.`,
+		Short:   "Split a range (shard) in two, at a key or at a partition of a topic",
+		Long: `Split a range (shard) in two, at a key or at a partition of a topic. The new range starts at
+KEY, or at --partition of --topic. Its replicas are on the same nodes as those of the original
+range, so no data is moved.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 1 {

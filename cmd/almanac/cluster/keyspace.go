@@ -22,7 +22,7 @@ func NewKeyspaceCommand(a *cli.App) *cobra.Command {
 	keyspace := &cobra.Command{
 		Use:     "keyspace",
 		Example: "almanac keyspace create orders",
-		Short:   "Make, change, show and delete keyspaces",
+		Short:   "Manage keyspaces, the separate namespaces for keys",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
@@ -32,7 +32,7 @@ func NewKeyspaceCommand(a *cli.App) *cobra.Command {
 	return keyspace
 }
 
-// policy has the flags of a keyspace's policy.
+// policy holds the flags for a keyspace's replication, splitting, placement and history.
 type policy struct {
 	replicas, ranges uint32
 	split            cli.ByteSize
@@ -41,7 +41,8 @@ type policy struct {
 	history          history
 }
 
-// history is the flag for a keyspace's history, in ms as in the API.
+// history is the value of --history: how long old versions are kept, in milliseconds. As in the
+// API, -1 means auto and 0 means forever.
 type history int64
 
 // Set implements pflag.Value.
@@ -54,7 +55,7 @@ func (h *history) Set(s string) error {
 	default:
 		d, err := config.ParseSpan(s)
 		if err != nil || d < time.Millisecond {
-			return errors.New("it is auto, forever, or a duration such as 36h or 30d")
+			return errors.New("must be auto, forever, or a duration such as 36h or 30d")
 		}
 		*h = history(d.Milliseconds())
 	}
@@ -77,15 +78,16 @@ func (h *history) Type() string { return "duration" }
 
 func (p *policy) flags(flags *pflag.FlagSet) {
 	flags.Uint32Var(&p.replicas, "replicas", 0,
-		"replicas of each range: 1, 3 or 5, chains 1 to 9; 0 means the cluster's default")
+		"number of replicas of each range: 1, 3 or 5 with Raft, 1 to 9 with chains; 0 means the cluster's default")
 	p.split = 96 << 20
-	flags.Var(&p.split, "split-size", "size above which a range splits by itself: 8MiB to 1GiB, or 0 for never")
-	flags.Uint32Var(&p.ranges, "ranges", 0, "cut it into so many ranges, which share all possible keys evenly")
-	flags.StringSliceVar(&p.at, "split-at", nil, "keys at which further ranges start")
+	flags.Var(&p.split, "split-size", "size above which a range is split automatically: 8MiB to 1GiB, or 0 for never")
+	flags.Uint32Var(&p.ranges, "ranges", 0,
+		"split into this many ranges, which divide the space of all possible keys evenly")
+	flags.StringSliceVar(&p.at, "split-at", nil, "split into ranges at these keys, separated by commas")
 	cli.PlacementFlags(flags, &p.in, &p.leaders)
 	p.history = -1
-	flags.Var(&p.history, "history", "how long replaced versions of keys are kept: 10m or more, forever, or auto for "+
-		"a day and less if space is short")
+	flags.Var(&p.history, "history",
+		"how long old versions of keys are kept: 10m or more, forever, or auto (one day, or less if disk space is low)")
 }
 
 func (p *policy) splitKeys() (cuts [][]byte) {
@@ -101,12 +103,16 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 	var p policy
 	var request almanacv1.KeyspacesCreateRequest
 	cmd := &cobra.Command{
-		Use:     "create KEYSPACE",
-		Short:   "Make a keyspace",
+		Use:   "create KEYSPACE",
+		Short: "Create a keyspace",
+		Long: `Create a keyspace. A keyspace is a separate namespace for keys, with its own settings for
+replication and history. Its keys are sharded into ranges, the units in which the cluster
+replicates and moves data.`,
 		Example: "almanac keyspace create orders\nalmanac keyspace create orders --replicas 5 --split-at g,p",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			request.Name, request.Replicas, request.Ranges, request.SplitAt = args[0], p.replicas, p.ranges, p.splitKeys()
+			request.Name, request.Replicas, request.Ranges, request.SplitAt = args[0], p.replicas, p.ranges,
+				p.splitKeys()
 			request.SplitBytes = (*uint64)(cli.Given(cmd, "split-size", &p.split))
 			request.In, request.LeadersIn = p.in, p.leaders
 			request.HistoryMs = (*int64)(cli.Given(cmd, "history", &p.history))
@@ -116,7 +122,7 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				if made.GetPending() != "" {
-					fmt.Fprintf(a.Err, "keyspace %s exists, but %s; until then requests to it may wait\n",
+					fmt.Fprintf(a.Err, "keyspace %s exists, but %s; requests to it may be delayed until then\n",
 						args[0], made.GetPending())
 				}
 				return a.List([]*cli.Record{keyspaceRecord(made.GetKeyspace())})
@@ -124,9 +130,9 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	p.flags(cmd.Flags())
-	cmd.Flags().StringVar(&request.Protocol, "protocol", "raft", "how its ranges replicate: raft, or chain")
+	cmd.Flags().StringVar(&request.Protocol, "protocol", "raft", "replication protocol: raft or chain")
 	cmd.Flags().BoolVar(&request.IfNotExists, "if-not-exists", false,
-		"an existing keyspace is no error and stays as it is")
+		"succeed without changes if the keyspace already exists")
 	return cmd
 }
 
@@ -134,8 +140,13 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 	var p policy
 	var protocol cli.ProtocolChange
 	cmd := &cobra.Command{
-		Use:     "alter KEYSPACE",
-		Short:   "Change the policy of a keyspace, or cut it into more ranges",
+		Use:   "alter KEYSPACE",
+		Short: "Change the settings of a keyspace, or split it into more ranges",
+		Long: `Change the settings of a keyspace, or split it into more ranges. A range is a shard of the
+keyspace. Only the settings whose flags you pass are changed.
+
+With --protocol, the command waits until all ranges have switched protocol. --no-wait and
+--timeout control that wait.`,
 		Example: "almanac keyspace alter orders --replicas 5\nalmanac keyspace alter orders --protocol chain",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -157,7 +168,9 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 				}
 				if request.Protocol != nil {
 					at := func(k *almanacv1.Keyspace) cli.ProtocolProgress {
-						return cli.ProtocolProgress{Protocol: k.GetProtocol(), Ranges: k.GetRanges(), Left: k.GetRangesLeft()}
+						return cli.ProtocolProgress{
+							Protocol: k.GetProtocol(), Ranges: k.GetRanges(), Left: k.GetRangesLeft(),
+						}
 					}
 					return protocol.Show(cmd.Context(), a, "keyspace", args[0], at(k),
 						func(ctx context.Context) (cli.ProtocolProgress, error) {
@@ -177,7 +190,7 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 func newKeyspaceDescribeCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "describe KEYSPACE",
-		Short:   "Show a keyspace",
+		Short:   "Show the settings and size of a keyspace",
 		Example: "almanac keyspace describe orders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -195,7 +208,7 @@ func newKeyspaceDescribeCommand(a *cli.App) *cobra.Command {
 func newKeyspaceListCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "list",
-		Short:   "Show all keyspaces",
+		Short:   "List all keyspaces",
 		Example: "almanac keyspace list",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -218,9 +231,10 @@ func newKeyspaceCompactCommand(a *cli.App) *cobra.Command {
 	var at string
 	cmd := &cobra.Command{
 		Use:   "compact KEYSPACE",
-		Short: "Give up old versions of keys, to free their space",
-		Long: `Give up the versions of keys that were replaced or deleted before a time, to free their
-space. Reads as of that time still work, and earlier ones fail. Disks shrink within minutes.`,
+		Short: "Discard old versions of keys to free disk space",
+		Long: `Discard old versions of keys to free disk space. The command discards the versions that were
+overwritten or deleted before --at. Reads as of that time or later still work, and reads as of
+earlier times fail. The disk space is freed within minutes.`,
 		Example: "almanac keyspace compact orders\nalmanac keyspace compact orders --at 'yesterday 9:00'",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -241,7 +255,7 @@ space. Reads as of that time still work, and earlier ones fail. Disks shrink wit
 			})
 		},
 	}
-	cmd.Flags().StringVar(&at, "at", "", "the time, or a revision (default: now)")
+	cmd.Flags().StringVar(&at, "at", "", "time or revision before which history is discarded (default: now)")
 	return cmd
 }
 
@@ -249,7 +263,8 @@ func newKeyspaceDeleteCommand(a *cli.App) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
 		Use:     "delete KEYSPACE",
-		Short:   "Delete a keyspace with all its keys; asks in a terminal",
+		Short:   "Delete a keyspace with all its keys",
+		Long:    `Delete a keyspace with all its keys. On a terminal, the command asks for confirmation.`,
 		Example: "almanac keyspace delete orders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

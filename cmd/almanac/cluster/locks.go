@@ -16,20 +16,21 @@ func newLocksCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "locks",
 		Example: "almanac cluster locks\nalmanac cluster locks --keyspace shop --range 7",
-		Short:   "Show the locks of transactions that are being committed",
-		Long: `Show the locks of transactions that are being committed, the oldest first. A transaction over
-several ranges locks what it writes for some milliseconds, and others wait meanwhile. If the
-node that commits it dies, the other nodes end it after about a second.
+		Short:   "List the locks held by committing transactions",
+		Long: `List the locks held by committing transactions. The oldest locks come first. A transaction that
+spans several ranges (shards) uses two-phase commit: it locks the keys that it writes for a few
+milliseconds, and other requests for those keys wait. If the coordinating node dies, other nodes
+resolve the transaction after about a second.
 
-The primary range records how the transaction ends. The state is what that range knows:
+One range, the primary, records the outcome of the transaction. STATE is what it has recorded:
+  beginning  nothing yet
+  prepared   the transaction may still commit or abort
+  committed  the transaction has committed, and the lock is about to be released
+  aborted    the transaction has aborted, and the lock is about to be released
+  unknown    the primary range does not respond
 
-beginning  nothing yet
-prepared   it may still end in any way
-committed  and aborted: the lock is about to go
-unknown    the range does not answer
-
-A lock stays if ranges that take part in the transaction do not answer. After 10 s the last
-column names them: bring their nodes back.`,
+A lock persists while any range of its transaction is unavailable. After 10 seconds, the last
+column lists those ranges. To release the lock, bring their nodes back.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -45,20 +46,21 @@ column names them: bring their nodes back.`,
 					return err
 				}
 				if n := len(records); uint64(n) < found.GetTotal() {
-					fmt.Fprintf(a.Err, "these are the oldest %d of %d locks\n", n, found.GetTotal())
+					fmt.Fprintf(a.Err, "showing the oldest %d of %d locks\n", n, found.GetTotal())
 				}
 				for _, n := range found.GetMissingNodeIds() {
-					fmt.Fprintf(a.Err, "locks in ranges that node %d leads are missing, because it did not answer\n", n)
+					fmt.Fprintf(a.Err, "node %d did not respond, so locks in the ranges that it leads are not shown\n",
+						n)
 				}
 				return nil
 			})
 		},
 	}
-	cmd.Flags().StringVar(&request.Keyspace, "keyspace", "", "only locks in this keyspace")
-	cmd.Flags().StringVar(&request.Topic, "topic", "", "only locks in this topic")
-	cmd.Flags().Uint64Var(&request.RangeId, "range", 0, "only locks in this range")
+	cmd.Flags().StringVar(&request.Keyspace, "keyspace", "", "list only locks in this keyspace")
+	cmd.Flags().StringVar(&request.Topic, "topic", "", "list only locks in this topic")
+	cmd.Flags().Uint64Var(&request.RangeId, "range", 0, "list only locks in the range with this ID")
 	cmd.Flags().Uint32Var(&request.Limit, "limit", 0,
-		"only so many; 0 means as many as a node tells at once, which is 256")
+		"maximum number of locks to list; 0 means the server's maximum of 256")
 	return cmd
 }
 

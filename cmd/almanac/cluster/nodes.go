@@ -18,9 +18,14 @@ func newNodesCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "nodes",
 		Example: "almanac cluster nodes",
-		Short:   "Show all nodes",
-		Long: `Show all nodes. The state is joining (not heard from yet), up, suspect (silent for 3 s), down
-(silent for the setting down-after), draining or drained.`,
+		Short:   "List the nodes of the cluster",
+		Long: `List the nodes of the cluster. STATE is one of:
+  joining   has not sent a heartbeat yet
+  up        is healthy
+  suspect   has been unresponsive for 3 seconds
+  down      has been unresponsive for longer than the cluster setting down-after
+  draining  is moving its replicas or leaderships to other nodes
+  drained   has finished draining`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -51,14 +56,18 @@ func newJoinCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "join PEER",
 		Example: "almanac cluster join 10.0.0.1:7401 --endpoints 10.0.0.4:7400",
-		Short:   "Have the node at --endpoints, which waits for a cluster, join that of a peer",
-		Long: `Have the node at --endpoints join the cluster of a member, whose peer address is PEER. It may
-be a list with commas; the first member that answers counts. The node must still wait for a
-cluster, as it does on an empty directory if its --join names nobody but itself.`,
+		Short:   "Make an uninitialized node join an existing cluster",
+		Long: `Make an uninitialized node join an existing cluster. --endpoints is the client address of the
+joining node. PEER is the peer address of a node in the cluster, or a comma-separated list, of
+which the first that responds is used.
+
+The joining node must not belong to a cluster yet. That is the case if it was started with an
+empty data directory and with only its own address in --join.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(a.Endpoints) != 1 {
-				return cli.Usagef("--endpoints names %d nodes, and one is to join", len(a.Endpoints))
+				return cli.Usagef("--endpoints must be exactly the one node that is joining, but lists %d nodes",
+					len(a.Endpoints))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				r, err := c.Cluster.Join(cmd.Context(), strings.Split(args[0], ","))
@@ -74,13 +83,13 @@ cluster, as it does on an empty directory if its --join names nobody but itself.
 	}
 }
 
-// waitForNodeState shows how far a node is, until it has the state that is waited for. n is its state now,
-// and look returns later ones.
+// waitForNodeState prints the progress of a drain until the node reaches the state until, and then
+// prints the result. n is the node's current state, and poll fetches later ones.
 func waitForNodeState(
 	ctx context.Context, a *cli.App, w cli.WaitFlags, n *almanacv1.Node, until allocator.State,
 	poll func(context.Context) (*almanacv1.Node, error),
 ) error {
-	fresh := true // for n
+	fresh := true // n is current, so skip the first poll
 	remedy := "see almanac cluster nodes; to stop it: almanac cluster undrain " + strconv.FormatUint(n.GetNodeId(), 10)
 	if err := w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {
 		if !fresh {
@@ -103,7 +112,8 @@ func waitForNodeState(
 
 func replicasLeft(n *almanacv1.Node) uint32 { return max(n.GetRanges(), n.GetReplicas()) }
 
-// newNodeCommand returns a command about one node. do begins what the command is for.
+// newNodeCommand completes cmd as a command whose only argument is a node ID, and which runs do
+// with that ID.
 func newNodeCommand(
 	a *cli.App, cmd *cobra.Command, do func(context.Context, *client.Client, uint64) error,
 ) *cobra.Command {
@@ -124,11 +134,13 @@ func newDrainCommand(a *cli.App) *cobra.Command {
 	cmd := newNodeCommand(a, &cobra.Command{
 		Use:     "drain NODE",
 		Example: "almanac cluster drain 3\nalmanac cluster drain 3 --leaders",
-		Short:   "Have other nodes take over what a node has",
-		Long: `Have other nodes take over the replicas of a node. It serves its clients until the end,
-and stays drained until "almanac cluster undrain" or "almanac cluster remove". With
---leaders it keeps its replicas, and others lead their ranges: that is enough before a
-short piece of work on the machine.`,
+		Short:   "Move all replicas off a node, before maintenance or removal",
+		Long: `Move all replicas off a node, before maintenance or removal. NODE is an ID, as shown by "almanac
+cluster nodes". The node keeps serving clients meanwhile. It stays drained until you run
+"almanac cluster undrain" or "almanac cluster remove".
+
+With --leaders, the node keeps its replicas and only transfers the leadership of its ranges to
+other nodes. That is enough before brief maintenance.`,
 	}, func(ctx context.Context, c *client.Client, id uint64) error {
 		n, err := c.Cluster.Drain(ctx, id, leaders)
 		if err != nil {
@@ -138,12 +150,13 @@ short piece of work on the machine.`,
 			return drainingNode(ctx, c, id)
 		})
 	})
-	cmd.Flags().BoolVar(&leaders, "leaders", false, "only its leadership of ranges")
+	cmd.Flags().BoolVar(&leaders, "leaders", false, "transfer only the leadership of ranges, and keep the replicas")
 	w.Flags(cmd)
 	return cmd
 }
 
-// drainingNode returns the state of a node that is being drained.
+// drainingNode returns the current state of a node. It returns an error if the node is neither
+// draining nor drained.
 func drainingNode(ctx context.Context, c *client.Client, id uint64) (*almanacv1.Node, error) {
 	nodes, err := c.Cluster.Nodes(ctx)
 	if err != nil {
@@ -156,15 +169,17 @@ func drainingNode(ctx context.Context, c *client.Client, id uint64) (*almanacv1.
 		}
 	}
 	return nil, &client.Error{Reason: client.ReasonCancelled,
-		Message: fmt.Sprintf("node %d is not being drained any more", id),
-		Remedy:  "somebody else ended that; see almanac cluster nodes"}
+		Message: fmt.Sprintf("node %d is no longer being drained", id),
+		Remedy:  "check whether another user undrained or removed it; see almanac cluster nodes"}
 }
 
 func newUndrainCommand(a *cli.App) *cobra.Command {
 	return newNodeCommand(a, &cobra.Command{
 		Use:     "undrain NODE",
 		Example: "almanac cluster undrain 3",
-		Short:   "Give replicas and leaders to a drained node again",
+		Short:   "Return a drained node to service, so that it gets replicas and leaders again",
+		Long: `Return a drained node to service, so that it gets replicas and leaders again. NODE is an ID, as
+shown by "almanac cluster nodes".`,
 	}, func(ctx context.Context, c *client.Client, id uint64) error {
 		n, err := c.Cluster.Undrain(ctx, id)
 		if err != nil {
@@ -178,10 +193,10 @@ func newRemoveCommand(a *cli.App) *cobra.Command {
 	return newNodeCommand(a, &cobra.Command{
 		Use:     "remove NODE",
 		Example: "almanac cluster remove 3",
-		Short:   "Take a drained or lost node out of the cluster for good",
-		Long: `Take a node out of the cluster for good: one that was drained, or one that is lost. If it
-is lost, other nodes take over its replicas at once. Its id is never used again, and a
-process that comes back with its data ends with an error.`,
+		Short:   "Permanently remove a drained or dead node from the cluster",
+		Long: `Permanently remove a drained or dead node from the cluster. NODE is an ID, as shown by "almanac
+cluster nodes". If the node is dead, other nodes start to replace its replicas immediately. The
+ID is never reused, and a process that is started with the node's data exits with an error.`,
 	}, func(ctx context.Context, c *client.Client, id uint64) error {
 		n, err := c.Cluster.Remove(ctx, id)
 		if err != nil {
@@ -196,13 +211,15 @@ func newLeaveCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "leave",
 		Example: "almanac cluster leave --endpoints 127.0.0.1:7410",
-		Short:   "Drain the node at --endpoints, remove it, and end its process",
-		Long: `Drain the node at --endpoints, remove it from the cluster, and end its process with exit
-code 0. If you interrupt the command, the node stays drained; the same command goes on.`,
+		Short:   "Decommission a node: drain it, remove it from the cluster and stop it",
+		Long: `Decommission a node: drain it, remove it from the cluster and stop it. --endpoints selects the
+node. Its replicas move to other nodes, and its process then exits with code 0. If you interrupt
+the command, the node stays drained; run the command again to continue.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(a.Endpoints) != 1 {
-				return cli.Usagef("--endpoints names %d nodes, and one is to leave", len(a.Endpoints))
+				return cli.Usagef("--endpoints must be exactly the one node that is leaving, but lists %d nodes",
+					len(a.Endpoints))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				n, err := c.Cluster.Leave(cmd.Context(), 0)

@@ -19,15 +19,18 @@ func newMoveCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "move RANGE --from NODE --to NODE",
 		Example: "almanac cluster move 7 --from 1 --to 4",
-		Short:   "Move a replica of a range to another node",
-		Args:    cli.CheckArgs,
+		Short:   "Move a replica of a range (shard) to another node",
+		Long: `Move a replica of a range (shard) to another node. RANGE and NODE are IDs, as shown by "almanac
+cluster ranges" and "almanac cluster nodes". The command waits until the move is complete.`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("RANGE", args[0])
 			if err != nil {
 				return err
 			}
 			if from == 0 || to == 0 {
-				return cli.Usagef("--from and --to name the node that has the replica, and the one that gets it")
+				return cli.Usagef(
+					"--from and --to are required: the IDs of the replica's current node and of its new node")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				operator, err := c.Cluster.Move(cmd.Context(), id, from, to)
@@ -43,8 +46,8 @@ func newMoveCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().Uint64Var(&from, "from", 0, "the node that has the replica")
-	cmd.Flags().Uint64Var(&to, "to", 0, "the node that gets it")
+	cmd.Flags().Uint64Var(&from, "from", 0, "ID of the node that has the replica")
+	cmd.Flags().Uint64Var(&to, "to", 0, "ID of the node to move the replica to")
 	w.Flags(cmd)
 	return cmd
 }
@@ -66,7 +69,8 @@ func waitForMove(ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFl
 	})
 }
 
-// checkMoved says whether a move that has ended was done.
+// checkMoved verifies that a move that is no longer in progress has succeeded, and returns an error
+// otherwise.
 func checkMoved(ctx context.Context, c *client.Client, id, from, to uint64) error {
 	ranges, err := c.Cluster.Ranges(ctx, "", "")
 	if err != nil {
@@ -79,16 +83,19 @@ func checkMoved(ctx context.Context, c *client.Client, id, from, to uint64) erro
 	}
 	return &client.Error{Reason: client.ReasonCancelled,
 		Message: fmt.Sprintf(
-			"range %d did not move to node %d: somebody ended that, or the node cannot take it any more", id, to),
-		Remedy: "see almanac cluster nodes, and try again"}
+			"range %d did not move to node %d: the move was cancelled, or the node can no longer accept the replica",
+			id, to),
+		Remedy: "check the node with almanac cluster nodes, then retry"}
 }
 
 func newTransferCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "transfer-leader RANGE NODE",
 		Example: "almanac cluster transfer-leader 7 2",
-		Short:   "Have another node lead a range",
-		Args:    cli.CheckArgs,
+		Short:   "Transfer the leadership of a range (shard) to another node",
+		Long: `Transfer the leadership of a range (shard) to another node. RANGE and NODE are IDs, as shown by
+"almanac cluster ranges". The node must have a replica of the range.`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("RANGE", args[0])
 			if err != nil {
@@ -114,8 +121,11 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "operators",
 		Example: "almanac cluster operators --all",
-		Short:   "Show which ranges are changing their replicas, and why",
-		Args:    cli.CheckArgs,
+		Short:   "List the replica changes in progress, and their reasons",
+		Long: `List the replica changes in progress, and their reasons. An operator is a sequence of steps that
+changes the replicas of one range (shard), for example to move a replica to another node or to
+replace one on a dead node.`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				operators, err := c.Cluster.Operators(cmd.Context(), all)
@@ -136,12 +146,15 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&all, "all", false, "also those that wait for their turn, or for a node with room")
+	cmd.Flags().BoolVar(&all, "all", false,
+		"also list operators that are queued or are waiting for a node with free capacity")
 	cmd.AddCommand(&cobra.Command{
 		Use:     "cancel ID",
 		Example: "almanac cluster operators cancel 7",
-		Short:   "End a move that somebody ordered",
-		Args:    cli.CheckArgs,
+		Short:   "Cancel a replica move that a user requested",
+		Long: `Cancel a replica move that a user requested. ID is the operator's ID, as shown by "almanac
+cluster operators". Replicas that are already complete stay where they are.`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("ID", args[0])
 			if err != nil {
@@ -155,11 +168,11 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// parseID reads the id of a range, a node or an operator.
+// parseID parses the ID of a range, node or operator. what is the argument's name, for the error.
 func parseID(what, arg string) (uint64, error) {
 	id, err := strconv.ParseUint(arg, 10, 64)
 	if err != nil || id == 0 {
-		return 0, cli.Usagef("%s is a number above 0, not %q", what, arg)
+		return 0, cli.Usagef("%s must be an integer greater than 0, not %q", what, arg)
 	}
 	return id, nil
 }

@@ -17,7 +17,7 @@ func newSettingsCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "settings",
 		Example: "almanac cluster settings",
-		Short:   "Show the settings that hold for all nodes",
+		Short:   "List the cluster-wide settings, with their values and meanings",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -64,8 +64,10 @@ func newSetCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "set NAME VALUE",
 		Example: "almanac cluster set down-after 10m",
-		Short:   "Change a setting for all nodes",
-		Args:    cli.CheckArgs,
+		Short:   "Change a cluster-wide setting",
+		Long: `Change a cluster-wide setting. The change applies to all nodes. "almanac cluster settings" lists
+the settings and their meanings.`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				name := strings.TrimSpace(args[0])

@@ -4,7 +4,7 @@ import (
 	"testing"
 )
 
-// Settings and keys are understood as people write them.
+// Setting values and split keys are normalized before they are sent to a node.
 func TestSettingAndKeyNormalization(t *testing.T) {
 	for name, values := range map[string]map[string]string{
 		"split-size": {

@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// refreshInterval is the time between two looks. Nodes have something new to show once a second.
+// refreshInterval is how often top polls the cluster. Nodes update their statistics once per
+// second.
 const refreshInterval = time.Second
 
 // NewTopCommand returns almanac top.
@@ -24,37 +25,40 @@ func NewTopCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "top",
 		Example: "almanac top --by lag\nalmanac top --count 1",
-		Short:   "Watch what needs help, and how busy nodes and groups are",
-		Long: `Watch what needs help, and how busy nodes and groups are, until Ctrl-C. In a terminal the
-picture changes once a second; elsewhere each one is a line of JSON. Operations are writes,
-reads, published events and deliveries, over the last ten seconds. The groups are those whose
-oldest event has waited longest.`,
+		Short:   "Show a live view of cluster problems, node load and consumer lag",
+		Long: `Show a live view of cluster problems, node load and consumer lag. On a terminal, the view
+refreshes every second until you press Ctrl-C. Otherwise each refresh is printed as one line of
+JSON.
+
+Operations are writes, reads, published events and deliveries, averaged over the last ten
+seconds. The consumer groups shown are those whose oldest event has waited longest.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			order, ok := topOrders[by]
 			switch {
 			case !ok:
-				return cli.Usagef("--by is %q, want ops, bytes or lag", by)
+				return cli.Usagef("--by must be ops, bytes or lag, not %q", by)
 			case count < 0:
-				return cli.Usagef("--count is not negative")
+				return cli.Usagef("--count must not be negative")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error { return top(cmd.Context(), a, c, order, count) })
 		},
 	}
-	cmd.Flags().StringVar(&by, "by", "ops", "which nodes come first: those with the most ops (operations a second), "+
-		"bytes, or lag (events that wait for groups)")
-	cmd.Flags().IntVar(&count, "count", 0, "end after so many pictures; 0 means never")
+	cmd.Flags().StringVar(&by, "by", "ops",
+		"sort nodes by ops (operations per second), bytes, or lag (events waiting for consumer groups)")
+	cmd.Flags().IntVar(&count, "count", 0, "exit after this many refreshes; 0 means no limit")
 	return cmd
 }
 
-// topOrders say what makes a node come first.
+// topOrders maps each value of --by to the sort key of a node. Nodes are sorted in descending
+// order.
 var topOrders = map[string]func(*almanacv1.NodeOverview) float64{
 	"ops":   operations,
 	"bytes": func(n *almanacv1.NodeOverview) float64 { return float64(n.GetNode().GetBytes()) },
 	"lag":   func(n *almanacv1.NodeOverview) float64 { return float64(n.GetWaiting()) },
 }
 
-// rates are the figures of a node that count as operations, by the names of their metrics.
+// rates lists the per-node rates that add up to its operations, with the metric behind each.
 var rates = []struct{ name, metric string }{
 	{"writes", "almanac_writes_total"}, {"reads", "almanac_reads_total"},
 	{"published", "almanac_events_published_total"}, {"delivered", "almanac_events_delivered_total"},
@@ -67,8 +71,8 @@ func operations(n *almanacv1.NodeOverview) (sum float64) {
 	return sum
 }
 
-// top shows count pictures, or one after the other until ctx ends. Once it has shown one, it waits
-// for nodes that don't answer.
+// top shows count refreshes, or runs until ctx is done if count is 0. On a terminal, once it has
+// shown a frame, it survives errors and keeps showing the last data.
 func top(
 	ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv1.NodeOverview) float64, count int,
 ) error {
@@ -105,7 +109,8 @@ func top(
 	}
 }
 
-// topLines returns a picture for a terminal. silent says why it is not of now.
+// topLines renders one frame for a terminal. If refreshErr is set, the latest refresh failed and o
+// is stale.
 func topLines(o *almanacv1.OverviewResponse, refreshErr error) []string {
 	s := o.GetStatus()
 	lines := []string{
@@ -113,10 +118,10 @@ func topLines(o *almanacv1.OverviewResponse, refreshErr error) []string {
 			cli.ClockText(o.GetMadeMs(), time.Local), s.GetNodesAlive(), s.GetNodesTotal(), o.GetTopicsTotal()), "",
 	}
 	if refreshErr != nil {
-		lines = append(lines, "No node answers: "+cli.Printable([]byte(refreshErr.Error())), "")
+		lines = append(lines, "No node responds: "+cli.Printable([]byte(refreshErr.Error())), "")
 	}
 	if len(o.GetProblems()) == 0 {
-		lines = append(lines, "Nothing needs a person.")
+		lines = append(lines, "No problems need attention.")
 	}
 	for _, p := range o.GetProblems() {
 		lines = append(lines, "! "+cli.Printable([]byte(p.GetText())))

@@ -10,7 +10,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// seen is what a cluster with names from elsewhere shows.
+// seen returns the overview of a cluster whose names come from untrusted users.
 func seen() *almanacv1.OverviewResponse {
 	return &almanacv1.OverviewResponse{
 		MadeMs: 60_000, Status: &almanacv1.StatusResponse{NodesAlive: 1, NodesTotal: 2}, Problems: []*almanacv1.Problem{
@@ -31,7 +31,7 @@ func seen() *almanacv1.OverviewResponse {
 func TestTopInATerminal(t *testing.T) {
 	text := strings.Join(topLines(seen(), errors.New("no\x1bthing")), "\n")
 	for _, says := range []string{
-		"nodes up: 1 of 2", "No node answers", "! ", "? what node 2", "7.5", "3.0 MiB", "OLDEST WAITS", "10s", "paused",
+		"nodes up: 1 of 2", "No node responds", "! ", "? what node 2", "7.5", "3.0 MiB", "OLDEST WAITS", "10s", "paused",
 	} {
 		if !strings.Contains(text, says) {
 			t.Errorf("no %q in\n%s", says, text)
@@ -42,7 +42,7 @@ func TestTopInATerminal(t *testing.T) {
 	}
 }
 
-// Whatever users call things, a terminal shows it as text, and in one line.
+// Control characters in user-chosen names are escaped, so each name stays on one line.
 func TestTopShowsNamesAsText(t *testing.T) {
 	for _, name := range []string{
 		"\x1b[2J", "\u202edrawkcab", "two\nlines", "\u2028", "\u009b31m", "\a", strings.Repeat("x", 4096),

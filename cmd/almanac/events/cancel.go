@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// cancelFlags are the flags of event cancel: they name one event or select many.
+// cancelFlags are the flags of `event cancel`. They either identify one event or select many.
 type cancelFlags struct {
 	ref         refFlags
 	filter      filterFlags
@@ -21,24 +21,32 @@ func newEventCancelCommand(a *cli.App) *cobra.Command {
 	var f cancelFlags
 	cmd := &cobra.Command{
 		Use:   "cancel TOPIC",
-		Short: "Take events back",
-		Long: `Take an event back that --id names, or --at-position and --partition, and say what became
-of it: "cancelled" if it was still to come, "withdrawn" if it was due and nobody had got it
-yet, "handed_out" if a subscriber may have got it, "already_cancelled", or "not_found". Its
-message id stays taken.
+		Short: "Cancel one event, or all pending events that match a filter",
+		Long: `Cancel one event, or all pending events that match a filter. A pending event is one that is not
+due yet.
 
-Without these flags, take back all events that are still to come and fit the other flags, or
-with --all every one. --dry-run only says how many there are. If the command is interrupted,
-repeat it: it goes on with the events that are left.`,
-		Example: "almanac event cancel reminders --id order-17/call\nalmanac event cancel reminders --id-prefix " +
-			"order-17/ --dry-run",
+To cancel one event, identify it with --id (and --key, if it has an ordering key), or with
+--at-position and --partition. Its message ID stays reserved, so publishing that ID again has no
+effect. The command prints one of these results:
+  cancelled          the event was pending, and will not be delivered
+  withdrawn          it was due but not delivered yet, and will not be delivered
+  handed_out         a subscriber may already have received it
+  already_cancelled  it was cancelled earlier
+  not_found          there is no such event
+
+To cancel many pending events, select them with --from, --to, --id-prefix, --key or --header, or
+pass --all. --dry-run only counts them. If the command is interrupted, run it again to cancel
+the rest.`,
+		Example: `almanac event cancel reminders --id order-17/call
+almanac event cancel reminders --id-prefix order-17/ --dry-run`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.ref.id != "" || f.ref.position != "" || cmd.Flags().Changed("partition") {
 				return f.cancelOne(cmd, a, args[0])
 			}
 			for _, name := range []string{"id", "at-position", "key", "id-prefix", "from", "to"} {
-				// probably an unset shell variable
+				// An empty value is probably an unset shell variable. Ignoring the flag would
+				// cancel more events than intended.
 				if flag := cmd.Flags().Lookup(name); flag.Changed && flag.Value.String() == "" {
 					return cli.Usage(fmt.Errorf("--%s must not be empty", name),
 						"give it a value, or omit it to cancel more events")
@@ -49,8 +57,8 @@ repeat it: it goes on with the events that are left.`,
 	}
 	f.ref.add(cmd.Flags())
 	f.filter.addOthers(cmd.Flags())
-	cmd.Flags().BoolVar(&f.all, "all", false, "all events that are still to come")
-	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "only say how many events would be cancelled")
+	cmd.Flags().BoolVar(&f.all, "all", false, "cancel all pending events of the topic")
+	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "only print how many events would be cancelled")
 	return cmd
 }
 
@@ -61,7 +69,8 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 	}
 	for _, name := range []string{"from", "to", "id-prefix", "header", "all", "dry-run"} {
 		if cmd.Flags().Changed(name) {
-			return cli.Usagef("--%s selects many events, and another flag names one", name)
+			return cli.Usagef(
+				"--%s selects many events, so it cannot be combined with --id, --at-position or --partition", name)
 		}
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
@@ -83,10 +92,10 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 		len(filter.Headers) > 0
 	switch {
 	case some && f.all:
-		return cli.Usagef("--all excludes flags that select some events")
+		return cli.Usagef("--all cannot be combined with flags that filter events")
 	case !some && !f.all:
-		return cli.Usage(fmt.Errorf("the events are not named"),
-			"use --id for one, flags like --id-prefix or --to for some, or --all")
+		return cli.Usage(fmt.Errorf("no events are selected"),
+			"use --id for one event, a filter such as --id-prefix or --to for several, or --all")
 	}
 	m := cli.NewMeter(a)
 	o := client.CancelOptions{All: f.all, DryRun: f.dryRun, Progress: func(n client.Cancels) {

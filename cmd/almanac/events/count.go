@@ -17,11 +17,13 @@ func newEventCountCommand(a *cli.App) *cobra.Command {
 	var exact bool
 	cmd := &cobra.Command{
 		Use:   "count TOPIC",
-		Short: "Count the events of a topic, by their due times if asked",
-		Long: `Count the events of a topic that are still to come, or with --state due or all the
-others too. --by shows how many fall due in each minute, hour or day. After 200,000
-events a count estimates the steps that have many, and marks them with ~. --exact looks at
-every event.`,
+		Short: "Count the events of a topic, optionally per minute, hour or day",
+		Long: `Count the events of a topic, optionally per minute, hour or day. By default the command counts
+pending events, which are not due yet; --state selects others. --by groups the events by due
+time.
+
+After reading 200,000 events, the command estimates the counts of intervals that have many
+events, and marks the estimates with ~. Pass --exact to read every event instead.`,
 		Example: "almanac event count reminders --by hour --to 'tomorrow 23:59'",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -36,7 +38,7 @@ every event.`,
 				"": client.AllTogether, "minute": client.ByMinute, "hour": client.ByHour, "day": client.ByDay,
 			}[by]
 			if !ok {
-				return cli.Usagef("--by is minute, hour or day, not %q", by)
+				return cli.Usagef("--by must be minute, hour or day, not %q", by)
 			}
 			o := client.CountOptions{By: step, Exact: exact}
 			if step != client.AllTogether {
@@ -54,13 +56,14 @@ every event.`,
 		},
 	}
 	f.add(cmd.Flags())
-	cmd.Flags().StringVar(&state, "state", "pending", "pending, due or all")
-	cmd.Flags().StringVar(&by, "by", "", "minute, hour or day")
-	cmd.Flags().BoolVar(&exact, "exact", false, "look at every event, however many there are")
+	cmd.Flags().StringVar(&state, "state", "pending", "which events to count: pending (not due yet), due or all")
+	cmd.Flags().StringVar(&by, "by", "", "group the counts by due time: minute, hour or day")
+	cmd.Flags().BoolVar(&exact, "exact", false, "read every event instead of estimating large counts")
 	return cmd
 }
 
-// parserForState returns the parser for times of the events of --state.
+// parserForState returns the parser for --from and --to. For due events, a recurring day such as
+// "monday" means the previous one.
 func parserForState(state string) cli.TimeParser {
 	if state == "due" {
 		return cli.ParsePast
@@ -68,7 +71,7 @@ func parserForState(state string) cli.TimeParser {
 	return cli.ParseWhen
 }
 
-// filterState makes a filter select the events of --state.
+// filterState restricts f to the events in the state that --state specifies.
 func filterState(f *client.EventFilter, state string) error {
 	switch state {
 	case "pending":
@@ -77,12 +80,12 @@ func filterState(f *client.EventFilter, state string) error {
 	case "all":
 		f.All = true
 	default:
-		return cli.Usagef("--state is pending, due or all, not %q", state)
+		return cli.Usagef("--state must be pending, due or all, not %q", state)
 	}
 	return nil
 }
 
-// showCounts prints counts. A terminal gets a histogram.
+// showCounts prints the counts. On a terminal it adds a histogram.
 func showCounts(a *cli.App, counts []client.EventCount, step client.EventStep, zone *time.Location) error {
 	maxCount := uint64(1)
 	for _, c := range counts {

@@ -18,9 +18,13 @@ func NewDeadLettersCommand(a *cli.App) *cobra.Command {
 	dlq := &cobra.Command{
 		Use:     "dlq",
 		Example: "almanac dlq list reminders --group mail",
-		Short:   "Show the events that a group gave up, and have it try them again",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Inspect, redrive and purge a consumer group's dead-letter queue",
+		Long: `Inspect, redrive and purge a consumer group's dead-letter queue. An event moves to the queue,
+and becomes a dead letter, when the group has failed to process it too many times or a consumer
+sends it there. It stays there until you redrive it (deliver it again) or purge it, or until the
+group's --dead-retention expires.`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	dlq.AddCommand(newLettersListCommand(a), newLettersShowCommand(a), newLettersRedriveCommand(a),
 		newLettersPurgeCommand(a))
@@ -37,10 +41,10 @@ type letterFlags struct {
 
 func (f *letterFlags) add(cmd *cobra.Command) {
 	groupFlag(cmd, &f.group)
-	cmd.Flags().Uint32Var(&f.partition, "partition", 0, "only of this partition (default: all)")
-	cmd.Flags().Uint64Var(&f.number, "number", 0, "only the letter with this number of --partition")
+	cmd.Flags().Uint32Var(&f.partition, "partition", 0, "select only dead letters in this partition (default: all)")
+	cmd.Flags().Uint64Var(&f.number, "number", 0, "select only the dead letter with this number; requires --partition")
 	cli.SpanVar(cmd.Flags(), &f.olderThan, "older-than", 0,
-		"only those that the group gave up this long ago, or longer")
+		"select only events that were dead-lettered at least this long ago")
 }
 
 func (f *letterFlags) selection(cmd *cobra.Command, topic string) (*almanacv1.DeadLetterSelection, error) {
@@ -51,8 +55,8 @@ func (f *letterFlags) selection(cmd *cobra.Command, topic string) (*almanacv1.De
 		Number:    cli.Given(cmd, "number", &f.number),
 	}
 	if s.Number != nil && s.Partition == nil {
-		return nil, cli.Usage(errors.New("--number goes with --partition"),
-			"name both, as `almanac dlq list` shows them")
+		return nil, cli.Usage(errors.New("--number requires --partition"),
+			"pass both, as shown by `almanac dlq list`")
 	}
 	if f.olderThan > 0 {
 		s.BeforeMs = time.Now().Add(-f.olderThan).UnixMilli()
@@ -64,8 +68,11 @@ func newLettersListCommand(a *cli.App) *cobra.Command {
 	var f letterFlags
 	var limit int
 	cmd := &cobra.Command{
-		Use:     "list TOPIC --group GROUP",
-		Short:   "Print the dead letters of a group",
+		Use:   "list TOPIC --group GROUP",
+		Short: "List the events in a consumer group's dead-letter queue",
+		Long: `List the events in a consumer group's dead-letter queue. These are the events that the group
+failed to process. Each line shows the topic and partition, the dead letter's number, when and
+why the event was dead-lettered, and its payload.`,
 		Example: "almanac dlq list reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -74,7 +81,7 @@ func newLettersListCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {
-				return cli.Usagef("--limit is at least 1")
+				return cli.Usagef("--limit must be at least 1")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				out := bufio.NewWriter(a.Out)
@@ -91,22 +98,24 @@ func newLettersListCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	f.add(cmd)
-	cmd.Flags().IntVar(&limit, "limit", 0, "most letters (default: all)")
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of dead letters to list (default: all)")
 	return cmd
 }
 
 func newLettersShowCommand(a *cli.App) *cobra.Command {
 	var f letterFlags
 	cmd := &cobra.Command{
-		Use:     "show TOPIC --group GROUP --partition N --number N",
-		Short:   "Print one dead letter",
+		Use:   "show TOPIC --group GROUP --partition N --number N",
+		Short: "Show one event in a consumer group's dead-letter queue",
+		Long: `Show one event in a consumer group's dead-letter queue. Identify it by the partition and number
+that "almanac dlq list" prints.`,
 		Example: "almanac dlq show reminders --group mail --partition 3 --number 0",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			s, err := f.selection(cmd, args[0])
 			if err == nil && s.Number == nil {
 				err = cli.Usage(errors.New("--number is missing"),
-					"name --partition and --number, as `almanac dlq list` shows them")
+					"pass --partition and --number, as shown by `almanac dlq list`")
 			}
 			if err != nil {
 				return err
@@ -129,15 +138,17 @@ func newLettersRedriveCommand(a *cli.App) *cobra.Command {
 	var rate int
 	cmd := &cobra.Command{
 		Use:   "redrive TOPIC --group GROUP",
-		Short: "Have a group get the events of its dead letters again",
-		Long: `Have a group get the events of its dead letters again, as if they had never failed: all of
-them, or those that the flags select. Other groups do not get them. If the command is
-interrupted, repeat it: it goes on with the letters that are left.`,
+		Short: "Deliver dead-lettered events to their consumer group again",
+		Long: `Deliver dead-lettered events to their consumer group again. The events are treated as if they
+had never failed. Other groups do not receive them.
+
+By default the whole dead-letter queue is redriven; use the flags to select part of it. If the
+command is interrupted, run it again to redrive the rest.`,
 		Example: "almanac dlq redrive reminders --group mail --rate 100",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if rate < 0 {
-				return cli.Usagef("--rate is not negative")
+				return cli.Usagef("--rate must not be negative")
 			}
 			return f.change(cmd, a, args[0], "redriven",
 				func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
@@ -146,7 +157,7 @@ interrupted, repeat it: it goes on with the letters that are left.`,
 		},
 	}
 	f.add(cmd)
-	cmd.Flags().IntVar(&rate, "rate", 0, "most events in a second (default: no limit)")
+	cmd.Flags().IntVar(&rate, "rate", 0, "maximum number of events to redrive per second (default: no limit)")
 	return cmd
 }
 
@@ -155,9 +166,10 @@ func newLettersPurgeCommand(a *cli.App) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "purge TOPIC --group GROUP",
-		Short: "Forget the dead letters of a group; asks in a terminal",
-		Long: `Forget the dead letters of a group: all of them, or those that the flags select. If the
-command is interrupted, repeat it: it goes on with the letters that are left.`,
+		Short: "Delete events from a consumer group's dead-letter queue",
+		Long: `Delete events from a consumer group's dead-letter queue. By default the whole queue is purged;
+use the flags to select part of it. On a terminal, the command asks for confirmation. If it is
+interrupted, run it again to purge the rest.`,
 		Example: "almanac dlq purge reminders --group mail --older-than 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -176,8 +188,8 @@ command is interrupted, repeat it: it goes on with the letters that are left.`,
 	return cmd
 }
 
-// change does something with the selected dead letters, and prints their number, also if it stopped
-// half-way.
+// change applies do (a redrive or a purge) to the selected dead letters. It prints how many were
+// processed, even if do fails partway. done is the verb for that count, such as "purged".
 func (f *letterFlags) change(
 	cmd *cobra.Command, a *cli.App, topic, done string,
 	do func(*client.Client, *almanacv1.DeadLetterSelection, func(uint64)) error,

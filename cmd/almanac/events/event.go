@@ -1,4 +1,5 @@
-// Package events has the commands for topics, their events, consumer groups and dead letters.
+// Package events implements the commands for topics, events, consumer groups and dead-letter
+// queues.
 package events
 
 import (
@@ -16,9 +17,12 @@ func NewEventCommand(a *cli.App) *cobra.Command {
 	event := &cobra.Command{
 		Use:     "event",
 		Example: "almanac event publish reminders 'call back' --in 5s",
-		Short:   "Publish and receive events",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Publish, schedule, receive and inspect events",
+		Long: `Publish, schedule, receive and inspect events. An event is a payload with a due time, stored in
+a topic. It is pending until that time. Once it is due, it is delivered to every consumer group
+of the topic.`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	event.AddCommand(newEventPublishCommand(a), newEventSubscribeCommand(a), newEventListCommand(a),
 		newEventGetCommand(a), newEventCountCommand(a),
@@ -26,20 +30,20 @@ func NewEventCommand(a *cli.App) *cobra.Command {
 	return event
 }
 
-// whenFlags are the flags that say when an event falls due.
+// whenFlags are the flags that set the due time of an event.
 type whenFlags struct {
 	at, tz string
 	in     time.Duration
 }
 
 func (f *whenFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&f.at, "at", "", "due time, like \"09:00\", \"tomorrow 9:00\", \"2026-11-29 09:00\" or RFC 3339")
+	flags.StringVar(&f.at, "at", "", "due time, such as \"09:00\", \"tomorrow 9:00\", \"2026-11-29 09:00\" or RFC 3339")
 	flags.StringVar(&f.tz, "tz", "",
-		"time zone of --at and of what is printed, like Europe/Berlin or +01:00 (default: local)")
-	cli.SpanVar(flags, &f.in, "in", 0, "due this long after it is accepted")
+		"time zone for --at and for printed times, such as Europe/Berlin or +01:00 (default: local)")
+	cli.SpanVar(flags, &f.in, "in", 0, "make the event due this long after the cluster accepts the request")
 }
 
-// event returns an event that is due when the flags say, and the time zone of --tz.
+// event returns an event with the due time or delay from the flags, and the time zone of --tz.
 func (f *whenFlags) event(cmd *cobra.Command) (e client.NewEvent, zone *time.Location, err error) {
 	if zone, err = cli.ZoneNamed(f.tz); err != nil {
 		return e, nil, err
@@ -47,9 +51,9 @@ func (f *whenFlags) event(cmd *cobra.Command) (e client.NewEvent, zone *time.Loc
 	at, in := cmd.Flags().Changed("at"), cmd.Flags().Changed("in")
 	switch {
 	case at && in:
-		return e, nil, cli.Usagef("--at and --in exclude one another")
+		return e, nil, cli.Usagef("--at and --in cannot be combined")
 	case in && f.in < 0:
-		return e, nil, cli.Usagef("--in is not negative")
+		return e, nil, cli.Usagef("--in must not be negative")
 	case in:
 		e.Delay = f.in
 	case at:
@@ -58,7 +62,8 @@ func (f *whenFlags) event(cmd *cobra.Command) (e client.NewEvent, zone *time.Loc
 	return e, zone, err
 }
 
-// idAndKeyText returns an event's message id and ordering key as they follow its due time.
+// idAndKeyText formats an event's message ID and ordering key for a line of text output, omitting
+// those that are empty.
 func idAndKeyText(id string, key []byte) (text string) {
 	if id != "" {
 		text += " id=" + cli.Printable([]byte(id))

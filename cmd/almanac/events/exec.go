@@ -19,14 +19,16 @@ import (
 )
 
 const (
-	// envPrefix starts the names of the variables that describe an event to the command of --exec.
+	// envPrefix is the prefix of the environment variables that describe an event to the --exec
+	// command.
 	envPrefix = "ALMANAC_EVENT_"
-	// extendInterval is how often the deadline of an event is extended while its command runs.
+	// extendInterval is how often an event's ack deadline is extended while its command runs.
 	extendInterval = 10 * time.Second
 )
 
-// execute runs the command of --exec for one event after another. It ends after f.count events, or
-// when timed ends, but it always lets a running command finish. ctx ends at a signal.
+// execute runs the --exec command for each event, one at a time. It returns after f.count events or
+// when timed is done, but always lets a running command finish. ctx is cancelled by a signal, and
+// timed also by --timeout.
 func (f *subscribeFlags) execute(
 	ctx, timed context.Context, a *cli.App, s *client.Subscription,
 ) (received int, _ error) {
@@ -44,10 +46,10 @@ func (f *subscribeFlags) execute(
 			return received, err
 		case status == 0:
 			succeeded, err = true, s.Ack(e)
-		case cannotRun(status) && !succeeded: // a typo in the command is no failure of the event
+		case cannotRun(status) && !succeeded: // probably a typo in the command, so do not nack the event
 			return received, errCannotRun(failure)
 		case signalled(ctx, status):
-			return received, nil // the signal probably ended the command too, which is no failure of the event
+			return received, nil // the signal probably killed the command too, so do not nack the event
 		default:
 			err = f.nackFailure(a, s, e, failure)
 		}
@@ -58,8 +60,9 @@ func (f *subscribeFlags) execute(
 	return received, nil
 }
 
-// signalled reports whether this process got a signal around the time at which its command failed.
-// A signal for the process group can end the command before it cancels ctx.
+// signalled reports whether this process received a signal at about the time that its command
+// failed. It waits briefly, because a signal to the process group can kill the command before ctx
+// is cancelled.
 func signalled(ctx context.Context, status int) bool {
 	grace := 20 * time.Millisecond // the command may have caught the signal
 	if status < 0 || status > 128 {
@@ -72,8 +75,8 @@ func signalled(ctx context.Context, status int) bool {
 	return ctx.Err() != nil
 }
 
-// keepInFlight extends the deadline of an event until the caller calls stop. It starts at once,
-// because the group's own deadline may be shorter than extendInterval.
+// keepInFlight keeps extending an event's ack deadline until the caller calls stop. The first
+// extension is immediate, because the group's ack deadline may be shorter than extendInterval.
 func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
@@ -82,7 +85,7 @@ func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 		ticker := time.NewTicker(extendInterval)
 		defer ticker.Stop()
 		for {
-			// if the subscription has ended, the ack reports that
+			// Ignore the error: if the subscription has ended, the later ack reports it.
 			_ = s.Extend(max(3*extendInterval, s.AckDeadline()), e)
 			select {
 			case <-ticker.C:
@@ -97,8 +100,9 @@ func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 	}
 }
 
-// runCommand runs the command for an event. It returns the exit status, which is -1 after a signal,
-// and a description of a failure. An error means that no event can be handled.
+// runCommand runs the --exec command for one event. It returns the exit status (-1 if a signal
+// killed the command) and a description of the failure for the nack. An error means that no event
+// can be handled, so the subscription must stop.
 func (f *subscribeFlags) runCommand(a *cli.App, e *client.Event) (status int, failure string, _ error) {
 	exited := make(chan struct{})
 	stdout, outErr := forwardOutput(a.Out, exited)
@@ -150,7 +154,7 @@ func (f *subscribeFlags) nackFailure(a *cli.App, s *client.Subscription, e *clie
 func eventEnv(inherited []string, group string, e *client.Event) []string {
 	env := slices.DeleteFunc(inherited, func(v string) bool { return strings.HasPrefix(v, envPrefix) })
 	set := func(name, value string) {
-		if strings.ContainsRune(value, 0) { // no variable can hold it
+		if strings.ContainsRune(value, 0) { // an environment variable cannot contain a zero byte
 			name, value = name+"_BASE64", base64.StdEncoding.EncodeToString([]byte(value))
 		}
 		env = append(env, envPrefix+name+"="+value)
@@ -192,8 +196,8 @@ func checkCommand(command string) error {
 			return cli.Usagef("--exec is not a valid shell command: %s", bytes.TrimSpace(out))
 		}
 	}
-	// An event that returns to the group has used up a delivery, so a supervisor that restarts a
-	// mistyped command would turn good events into dead letters.
+	// Every delivery counts towards an event's delivery limit. If a supervisor kept restarting a
+	// subscriber with a mistyped command, valid events would end up in the dead-letter queue.
 	if program := missingProgram(command); program != "" {
 		return errCannotRun(program + " is not found or not executable")
 	}

@@ -22,7 +22,7 @@ var firstProgram = regexp.MustCompile(`^\s*([\w./+-]+)(?:\s*$|\s+[^\s(]|[;<>|&])
 // otherwise "". A command with a fallback may work without its first program.
 func missingProgram(command string) string {
 	m := firstProgram.FindStringSubmatch(command)
-	// digits start a redirection
+	// A first word that consists of digits is the file descriptor of a redirection, as in 2>log.
 	if m == nil || strings.Contains(command, "||") || strings.Trim(m[1], "0123456789") == "" {
 		return ""
 	}

@@ -11,20 +11,21 @@ const (
 	pipeTimeout = time.Second
 	// maxStderrBytes is how much of a command's last output to stderr is kept for a nack.
 	maxStderrBytes = 512
-	// maxPipeBytes exceeds what a pipe can hold, so any later output is that of background
-	// processes.
+	// maxPipeBytes is more than a pipe can buffer. Any output beyond this amount after the command
+	// has exited must come from background processes.
 	maxPipeBytes = 2 << 20
 )
 
-// commandOutput forwards one output stream of the command of --exec. The command does not write to
-// the destination itself, because a broken pipe would then fail it, and with it an innocent event.
+// commandOutput forwards one output stream of the --exec command. The command does not write to the
+// destination directly, because a broken pipe there would make the command fail, and its event
+// would be nacked although nothing is wrong with it.
 type commandOutput struct {
 	pipe      *os.File // the command writes here
 	forwarded chan struct{}
 
 	// These are valid after wait.
-	tail []byte // the end of the output
-	err  error  // of the first write that failed
+	tail []byte // the last maxStderrBytes of the output
+	err  error  // the first error from writing to the destination
 }
 
 // forwardOutput starts to copy a new pipe to w. The caller closes exited when the command has
@@ -52,8 +53,9 @@ func (o *commandOutput) wait() {
 	<-o.forwarded
 }
 
-// forward copies chunks until they end. After the command has exited it waits for more for
-// pipeTimeout in all. Time spent in w does not count, so a slow reader loses nothing.
+// forward copies chunks to w until the channel is closed. After the command has exited, it waits at
+// most pipeTimeout in total for more output. Time spent writing to w does not count, so a slow
+// reader loses no output.
 func (o *commandOutput) forward(w io.Writer, chunks <-chan []byte, exited <-chan struct{}) {
 	for running := true; running; {
 		select {

@@ -25,11 +25,11 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// eventFile reads events from a file, one from each line that is not blank.
+// eventFile reads events from a JSON Lines file, skipping blank lines.
 type eventFile struct {
-	raw  *bufio.Reader // the file as it is
-	text *bufio.Reader // the same in UTF-8
-	line int           // number of the line that next has read, or could not read
+	raw  *bufio.Reader // the file's raw bytes
+	text *bufio.Reader // the file's content decoded to UTF-8
+	line int           // number of the line that next last read or failed to read
 }
 
 // openEvents opens a file of events. The name - means stdin.
@@ -44,31 +44,33 @@ func openEvents(name string, stdin io.Reader) (*eventFile, io.Closer, error) {
 	}
 	from, err := os.Open(name)
 	if err != nil {
-		return nil, nil, cli.Usage(err, "name a file that this user may read, or - for stdin")
+		return nil, nil, cli.Usage(err, "specify a readable file, or - for stdin")
 	}
 	f, err := readEvents(from)
 	return f, from, err
 }
 
-// compressedFormats says by which first bytes to know a packed file.
+// compressedFormats lists the magic bytes of common compression formats, so that the error for such
+// a file can suggest how to decompress it.
 var compressedFormats = []struct{ begin, by, unpack string }{
 	{"\x1f\x8b", "gzip", "gunzip -c"}, {"\x28\xb5\x2f\xfd", "zstd", "zstd -dc"}, {"BZh", "bzip2", "bunzip2 -c"},
 	{"\xfd7zXZ", "xz", "xz -dc"}, {"PK\x03\x04", "zip", "unzip -p"},
 }
 
-// readEvents returns the events of a file in UTF-8, or in UTF-16, which is what Windows PowerShell
-// writes with >.
+// readEvents returns a reader for a file of events in UTF-8 or UTF-16. Windows PowerShell writes
+// redirected output as UTF-16.
 func readEvents(from io.Reader) (*eventFile, error) {
 	f := &eventFile{raw: bufio.NewReaderSize(from, 1<<20)}
 	f.text = f.raw
-	if _, err := f.raw.Peek(2); err != nil { // no event is shorter, and a slow pipe may have no more yet
+	// Wait for only two bytes: no event is shorter, and a slow pipe may not have more yet.
+	if _, err := f.raw.Peek(2); err != nil {
 		return f, ignoreEOF(err)
 	}
 	begin, _ := f.raw.Peek(min(f.raw.Buffered(), 6))
 	for _, p := range compressedFormats {
 		if bytes.HasPrefix(begin, []byte(p.begin)) {
-			return nil, cli.Usage(fmt.Errorf("the file is packed with %s", p.by),
-				"unpack it: "+p.unpack+" FILE | almanac event publish TOPIC --file -")
+			return nil, cli.Usage(fmt.Errorf("the file is compressed with %s", p.by),
+				"decompress it: "+p.unpack+" FILE | almanac event publish TOPIC --file -")
 		}
 	}
 	order, isUTF16 := cli.UTF16Order(begin)
@@ -86,9 +88,8 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// next returns the next line that is not blank, without blanks around it and without a byte-order
-// mark, which also stands in the middle of a file that was put together from others. The error is
-// io.EOF behind the last line.
+// next returns the next non-blank line, or io.EOF after the last one. It trims whitespace and a
+// byte-order mark, which can start any line of a file that was concatenated from others.
 func (f *eventFile) next() ([]byte, error) {
 	for {
 		f.line++
@@ -102,10 +103,11 @@ func (f *eventFile) next() ([]byte, error) {
 	}
 }
 
-// bufferEmpty says whether the next line has still to come, through a slow pipe.
+// bufferEmpty reports whether all buffered input has been consumed, so that reading the next line
+// from a slow pipe may block.
 func (f *eventFile) bufferEmpty() bool { return f.raw.Buffered() == 0 && f.text.Buffered() == 0 }
 
-// eventLine is an event as JSON.
+// eventLine is the JSON form of an event in a file.
 type eventLine struct {
 	Payload       string            `json:"payload"`
 	PayloadBase64 []byte            `json:"payload_base64"`
@@ -135,19 +137,20 @@ func (t *dueText) UnmarshalJSON(b []byte) error {
 	return nil
 }
 
-// decodeLine reads the JSON object of an event. Its errors speak of the line, not of Go.
+// decodeLine decodes one line as an event. It rephrases the errors of package json so that they
+// describe the input instead of Go types.
 func decodeLine(line []byte) (l eventLine, err error) {
 	switch {
 	case len(line) == 0:
-		return l, errors.New("it is empty")
+		return l, errors.New("the line is empty")
 	case !utf8.Valid(line):
-		return l, cli.Usage(errors.New("it is not UTF-8"),
+		return l, cli.Usage(errors.New("the line is not valid UTF-8"),
 			"save the file as UTF-8, or use payload_base64 for other bytes")
 	case line[0] == '[':
-		return l, cli.Usage(errors.New("it begins an array"),
-			"write each event as an object on a line of its own, as jq -c '.[]' FILE does")
+		return l, cli.Usage(errors.New("expected a JSON object, but found an array"),
+			"write one JSON object per line, for example with jq -c '.[]' FILE")
 	case line[0] != '{':
-		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event, and begins with %q", beginning(line)),
+		return l, cli.Usage(fmt.Errorf("expected a JSON object, but the line begins with %q", beginning(line)),
 			`write events like {"payload":"call back","at":"tomorrow 9:00"}`)
 	}
 	d := json.NewDecoder(bytes.NewReader(line))
@@ -158,41 +161,42 @@ func decodeLine(line []byte) (l eventLine, err error) {
 	case errors.As(err, &other):
 		return l, wrongType(other)
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		return l, cli.Usage(errors.New("the event does not end on its line"),
-			"write each event on one line, as jq -c . FILE does")
+		return l, cli.Usage(errors.New("the JSON object is incomplete at the end of the line"),
+			"write each event on a single line, for example with jq -c . FILE")
 	case errors.As(err, new(base64.CorruptInputError)):
-		return l, errors.New("payload_base64 is no base64")
+		return l, errors.New("payload_base64 is not valid base64")
 	case err != nil:
 		cause := strings.TrimPrefix(err.Error(), "json: ")
-		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event: %s", cause),
-			"an event has payload or payload_base64, id, key, at or in, headers, replace, expect_last, only_if")
+		return l, cli.Usage(fmt.Errorf("the line is not a valid event: %s", cause),
+			"use a JSON object with these fields: payload or payload_base64, id, key, at or in, headers, replace, "+
+				"expect_last, only_if")
 	}
 	if rest := bytes.TrimSpace(line[d.InputOffset():]); len(rest) > 0 {
-		return l, cli.Usage(fmt.Errorf("%q follows the event", beginning(rest)),
-			"write each event on a line of its own, with nothing behind it")
+		return l, cli.Usage(fmt.Errorf("unexpected %q after the event", beginning(rest)),
+			"write exactly one JSON object per line")
 	}
 	return l, nil
 }
 
-// wrongType explains a value of another type than its field has.
+// wrongType returns the error for a JSON value whose type does not match its field.
 func wrongType(e *json.UnmarshalTypeError) error {
 	field, _, _ := strings.Cut(e.Field, ".")
-	value, _, _ := strings.Cut(e.Value, " ") // without the number itself
+	value, _, _ := strings.Cut(e.Value, " ") // e.Value can be "number 1.5"; keep only the type
 	is := map[string]string{
-		"number": "a number", "object": "an object", "array": "an array", "bool": "true or false", "string": "text",
+		"number": "a number", "object": "an object", "array": "an array", "bool": "a boolean", "string": "a string",
 	}[value]
 	switch field {
 	case "headers":
-		return errors.New(`its headers have to be an object of texts, like {"name":"value"}`)
+		return errors.New(`field headers must be an object of strings, such as {"name":"value"}`)
 	case "replace":
-		return fmt.Errorf("its replace is %s, and has to be true or false without quotes", is)
+		return fmt.Errorf("field replace must be true or false without quotes, but is %s", is)
 	case "expect_last":
-		return fmt.Errorf("its expect_last is %s, and has to be a whole number without quotes", is)
+		return fmt.Errorf("field expect_last must be an integer without quotes, but is %s", is)
 	}
-	return fmt.Errorf("its %s is %s, and has to be text in quotes", field, is)
+	return fmt.Errorf("field %s must be a string in quotes, but is %s", field, is)
 }
 
-// atLine adds to an error on which line of the file it is.
+// atLine prefixes an error with its line number in the file.
 func atLine(line int, err error) error {
 	if err == nil {
 		return nil
@@ -200,7 +204,7 @@ func atLine(line int, err error) error {
 	return cli.Usage(fmt.Errorf("line %d: %w", line, err), cli.UsageRemedy(err))
 }
 
-// beginning returns the first characters of a text.
+// beginning returns the first 20 characters of text, for an error message.
 func beginning(text []byte) string {
 	const enough = 20
 	if s := []rune(string(text)); len(s) > enough {
@@ -209,7 +213,7 @@ func beginning(text []byte) string {
 	return string(text)
 }
 
-// parseEvent parses an event. The pattern holds for what the line does not say.
+// parseEvent parses one line as an event. Fields that the line omits are taken from template.
 func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, keyspace string) (client.NewEvent, error) {
 	e := *template
 	l, err := decodeLine(line)
@@ -217,16 +221,16 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 	case err != nil:
 		return e, err
 	case l.Payload != "" && l.PayloadBase64 != nil:
-		return e, errors.New("payload and payload_base64 exclude one another")
+		return e, errors.New("payload and payload_base64 cannot be combined")
 	case l.At != nil && l.In != nil && *l.In != "":
-		return e, errors.New("at and in exclude one another")
+		return e, errors.New("the fields at and in cannot be combined")
 	case l.At != nil:
 		if e.Due, err = cli.ParseDue(string(*l.At), time.Now(), zone); err != nil {
 			return e, err
 		}
 	case l.In != nil:
 		if e.Delay, err = config.ParseSpan(*l.In); err != nil || e.Delay < 0 {
-			return e, fmt.Errorf("in is %q; use a duration like 90m", *l.In)
+			return e, fmt.Errorf("field in must be a non-negative duration such as 90m, not %q", *l.In)
 		}
 	}
 	e.MessageID, e.OrderingKey, e.Payload = l.ID, []byte(l.Key), []byte(l.Payload)

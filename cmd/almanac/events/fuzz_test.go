@@ -16,7 +16,7 @@ const eventSeeds = `{"payload":"one","id":"a","key":"k","in":"1h"}
 {"payload":"three","key":"k","replace":true,"expect_last":1}
 {"payload_base64":"AAE=","headers":{"h":"v"},"at":4102444800123}`
 
-// A parsed position is printed as it was written, but for zeros and signs.
+// A parsed position prints as it was written, except for leading zeros and signs.
 func FuzzParsePosition(f *testing.F) {
 	for _, s := range []string{"1797518888444-0", "1-18446744073709551615", "--", "1", "", "-5-5"} {
 		f.Add(s)
@@ -32,7 +32,7 @@ func FuzzParsePosition(f *testing.F) {
 	})
 }
 
-// A place where a group begins is a rule, a time or a position.
+// A start that parses is a rule (earliest or latest), a time or a position.
 func FuzzParseStart(f *testing.F) {
 	for _, s := range []string{
 		"", "earliest", "latest", "1797518888444-0", "1797518888444", "yesterday 9:00", "2026-11-29 09:00",
@@ -47,7 +47,7 @@ func FuzzParseStart(f *testing.F) {
 	})
 }
 
-// An event that is read from a line of JSON is one that the line can say.
+// An event that parses from a line of JSON has only values that such a line can express.
 func FuzzParseEvent(f *testing.F) {
 	for s := range strings.Lines(eventSeeds) {
 		f.Add(s)
@@ -65,25 +65,25 @@ func TestBadEventLines(t *testing.T) {
 		`payload,id,at`:           `begins with "payload,id,at"`,
 		`null`:                    `begins with "null"`,
 		`[{"payload":"x"}]`:       "jq -c",
-		`{"payload":"x"}]`:        `"]" follows the event`,
-		`{"payload":"x"},`:        `"," follows the event`,
-		`{} {}`:                   `"{}" follows the event`,
-		`{`:                       "does not end on its line",
-		`{"payload":"x"`:          "does not end on its line",
-		`{"payload":1}`:           "its payload is a number, and has to be text in quotes",
-		`{"payload":{"a":1}}`:     "its payload is an object, and has to be text in quotes",
-		`{"id":17}`:               "its id is a number, and has to be text in quotes",
+		`{"payload":"x"}]`:        `unexpected "]" after the event`,
+		`{"payload":"x"},`:        `unexpected "," after the event`,
+		`{} {}`:                   `unexpected "{}" after the event`,
+		`{`:                       "is incomplete at the end of the line",
+		`{"payload":"x"`:          "is incomplete at the end of the line",
+		`{"payload":1}`:           "field payload must be a string in quotes, but is a number",
+		`{"payload":{"a":1}}`:     "field payload must be a string in quotes, but is an object",
+		`{"id":17}`:               "field id must be a string in quotes, but is a number",
 		`{"headers":{"a":1}}`:     `{"name":"value"}`,
-		`{"replace":"yes"}`:       "its replace is text, and has to be true or false",
-		`{"expect_last":"1"}`:     "its expect_last is text, and has to be a whole number",
-		`{"at":{"$date":5}}`:      "its at is an object, and has to be text in quotes",
+		`{"replace":"yes"}`:       "field replace must be true or false without quotes, but is a string",
+		`{"expect_last":"1"}`:     "expect_last must be an integer without quotes, but is a string",
+		`{"at":{"$date":5}}`:      "field at must be a string in quotes, but is an object",
 		`{"paylod":"x"}`:          "paylod",
-		`{"payload":"x}`:          "does not end on its line",
+		`{"payload":"x}`:          "is incomplete at the end of the line",
 		`{"payload":'x'}`:         "JSON",
-		`{"payload_base64":"&"}`:  "no base64",
+		`{"payload_base64":"&"}`:  "not valid base64",
 		`{"id":"` + "\xff" + `"}`: "save the file as UTF-8",
-		`{"payload":"x","payload_base64":"AA=="}`: "exclude",
-		`{"in":"1h","at":5}`:                      "exclude",
+		`{"payload":"x","payload_base64":"AA=="}`: "cannot be combined",
+		`{"in":"1h","at":5}`:                      "cannot be combined",
 		`{"in":"-1h"}`:                            "duration",
 		`{"in":"soon"}`:                           "duration",
 		`{"at":"whenever"}`:                       "whenever",
@@ -101,7 +101,7 @@ func TestBadEventLines(t *testing.T) {
 	}
 }
 
-// Every file is read to its end or refused with advice, in whatever encoding.
+// Every file, in any encoding, is either read to its end or rejected with a remedy.
 func FuzzReadEvents(f *testing.F) {
 	for _, s := range []string{
 		eventSeeds, "\ufeff{}\r\n", "\xff\xfe{\x00}\x00\r\x00\n\x00{\x00}\x00", "\x00{\x00}",
@@ -129,7 +129,7 @@ func FuzzReadEvents(f *testing.F) {
 	})
 }
 
-// A due time that is read means the same when it is written as text.
+// A due time that parses has the same meaning when it is written as a string.
 func FuzzDecodeLine(f *testing.F) {
 	for s := range strings.Lines(eventSeeds) {
 		f.Add(s)

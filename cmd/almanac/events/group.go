@@ -23,9 +23,12 @@ func NewGroupCommand(a *cli.App) *cobra.Command {
 	g := &cobra.Command{
 		Use:     "group",
 		Example: "almanac group describe reminders --group mail",
-		Short:   "Make, show, change, reset and delete consumer groups",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Manage consumer groups",
+		Long: `Manage consumer groups. A consumer group is a named reader of a topic that tracks its own
+progress. Every group receives all events of the topic, and divides them among its members, the
+subscribed clients.`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	g.AddCommand(newGroupCreateCommand(a), newGroupAlterCommand(a), newGroupListCommand(a), newGroupDescribeCommand(a),
 		newGroupResetCommand(a), newGroupPauseCommand(a, true), newGroupPauseCommand(a, false),
@@ -33,20 +36,20 @@ func NewGroupCommand(a *cli.App) *cobra.Command {
 	return g
 }
 
-// groupFlag adds the flag --group, which the command needs.
+// groupFlag adds the required flag --group. It wraps cmd.RunE, which must already be set.
 func groupFlag(cmd *cobra.Command, name *string) {
-	cmd.Flags().StringVar(name, "group", "", "the group")
+	cmd.Flags().StringVar(name, "group", "", "name of the consumer group")
 	run := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if *name == "" {
 			return cli.Usage(errors.New("--group is missing"),
-				"name the group; `almanac group list` shows those of a topic")
+				"pass the name of a consumer group; `almanac group list TOPIC` shows the existing ones")
 		}
 		return run(cmd, args)
 	}
 }
 
-// policyFlags are the flags for the policy of a group.
+// policyFlags are the flags that set the delivery policy of a consumer group.
 type policyFlags struct {
 	deadline, backoff, backoffMax, letters time.Duration
 	attempts, deliveries                   uint32
@@ -56,26 +59,30 @@ type policyFlags struct {
 
 func (f *policyFlags) add(flags *pflag.FlagSet) {
 	cli.SpanVar(flags, &f.deadline, "ack-deadline", 30*time.Second,
-		"time to ack an event after the application took it")
+		"how long a consumer has to acknowledge (ack) an event before it is retried")
 	flags.Uint32Var(&f.attempts, "max-attempts", 5,
-		"refusals and missed deadlines after which an event is a dead letter")
-	flags.Uint32Var(&f.deliveries, "max-deliveries", 20, "deliveries after which it is one, whatever became of them")
+		"dead-letter an event after this many failures (nacks and missed ack deadlines)")
+	flags.Uint32Var(&f.deliveries, "max-deliveries", 20,
+		"dead-letter an event after this many deliveries, whatever their outcome")
 	cli.SpanVar(flags, &f.backoff, "retry-backoff", time.Second,
-		"pause after the first failure; each further one doubles it")
-	cli.SpanVar(flags, &f.backoffMax, "retry-backoff-max", 5*time.Minute, "the longest such pause")
-	flags.BoolVar(&f.ordered, "ordered", false, "events with the same key come one after the other")
+		"delay before the first retry of an event; it doubles with each further failure")
+	cli.SpanVar(flags, &f.backoffMax, "retry-backoff-max", 5*time.Minute, "maximum delay before a retry")
+	flags.BoolVar(&f.ordered, "ordered", false, "deliver events with the same ordering key one at a time, in order")
 }
 
-// addLimits adds the flags that few need.
+// addLimits adds the advanced policy flags, which `event subscribe` does not have.
 func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 	flags.BoolVar(&f.shared, "shared", false,
-		"members work on all events side by side, also on those with the same key (default)")
-	flags.Uint32Var(&f.window, "window", 10_000, "most events of a partition that are acked out of order")
-	flags.Uint32Var(&f.retryLimit, "retry-limit", 10_000, "most events of a partition that wait to be tried again")
-	cli.SpanVar(flags, &f.letters, "dead-retention", 0, "how long dead letters are kept; 0 means until they are purged")
+		"deliver events concurrently, even those with the same ordering key (the default mode)")
+	flags.Uint32Var(&f.window, "window", 10_000,
+		"maximum number of events per partition that may be acked out of order")
+	flags.Uint32Var(&f.retryLimit, "retry-limit", 10_000,
+		"maximum number of events per partition that may be waiting for a retry")
+	cli.SpanVar(flags, &f.letters, "dead-retention", 0,
+		"how long dead-lettered events are kept; 0 means until they are purged")
 }
 
-// mode returns the mode that was asked for.
+// mode returns the delivery mode that --ordered or --shared selects.
 func (f *policyFlags) mode() almanacv1.GroupMode {
 	switch {
 	case f.ordered:
@@ -86,10 +93,10 @@ func (f *policyFlags) mode() almanacv1.GroupMode {
 	return almanacv1.GroupMode_GROUP_MODE_UNSPECIFIED
 }
 
-// policy returns the fields that were given; nil if none was.
+// policy returns a policy with only the fields whose flags were passed, or nil if none was passed.
 func (f *policyFlags) policy(cmd *cobra.Command) (*almanacv1.GroupPolicy, error) {
 	if f.ordered && f.shared {
-		return nil, cli.Usagef("--ordered and --shared exclude each other")
+		return nil, cli.Usagef("--ordered and --shared cannot be combined")
 	}
 	ms := func(name string, d time.Duration) *int64 { return cli.Given(cmd, name, new(d.Milliseconds())) }
 	p := &almanacv1.GroupPolicy{
@@ -132,8 +139,13 @@ func newGroupCreateCommand(a *cli.App) *cobra.Command {
 	var name, start string
 	var f policyFlags
 	cmd := &cobra.Command{
-		Use:     "create TOPIC --group GROUP",
-		Short:   "Make a group, which also begins by itself when its first member subscribes",
+		Use:   "create TOPIC --group GROUP",
+		Short: "Create a consumer group",
+		Long: `Create a consumer group. A consumer group is a named reader of a topic, whose members share the
+topic's events. A member acknowledges (acks) each event that it has processed, or rejects
+(nacks) it. Failed events are retried, and finally moved to the group's dead-letter queue.
+
+A group is also created automatically when its first member subscribes.`,
 		Example: "almanac group create reminders --group mail --start latest --max-attempts 10",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -156,13 +168,15 @@ func newGroupCreateCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	groupFlag(cmd, &name)
-	cmd.Flags().StringVar(&start, "start", "earliest", "earliest, latest, a time, or with one partition a position")
+	cmd.Flags().StringVar(&start, "start", "earliest",
+		"where to start reading: earliest, latest, a time, or a position if the topic has one partition")
 	f.add(cmd.Flags())
 	f.addLimits(cmd.Flags())
 	return cmd
 }
 
-// createGroup makes a group. If it starts where the topic has deleted events, warn says so.
+// createGroup creates a consumer group. If the topic has already deleted events after the requested
+// start, it writes a warning to warn.
 func createGroup(
 	ctx context.Context, c *client.Client, warn io.Writer, r *almanacv1.GroupsCreateRequest,
 ) (*almanacv1.Group, error) {
@@ -170,10 +184,11 @@ func createGroup(
 	if err != nil {
 		return nil, err
 	}
-	// The group is as if it had been reset to where it starts.
+	// A dry-run reset to the same start reveals whether events there have been deleted.
 	reset := &almanacv1.GroupsResetRequest{Topic: r.Topic, Group: r.Group, To: r.Start, DryRun: true}
 	if r.Start.GetPosition() != nil {
-		reset.Partition = new(uint32(0)) // the only one, or the position would have been refused
+		// Create accepts a position only if the topic has a single partition.
+		reset.Partition = new(uint32(0))
 	}
 	began, err := c.Groups.Reset(ctx, reset)
 	if err != nil {
@@ -187,8 +202,10 @@ func newGroupAlterCommand(a *cli.App) *cobra.Command {
 	var name string
 	var f policyFlags
 	cmd := &cobra.Command{
-		Use:     "alter TOPIC --group GROUP",
-		Short:   "Change the policy of a group",
+		Use:   "alter TOPIC --group GROUP",
+		Short: "Change the delivery policy of a consumer group",
+		Long: `Change the delivery policy of a consumer group. Only the settings whose flags you pass are
+changed.`,
 		Example: "almanac group alter reminders --group mail --retry-backoff 10s",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -198,7 +215,7 @@ func newGroupAlterCommand(a *cli.App) *cobra.Command {
 			}
 			if p == nil {
 				return cli.Usagef(
-					"nothing is to change: --max-attempts, --retry-backoff or another flag of the policy is missing")
+					"nothing to change: pass at least one policy flag, such as --max-attempts or --retry-backoff")
 			}
 			return alterGroup(cmd, a, args[0], name, p)
 		},
@@ -220,9 +237,9 @@ func alterGroup(cmd *cobra.Command, a *cli.App, topic, name string, p *almanacv1
 }
 
 func newGroupPauseCommand(a *cli.App, pause bool) *cobra.Command {
-	use, short := "resume", "Let a paused group get events again"
+	use, short := "resume", "Resume delivery to a paused consumer group"
 	if pause {
-		use, short = "pause", "Stop a group from getting more events; what its members have they can ack"
+		use, short = "pause", "Pause delivery to a consumer group; members can still ack the events that they hold"
 	}
 	var name string
 	cmd := &cobra.Command{
@@ -241,7 +258,7 @@ func newGroupPauseCommand(a *cli.App, pause bool) *cobra.Command {
 func newGroupListCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "list TOPIC",
-		Short:   "Show the groups of a topic",
+		Short:   "List the consumer groups of a topic",
 		Example: "almanac group list reminders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -282,12 +299,15 @@ func newGroupDescribeCommand(a *cli.App) *cobra.Command {
 	var name string
 	cmd := &cobra.Command{
 		Use:   "describe TOPIC --group GROUP",
-		Short: "Show how far a group is in each partition",
-		Long: `Show how far a group is in each partition: its cursor, up to which all events are settled
-or wait to be tried again; how many due events are not settled, and since when the
-oldest of them is due; how many of them members have now; how many are to be tried again;
-its dead letters; and the events that were dropped, because the topic's retention deleted
-them before they were settled.`,
+		Short: "Show a consumer group's progress and lag in each partition",
+		Long: `Show a consumer group's progress and lag in each partition. The main columns are:
+  CURSOR     position up to which every event is settled (acked or dead-lettered) or awaits a retry
+  LAG        number of due events that are not settled yet
+  OLDEST     due time of the oldest of those events
+  IN FLIGHT  events that have been delivered to members and are not acked yet
+  RETRYING   events that failed and are waiting for a retry
+  DEAD       events in the dead-letter queue
+  DROPPED    events that the topic's retention deleted before they were settled`,
 		Example: "almanac group describe reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -326,14 +346,15 @@ func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Recor
 	return r.Str("state", cli.EnumText(p.GetState(), "GROUP_STATE_"))
 }
 
-// warnDeletedEvents says whether a group was to begin where the topic has deleted events.
+// warnDeletedEvents warns if the topic has already deleted events after the group's requested
+// start.
 func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 	gone := int64(0)
 	for _, p := range partitions {
 		gone = max(gone, p.GetGoneMs())
 	}
 	if gone > 0 {
-		fmt.Fprintf(to, "the topic has deleted events that fell due up to %s; the group begins behind them\n",
+		fmt.Fprintf(to, "the topic has already deleted events that were due up to %s; the group starts after them\n",
 			cli.ClockText(gone, time.Local))
 	}
 }
@@ -344,12 +365,18 @@ func newGroupResetCommand(a *cli.App) *cobra.Command {
 	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "reset TOPIC --group GROUP --to PLACE",
-		Short: "Have a group begin anew from another place; asks in a terminal",
-		Long: `Have a group begin anew: from the earliest event, behind all that are due now (latest),
-from a time, or from a position, which needs --partition. Events behind that place come
-again, also if the group had acked them; those before it are skipped. What members have
-now counts no more. Dead letters stay. The answer says how many events come again or are
-skipped; with --dry-run nothing else happens.`,
+		Short: "Move a consumer group's position, to receive events again or skip them",
+		Long: `Move a consumer group's position, to receive events again or skip them. PLACE is one of:
+  earliest    the oldest event that the topic retains
+  latest      just after all events that are due now
+  a time      such as 'yesterday 9:00'
+  a position  such as 1797518888444-0; requires --partition
+
+Events after that place are delivered again, even if the group has acked them. Events before it
+are skipped. Deliveries in flight become void. The dead-letter queue is not changed.
+
+The command prints how many events are redelivered and skipped. With --dry-run it changes
+nothing. Otherwise it asks for confirmation on a terminal.`,
 		Example: "almanac group reset reminders --group mail --to 'yesterday 9:00'",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -393,9 +420,9 @@ skipped; with --dry-run nothing else happens.`,
 		},
 	}
 	groupFlag(cmd, &name)
-	cmd.Flags().StringVar(&to, "to", "", "earliest, latest, a time, or a position")
-	cmd.Flags().Uint32Var(&partition, "partition", 0, "only this partition (default: all)")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only say how many events would come again or be skipped")
+	cmd.Flags().StringVar(&to, "to", "", "where the group continues: earliest, latest, a time, or a position")
+	cmd.Flags().Uint32Var(&partition, "partition", 0, "reset only this partition (default: all)")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only print how many events would be redelivered or skipped")
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }
@@ -404,8 +431,10 @@ func newGroupDeleteCommand(a *cli.App) *cobra.Command {
 	var name string
 	var yes bool
 	cmd := &cobra.Command{
-		Use:     "delete TOPIC --group GROUP",
-		Short:   "Delete a group with its dead letters; asks in a terminal",
+		Use:   "delete TOPIC --group GROUP",
+		Short: "Delete a consumer group and its dead-letter queue",
+		Long: `Delete a consumer group and its dead-letter queue. The topic and its events are not affected. On
+a terminal, the command asks for confirmation.`,
 		Example: "almanac group delete reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

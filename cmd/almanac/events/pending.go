@@ -15,32 +15,33 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// refFlags are the flags that name one event.
+// refFlags are the flags that identify one event.
 type refFlags struct {
 	id, key, position string
 	partition         uint32
 }
 
 func (f *refFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&f.id, "id", "", "the event's message id")
-	flags.StringVar(&f.key, "key", "", "its ordering key, if it has one")
-	flags.StringVar(&f.position, "at-position", "", "its position, now or when it was published, in place of --id")
-	flags.Uint32Var(&f.partition, "partition", 0, "the partition of --at-position")
+	flags.StringVar(&f.id, "id", "", "message ID of the event")
+	flags.StringVar(&f.key, "key", "", "ordering key of the event, if it has one")
+	flags.StringVar(&f.position, "at-position", "",
+		"position of the event, current or as first published; use with --partition instead of --id")
+	flags.Uint32Var(&f.partition, "partition", 0, "partition of the event at --at-position")
 }
 
-// ref returns the event that the flags name.
+// ref returns a reference to the event that the flags identify.
 func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 	placed := cmd.Flags().Changed("partition")
 	switch {
 	case f.id != "" && (f.position != "" || placed):
-		return client.EventRef{}, cli.Usagef("--id excludes --at-position and --partition")
+		return client.EventRef{}, cli.Usagef("--id cannot be combined with --at-position or --partition")
 	case f.id != "":
 		return client.EventRef{MessageID: f.id, OrderingKey: []byte(f.key)}, nil
 	case f.key != "":
-		return client.EventRef{}, cli.Usage(errors.New("--key alone names no event"),
-			"name its message id with --id too")
+		return client.EventRef{}, cli.Usage(errors.New("--key alone does not identify an event"),
+			"add the event's message ID with --id")
 	case f.position == "" || !placed:
-		return client.EventRef{}, cli.Usage(errors.New("the event is not named"),
+		return client.EventRef{}, cli.Usage(errors.New("no event is specified"),
 			"use --id, or --at-position and --partition")
 	}
 	at, err := parsePosition(f.position)
@@ -56,8 +57,8 @@ func parsePosition(s string) (p client.Position, err error) {
 		p.Sequence, err = strconv.ParseUint(sequence, 10, 64)
 	}
 	if !ok || err != nil {
-		return p, cli.Usage(fmt.Errorf("%q is no position", s),
-			"a position is written like 1797518888444-0, as event publish prints it")
+		return p, cli.Usage(fmt.Errorf("%q is not a valid position", s),
+			"use a position such as 1797518888444-0, as printed by `almanac event publish`")
 	}
 	return p, nil
 }
@@ -69,18 +70,19 @@ type filterFlags struct {
 }
 
 func (f *filterFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&f.key, "key", "", "the ordering key")
+	flags.StringVar(&f.key, "key", "", "select events with this ordering key")
 	f.addOthers(flags)
 }
 
-// addOthers adds all but --key, which refFlags have too.
+// addOthers adds all filter flags except --key, for commands in which refFlags defines that flag.
 func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
-	flags.StringVar(&f.from, "from", "", "due at this time or later, like \"tomorrow 9:00\"")
-	flags.StringVar(&f.to, "to", "", "due before this time")
+	flags.StringVar(&f.from, "from", "", "select events due at or after this time, such as \"tomorrow 9:00\"")
+	flags.StringVar(&f.to, "to", "", "select events due before this time")
 	flags.StringVar(&f.tz, "tz", "",
-		"time zone of --from and --to and of what is printed, like Europe/Berlin or +01:00 (default: local)")
-	flags.StringVar(&f.idPrefix, "id-prefix", "", "the message id begins with this")
-	flags.StringArrayVar(&f.headers, "header", nil, "a header, NAME=VALUE; several must all be there")
+		"time zone for --from, --to and printed times, such as Europe/Berlin or +01:00 (default: local)")
+	flags.StringVar(&f.idPrefix, "id-prefix", "", "select events whose message ID has this prefix")
+	flags.StringArrayVar(&f.headers, "header", nil,
+		"select events with this header, given as NAME=VALUE; if repeated, all must match")
 }
 
 // filter returns the filter that the flags describe, and the time zone of --tz. parse reads --from
@@ -91,7 +93,8 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 	}
 	filter = client.EventFilter{IDPrefix: f.idPrefix, OrderingKey: []byte(f.key)}
 	y, m, d := time.Now().In(zone).Date()
-	today := time.Date(y, m, d, 0, 0, 0, 0, zone) // times that have passed today are meant too
+	// Parse relative to midnight, so that times earlier today are accepted.
+	today := time.Date(y, m, d, 0, 0, 0, 0, zone)
 	if f.from != "" {
 		if filter.From, err = parse(f.from, today, zone); err != nil {
 			return filter, nil, err
@@ -102,15 +105,16 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 			return filter, nil, err
 		}
 		if !filter.To.After(filter.From) {
-			return filter, nil, cli.Usagef("--to is not after --from")
+			return filter, nil, cli.Usagef("--to must be later than --from")
 		}
 	}
 	for _, h := range f.headers {
 		name, value, ok := strings.Cut(h, "=")
 		if !ok {
-			return filter, nil, cli.Usagef("--header is NAME=VALUE, not %q", h)
+			return filter, nil, cli.Usagef("--header must have the form NAME=VALUE, not %q", h)
 		}
-		if strings.HasSuffix(name, " ") { // a = b, and not a value that begins with a blank
+		// Trim the spaces in "a = b", but keep the leading space of the value in "a= b".
+		if strings.HasSuffix(name, " ") {
 			name, value = strings.TrimSpace(name), strings.TrimSpace(value)
 		}
 		filter.Headers = append(filter.Headers, client.Header{Name: name, Value: []byte(value)})
@@ -124,12 +128,12 @@ func newEventListCommand(a *cli.App) *cobra.Command {
 	var limit int
 	cmd := &cobra.Command{
 		Use:   "list TOPIC",
-		Short: "Print the events of a topic in the order of their due times",
-		Long: `Print the events of a topic in the order of their due times: those that are still to
-come, or with --state due or all the others too. Events must fit all flags that are
-given.`,
-		Example: "almanac event list reminders --to 'tomorrow 9:00'\nalmanac event list reminders --id-prefix " +
-			"order-17/ --state all",
+		Short: "List the events of a topic in order of due time",
+		Long: `List the events of a topic in order of due time. By default the command lists pending events,
+which are not due yet; --state selects others. An event must match all filter flags. Listing
+does not consume events.`,
+		Example: `almanac event list reminders --to 'tomorrow 9:00'
+almanac event list reminders --id-prefix order-17/ --state all`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			filter, zone, err := f.filter(parserForState(state))
@@ -140,7 +144,7 @@ given.`,
 				return err
 			}
 			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {
-				return cli.Usagef("--limit is at least 1")
+				return cli.Usagef("--limit must be at least 1")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				out := bufio.NewWriter(a.Out)
@@ -157,8 +161,8 @@ given.`,
 		},
 	}
 	f.add(cmd.Flags())
-	cmd.Flags().StringVar(&state, "state", "pending", "pending, due or all")
-	cmd.Flags().IntVar(&limit, "limit", 0, "most events (default: all)")
+	cmd.Flags().StringVar(&state, "state", "pending", "which events to list: pending (not due yet), due or all")
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
 	return cmd
 }
 
@@ -166,10 +170,10 @@ func newEventGetCommand(a *cli.App) *cobra.Command {
 	var f refFlags
 	cmd := &cobra.Command{
 		Use:   "get TOPIC --id ID",
-		Short: "Print one event, and what became of it in each group",
-		Long: `Print one event, and what became of it in each group. An event that has an ordering key
-is named by --id and --key. One without an id is named by --at-position and
---partition, with the position that event publish or event list printed.`,
+		Short: "Show one event and its delivery state in each consumer group",
+		Long: `Show one event and its delivery state in each consumer group. Identify the event by its message
+ID (--id), and add --key if it has an ordering key. For an event without an ID, pass --partition
+and --at-position, as printed by "almanac event publish" or "almanac event list".`,
 		Example: "almanac event get reminders --id order-17/call",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -195,7 +199,8 @@ is named by --id and --key. One without an id is named by --at-position and
 	return cmd
 }
 
-// groupStatus says what became of an event in a group, as text and for programs.
+// groupStatus formats the delivery state of an event in one consumer group, as text and as a record
+// for JSON.
 func groupStatus(g *client.EventGroup) (text string, r *cli.Record) {
 	text = cli.Printable([]byte(g.Group)) + " " + g.State
 	times := []struct {
@@ -250,11 +255,13 @@ func newEventRescheduleCommand(a *cli.App) *cobra.Command {
 	var payload string
 	cmd := &cobra.Command{
 		Use:   "reschedule TOPIC --id ID",
-		Short: "Give an event that is still to come another time",
-		Long: `Give an event that is still to come another due time, and another payload with
---payload. --in 0s means now. The answer is "moved" with the new position, or
-"already_due", "already_cancelled" or "not_found". See event get for the flags that name an
-event, and event publish for those that name a time.`,
+		Short: "Change the due time of a pending event",
+		Long: `Change the due time of a pending event. A pending event is one that is not due yet. Set the new
+time with --at or --in (--in 0s means now), and optionally replace the payload with --payload.
+
+Identify the event by its message ID (--id, plus --key if it has an ordering key), or by
+--partition and --at-position. The result is "moved" with the new position, "already_due",
+"already_cancelled" or "not_found".`,
 		Example: "almanac event reschedule reminders --id order-17/call --in 2h",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -267,7 +274,7 @@ event, and event publish for those that name a time.`,
 			case err != nil:
 				return err
 			case to.Due.IsZero() && !cmd.Flags().Changed("in"):
-				return cli.Usagef("--at or --in is missing")
+				return cli.Usagef("--at or --in is required")
 			case cmd.Flags().Changed("payload"):
 				to.Payload = []byte(payload)
 			}
@@ -288,6 +295,6 @@ event, and event publish for those that name a time.`,
 	}
 	ref.add(cmd.Flags())
 	when.add(cmd.Flags())
-	cmd.Flags().StringVar(&payload, "payload", "", "the event's new payload")
+	cmd.Flags().StringVar(&payload, "payload", "", "replace the event's payload with this text")
 	return cmd
 }

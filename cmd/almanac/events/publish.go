@@ -20,7 +20,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// These are the limits of one publish request. The server allows much more.
+// These limit the size of each publish request that the command sends. The server's limits are much
+// higher.
 const (
 	maxPublishEvents = 1000
 	maxPublishBytes  = 4 << 20
@@ -40,27 +41,27 @@ func newEventPublishCommand(a *cli.App) *cobra.Command {
 	var f publishFlags
 	cmd := &cobra.Command{
 		Use:   "publish TOPIC [PAYLOAD|-]",
-		Short: "Publish events that are due now or later",
-		Long: `Publish an event, due at once unless --at or --in says otherwise. The payload - is
-read from stdin. With --count N the payloads become PAYLOAD-1 to PAYLOAD-N, and the ids
-ID-1 to ID-N if --id is given.
+		Short: "Publish events that are due now or at a later time",
+		Long: `Publish events that are due now or at a later time. An event is due immediately unless you pass
+--at or --in. If PAYLOAD is -, it is read from stdin. --count N publishes N events with the
+payloads PAYLOAD-1 to PAYLOAD-N and, with --id, the message IDs ID-1 to ID-N.
 
---at takes a time as "almanac --help" describes it. Without a day it is today. A time or day
-that has passed is refused. But programs may be late: an RFC 3339 time up to a day ago, and
-any milliseconds that have passed, mean now.
+--at accepts the time formats listed in "almanac --help". A time without a day means today. A
+time in the past is rejected, with two exceptions for programs that run late: an RFC 3339 time
+up to one day ago, and any past time in milliseconds since 1970, mean now.
 
---only-if names a condition on keys, in the words of "almanac txn". When the event is due,
-groups get it only if the condition holds. Until then it can be cancelled and moved.
-Values compare as bytes, not as numbers. For a missing key no comparison of a value holds,
-not even !=; test for it with absent.
+--only-if sets a guard: a condition on keys, in the syntax of "almanac txn". The guard is
+evaluated when the event is due, and consumer groups receive the event only if it holds. Until
+then, the event can be cancelled or rescheduled. Values compare as bytes, not as numbers. For a
+missing key, every comparison of its value is false, even !=; test for it with "absent".
 
---file reads many events from a file, or from stdin with -, each as a JSON object on a
-line of its own: payload or payload_base64, id, key, at or in, headers, replace,
-expect_last, only_if. A refused event costs the others nothing; the exit code is 1 then. A line
-that can't be read ends the command. Those before it are published, and --from-line goes
-on there.
+--file reads events from a file (- for stdin), one JSON object per line, with these fields:
+payload or payload_base64, id, key, at or in, headers, replace, expect_last, only_if. If the
+cluster rejects an event, the others are still published and the exit code is 1. A line that
+cannot be parsed stops the command after the lines before it are published; fix it and resume
+with --from-line.
 
-Where the topic's rate is limited, the command waits as long as it must.`,
+If the topic has a rate limit, the command slows down to stay within it.`,
 		Example: `almanac event publish reminders 'call back' --in 5s
 almanac event publish reminders 'call back' --at 'tomorrow 9:00'
 almanac event publish reminders 'order 17 is not paid' --in 30m --only-if 'orders/17 value = open'
@@ -103,18 +104,19 @@ almanac event publish reminders --file events.jsonl`,
 	}
 	flags := cmd.Flags()
 	f.add(flags)
-	flags.StringVar(&f.file, "file", "", "read events from this file, one JSON object a line; - is stdin")
-	flags.IntVar(&f.fromLine, "from-line", 1, "begin with this line of --file")
-	flags.StringVar(&f.id, "id", "", "message id: while it is taken, publishing it again does nothing")
-	flags.StringVar(&f.key, "key", "", "ordering key: events with the same one share a partition")
-	flags.IntVar(&f.count, "count", 1, "number of events")
-	flags.BoolVar(&f.replace, "replace", false, "a pending event with the same id moves and becomes this one")
+	flags.StringVar(&f.file, "file", "", "read events from this file, one JSON object per line; - means stdin")
+	flags.IntVar(&f.fromLine, "from-line", 1, "start at this line of --file")
+	flags.StringVar(&f.id, "id", "",
+		"message ID; publishing the same ID again within the topic's deduplication window has no effect")
+	flags.StringVar(&f.key, "key", "", "ordering key; events with the same key go to the same partition")
+	flags.IntVar(&f.count, "count", 1, "number of events to publish")
+	flags.BoolVar(&f.replace, "replace", false, "if a pending event has the same message ID, replace it with this one")
 	flags.Int64Var(&f.expect, "expect", 0,
-		"publish only if the last event of the key has this sequence; -1: if it has none")
+		"publish only if the last event with this --key has this sequence number; -1 means that none may exist")
 	flags.StringVar(&f.onlyIf, "only-if", "",
-		"groups get the event only if this holds when it is due, like 'orders/17 value = open and carts/17 absent'")
+		"deliver only if this condition holds at the due time, such as 'orders/17 value = open and carts/17 absent'")
 	cli.KeyspaceVar(flags, &a.Keyspace)
-	flags.BoolVar(&f.atomic, "atomic", false, "publish all events or none; they need the same key")
+	flags.BoolVar(&f.atomic, "atomic", false, "publish all events or none; they must have the same ordering key")
 	return cmd
 }
 
@@ -131,19 +133,19 @@ func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.New
 	if cmd.Flags().Changed("only-if") {
 		if e.OnlyIf, err = keys.ParseGuard(f.onlyIf, keyspace); err != nil {
 			return e, nil, cli.Usage(fmt.Errorf("--only-if: %w", err),
-				"write it like 'orders/17 value = open and carts/17 absent'")
+				"use a condition such as 'orders/17 value = open and carts/17 absent'")
 		}
 	}
 	many := cmd.Flags().Changed("count")
 	switch {
 	case f.file != "" && (!e.Due.IsZero() || cmd.Flags().Changed("in") || many || f.id != "" ||
 		f.key != "" || cmd.Flags().NArg() == 2):
-		err = cli.Usagef("the events of --file say themselves what they are: PAYLOAD, --at, --in, --id, --key and " +
-			"--count don't go with it")
+		err = cli.Usagef(
+			"--file cannot be combined with PAYLOAD, --at, --in, --id, --key or --count; set these in the file")
 	case f.fromLine < 1 || f.file == "" && cmd.Flags().Changed("from-line"):
-		err = cli.Usagef("--from-line is at least 1, and goes with --file")
+		err = cli.Usagef("--from-line requires --file and must be at least 1")
 	case many && f.count < 1:
-		err = cli.Usagef("--count is at least 1")
+		err = cli.Usagef("--count must be at least 1")
 	}
 	return e, zone, err
 }
@@ -157,28 +159,28 @@ func eventWeight(e *client.NewEvent) int {
 	return timeline.Weight(contents, len(e.Headers))
 }
 
-// publisher sends events in batches, and prints what became of each.
+// publisher sends events in batches, and prints the outcome of each event.
 type publisher struct {
 	*cli.App
 	c             *client.Client
 	topic         string
 	zone          *time.Location
 	atomic        bool
-	printRejected bool // also the events that are refused
+	printRejected bool // print a result line for rejected events too
 
-	keyspace string // of guards in a file
+	keyspace string // keyspace that the guards of events in a file refer to
 
 	batch           []client.NewEvent
-	lineNumbers     []int // the lines of a file on which the events of the batch stand
+	lineNumbers     []int // the line in the file of each event in batch
 	bytes           int
-	published       int       // number of events that the topic has
-	firstRejection  error     // why the first event was refused that was
-	rateNotice      sync.Once // tells that the topic's limits slow the command down
-	cancelledNotice sync.Once // tells that an event has the id of a cancelled one
+	published       int       // number of events that the topic has accepted so far
+	firstRejection  error     // error of the first rejected event
+	rateNotice      sync.Once // prints the notice about the topic's rate limit
+	cancelledNotice sync.Once // prints the notice about the ID of a cancelled event
 }
 
-// add sends the batch if the event does not fit, and adds the event to the next one. line is where
-// it stands in a file.
+// add appends an event to the batch, after sending the batch if it is full. line is the event's
+// line number in the file, or 0 if there is no file.
 func (p *publisher) add(ctx context.Context, e client.NewEvent, line int) error {
 	size := eventWeight(&e)
 	if !p.atomic && (len(p.batch) == maxPublishEvents || len(p.batch) > 0 && p.bytes+size > maxPublishBytes) {
@@ -190,7 +192,7 @@ func (p *publisher) add(ctx context.Context, e client.NewEvent, line int) error 
 	return nil
 }
 
-// end sends what is left, and returns why an event was refused, if one was.
+// end sends the last batch. It returns the error of the first rejected event, if there was one.
 func (p *publisher) end(ctx context.Context) error {
 	if err := p.send(ctx); err != nil {
 		return err
@@ -198,7 +200,8 @@ func (p *publisher) end(ctx context.Context) error {
 	return p.firstRejection
 }
 
-// send publishes the batch. Its error is not about single events that were refused.
+// send publishes the batch and prints the results. Rejections of individual events are recorded in
+// p.firstRejection instead of being returned.
 func (p *publisher) send(ctx context.Context) error {
 	if len(p.batch) == 0 {
 		return nil
@@ -207,8 +210,8 @@ func (p *publisher) send(ctx context.Context) error {
 	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
-	// the line with the first event that failed, and whether others from there on come twice if
-	// they are sent again
+	// next is the line of the first event that failed. twice is set if resuming at that line could
+	// duplicate events, because some without a message ID may already have been published.
 	next, twice := 0, false
 	for i := range results {
 		r := &results[i]
@@ -241,7 +244,7 @@ func (p *publisher) send(ctx context.Context) error {
 	return p.partialError(failed, next, twice)
 }
 
-// publish sends the batch, and again those of its events that the topic's limits did not let pass.
+// publish sends the batch, and retries events that hit the topic's rate limit until none is left.
 func (p *publisher) publish(ctx context.Context) []client.Published {
 	publish := p.c.Events.Publish
 	if p.atomic {
@@ -261,9 +264,12 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 			return results
 		}
 		if len(late) > 1 {
-			wait = max(wait, time.Second) // by then a whole second's worth may pass at once
+			// After a second, the rate limit admits a full second's worth of events in one request.
+			wait = max(wait, time.Second)
 		}
-		p.rateNotice.Do(func() { fmt.Fprintln(p.Err, "the topic's rate is limited: the command waits as long as it must") })
+		p.rateNotice.Do(func() {
+			fmt.Fprintln(p.Err, "the topic's rate limit was reached; publishing continues at the permitted rate")
+		})
 		select {
 		case <-ctx.Done():
 		case <-time.After(wait):
@@ -275,7 +281,8 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 	}
 }
 
-// cancelled says which events have the id of one that was cancelled, so that neither ever comes.
+// cancelled reports, for each event of the batch, whether it is a duplicate of a cancelled event.
+// In that case neither of the two is ever delivered.
 func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
 	var lookups errgroup.Group
 	lookups.SetLimit(64)
@@ -287,19 +294,21 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 		lookups.Go(func() error {
 			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}
 			e, _, err := p.c.Events.Get(ctx, p.topic, id)
-			// what was due may have gone by retention
+			// A missing event was cancelled only if it is not due yet. Retention may have deleted a
+			// due one.
 			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli()
 			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
 			if cancelled[i] {
 				p.cancelledNotice.Do(func() {
-					fmt.Fprintf(p.Err, "event %s was cancelled, and its id stays taken: nothing was published; "+
-						"--replace publishes it all the same\n", cli.Printable([]byte(id.MessageID)))
+					fmt.Fprintf(p.Err, "event %s was cancelled, and its ID is still reserved: nothing was published; "+
+						"use --replace to publish it anyway\n", cli.Printable([]byte(id.MessageID)))
 				})
 			}
 			return nil
 		})
 	}
-	_ = lookups.Wait() // no call returns an error: an event of which nobody knows is printed as it is
+	// The lookups return no errors. If one fails, its event is printed as an ordinary duplicate.
+	_ = lookups.Wait()
 	return cancelled
 }
 
@@ -328,7 +337,8 @@ func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Publ
 	return p.Emit(out, r, text)
 }
 
-// copies publishes count events that are made from a pattern.
+// copies publishes count copies of template. If numbered is set, it appends -1, -2 and so on to
+// their payloads and message IDs.
 func (p *publisher) copies(ctx context.Context, template *client.NewEvent, count int, numbered bool) error {
 	for i := range count {
 		e := *template
@@ -346,8 +356,8 @@ func (p *publisher) copies(ctx context.Context, template *client.NewEvent, count
 	return p.end(ctx)
 }
 
-// lines publishes the events of a file, beginning with a line. Those that come slowly through a
-// pipe do not wait for each other.
+// lines publishes the events in file, starting at line from. It sends a partial batch whenever the
+// input is exhausted, so that events from a slow pipe are not held back.
 func (p *publisher) lines(ctx context.Context, file *eventFile, from int, template *client.NewEvent) error {
 	for {
 		line, err := file.next()
@@ -379,8 +389,8 @@ func (p *publisher) lines(ctx context.Context, file *eventFile, from int, templa
 	}
 }
 
-// stopAtBadLine ends the command at a line that cannot be read. It publishes the events before it, unless
-// they are atomic.
+// stopAtBadLine returns the error for a line that cannot be read or parsed. It first publishes the
+// events before that line, unless --atomic is set.
 func (p *publisher) stopAtBadLine(ctx context.Context, err error, line int) error {
 	if !p.atomic {
 		if err := p.send(ctx); err != nil {
@@ -390,15 +400,15 @@ func (p *publisher) stopAtBadLine(ctx context.Context, err error, line int) erro
 	return p.partialError(err, line, false)
 }
 
-// partialError returns an error that also says how many events of the file the topic has, and how to go
-// on with a line. twice says that events may come twice then.
+// partialError adds to err how many events of the file were published, and the line at which to
+// resume. twice is set if resuming there may duplicate events.
 func (p *publisher) partialError(err error, line int, twice bool) error {
 	if line == 0 || p.published == 0 && !twice {
 		return err
 	}
-	remedy := fmt.Sprintf("afterwards go on with --from-line %d", line)
+	remedy := fmt.Sprintf("then resume with --from-line %d", line)
 	if twice {
-		remedy += "; events behind it that have no id may come twice"
+		remedy += "; events from that line onward that have no ID may be published twice"
 	}
-	return cli.Partial(fmt.Errorf("%w; the topic has %s of the file", err, eventCount(uint64(p.published))), remedy)
+	return cli.Partial(fmt.Errorf("%w; published so far: %s of the file", err, eventCount(uint64(p.published))), remedy)
 }

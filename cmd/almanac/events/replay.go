@@ -31,19 +31,21 @@ func (f *replayFlags) options(cmd *cobra.Command) (zone *time.Location, err erro
 	f.o.Partition = cli.Given(cmd, "partition", &f.partition)
 	switch {
 	case f.position != "" && f.o.Partition == nil:
-		return nil, cli.Usage(errors.New("--position goes with --partition"),
-			"name both, as `almanac event list` shows them")
+		return nil, cli.Usage(errors.New("--position requires --partition"),
+			"pass both, as shown by `almanac event list`")
 	case f.position != "" && (f.filter.from != "" || f.token != ""):
-		return nil, cli.Usagef("--position, --from and --token each say where the replay begins")
+		return nil, cli.Usagef(
+			"--position cannot be combined with --from or --token: each sets where the replay starts")
 	case f.rate < 0 || f.rate == 0 && cmd.Flags().Changed("rate"):
-		return nil, cli.Usagef("--rate is at least 1")
+		return nil, cli.Usagef("--rate must be at least 1")
 	case f.rate > 0 && f.group == "":
-		return nil, cli.Usage(errors.New("--rate goes with --group"), "use --speed for events that are printed")
+		return nil, cli.Usage(errors.New("--rate requires --group"),
+			"use --speed to control how fast events are printed")
 	case f.o.Count < 0 || f.o.Count == 0 && cmd.Flags().Changed("count"):
-		return nil, cli.Usagef("--count is at least 1")
+		return nil, cli.Usagef("--count must be at least 1")
 	case !(f.o.Speed >= 0) || math.IsInf(f.o.Speed, 0) || f.o.Speed == 0 && cmd.Flags().Changed("speed"):
-		return nil, cli.Usage(errors.New("--speed is above 0"),
-			"1 is the rhythm in which the events fell due; leave it out for full speed")
+		return nil, cli.Usage(errors.New("--speed must be greater than 0"),
+			"use 1 for the original pace, or omit the flag for full speed")
 	}
 	if f.position != "" {
 		if f.o.From, err = parsePosition(f.position); err != nil {
@@ -52,8 +54,8 @@ func (f *replayFlags) options(cmd *cobra.Command) (zone *time.Location, err erro
 	}
 	token, err := hex.DecodeString(f.token)
 	if err != nil {
-		return nil, cli.Usage(fmt.Errorf("--token %q is none", f.token),
-			"use the one that an interrupted replay printed")
+		return nil, cli.Usage(fmt.Errorf("--token %q is not a valid resume token", f.token),
+			"use the token that the interrupted replay printed")
 	}
 	f.o.Token = &token
 	return zone, nil
@@ -63,18 +65,20 @@ func newEventReplayCommand(a *cli.App) *cobra.Command {
 	var f replayFlags
 	cmd := &cobra.Command{
 		Use:   "replay TOPIC",
-		Short: "Print the events that were due, once more",
-		Long: `Print the events of a topic that are due, in the order of their due times, whether groups
-have acked them or not. Events must fit all flags that are given. Cancelled ones do not
-come again. With --speed they come in the rhythm in which they fell due: 1 is as fast as
-they did, 60 shows an hour in a minute.
+		Short: "Print past events again, or redeliver them to a consumer group",
+		Long: `Print past events again, or redeliver them to a consumer group. The command reads the events
+that are already due, in order of due time, whether or not groups have acked them. Cancelled
+events are left out. An event must match all filter flags.
 
-With --group they are not printed: the group gets them again, whatever became of them there,
-as fast as its members handle them. Other groups do not notice.
+--speed reproduces the intervals between the due times: 1 is the original pace, and 60 plays an
+hour in a minute.
 
-A replay that is interrupted prints a token, with which the same command goes on.`,
-		Example: "almanac event replay reminders --from 'yesterday 9:00' --to 'yesterday 10:00' --speed 60\nalmanac " +
-			"event replay reminders --id-prefix order-17/ --group mail",
+With --group, the events are not printed. They are delivered to that group again, regardless of
+their earlier outcome, as fast as its members process them. Other groups are not affected.
+
+An interrupted replay prints a token. To resume, run the same command with --token.`,
+		Example: `almanac event replay reminders --from 'yesterday 9:00' --to 'yesterday 10:00' --speed 60
+almanac event replay reminders --id-prefix order-17/ --group mail`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			zone, err := f.options(cmd)
@@ -83,7 +87,7 @@ A replay that is interrupted prints a token, with which the same command goes on
 			}
 			f.o.Gone = func(last time.Time) {
 				fmt.Fprintf(a.Err,
-					"the topic has deleted events that fell due up to %s; the replay begins behind them\n",
+					"the topic has already deleted events that were due up to %s; the replay starts after them\n",
 					cli.ClockText(last.UnixMilli(), zone))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -100,17 +104,19 @@ A replay that is interrupted prints a token, with which the same command goes on
 	}
 	flags := cmd.Flags()
 	f.filter.add(flags)
-	flags.StringVar(&f.position, "position", "", "begin with this position of --partition, in place of --from")
-	flags.Uint32Var(&f.partition, "partition", 0, "only this partition (default: all)")
-	flags.IntVar(&f.o.Count, "count", 0, "most events (default: all)")
-	flags.Float64Var(&f.o.Speed, "speed", 0, "times as fast as the events fell due (default: as fast as possible)")
-	flags.StringVar(&f.group, "group", "", "have this group get the events again, in place of printing them")
-	flags.IntVar(&f.rate, "rate", 0, "with --group: most events in a second (default: no limit)")
-	flags.StringVar(&f.token, "token", "", "go on where an interrupted replay ended, with its other flags")
+	flags.StringVar(&f.position, "position", "", "start at this position instead of at --from; requires --partition")
+	flags.Uint32Var(&f.partition, "partition", 0, "replay only this partition (default: all)")
+	flags.IntVar(&f.o.Count, "count", 0, "maximum number of events to replay (default: all)")
+	flags.Float64Var(&f.o.Speed, "speed", 0,
+		"replay at this multiple of the original pace (default: as fast as possible)")
+	flags.StringVar(&f.group, "group", "", "deliver the events to this consumer group instead of printing them")
+	flags.IntVar(&f.rate, "rate", 0, "maximum number of events per second; requires --group (default: no limit)")
+	flags.StringVar(&f.token, "token", "",
+		"resume an interrupted replay with the token that it printed; keep the other flags the same")
 	return cmd
 }
 
-// replay prints the events, each as soon as it comes.
+// replay prints the replayed events. When pacing or following, it flushes after each event.
 func replay(
 	cmd *cobra.Command, a *cli.App, c *client.Client, topic string, o *client.ReplayOptions, zone *time.Location,
 ) error {
@@ -128,16 +134,16 @@ func replay(
 		n++
 	}
 	if n == 0 && !a.JSON() {
-		fmt.Fprintln(a.Err, "no such event is due")
+		fmt.Fprintln(a.Err, "no due events match")
 	}
 	return out.Flush()
 }
 
-// printResumeToken says how to go on with a replay that failed, and returns err.
+// printResumeToken prints the token with which a failed replay can be resumed, and returns err.
 func printResumeToken(a *cli.App, err error, o *client.ReplayOptions) error {
 	if err != nil && o.Token != nil && len(*o.Token) > 0 {
 		text := hex.EncodeToString(*o.Token)
-		_ = a.Emit(a.Err, (&cli.Record{}).Str("token", text), "go on with --token "+text)
+		_ = a.Emit(a.Err, (&cli.Record{}).Str("token", text), "to resume, add --token "+text)
 	}
 	return err
 }

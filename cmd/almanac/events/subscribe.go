@@ -22,7 +22,7 @@ type subscribeFlags struct {
 	count   int
 	timeout time.Duration
 	exec    string // the shell command that handles each event; empty to print the events
-	nackAll bool   // nack the events
+	nackAll bool   // nack the printed events instead of acking them
 	nack    client.NackOptions
 	start   *almanacv1.GroupStart
 	limits  policyFlags
@@ -34,29 +34,33 @@ func newEventSubscribeCommand(a *cli.App) *cobra.Command {
 	var start string
 	cmd := &cobra.Command{
 		Use:   "subscribe TOPIC --group GROUP",
-		Short: "Print due events as a member of a group, or run a command for each",
-		Long: `Print each event that is delivered, then ack it. A line says topic and partition, position,
-due time, how late the event came, and its payload. The command returns when its acks are
-committed; what was delivered to it and not printed goes back to the group at once.
+		Short: "Receive events as a member of a consumer group, and print or process them",
+		Long: `Receive events as a member of a consumer group, and print or process them.
 
-Do not pipe this output into a worker. An event is acked as soon as it is written to the
-pipe, so a worker that dies loses the events that it has not handled yet. Use --exec.
+By default the command prints each event and then acknowledges (acks) it. A line shows the topic
+and partition, position, due time, delivery delay and payload. Before exiting, the command waits
+until its acks are committed, and returns any unprinted events to the group.
+
+Do not pipe this output into a worker. An event is acked as soon as it is written to the pipe,
+so a worker that dies loses the events that it has not handled yet. Use --exec instead.
 
 --exec runs a shell command for each event, one at a time, with the payload on stdin. Exit
-status 0 acks the event. Any other status nacks it, with the last line of stderr as its
-error. The ack deadline is extended while the command runs, and --timeout or a signal lets
-it finish. If the shell cannot run the command and none has succeeded yet, subscribe stops.
-The environment has ALMANAC_EVENT_TOPIC, _GROUP, _PARTITION, _POSITION, _ID, _KEY, _DUE_MS,
-_ATTEMPT, _FAILURES and _REPLAYED. The header trace-id is ALMANAC_EVENT_HEADER_TRACE_ID. A
-value with a zero byte is in base64, in a variable whose name ends in _BASE64.
+status 0 acks the event. Any other status rejects (nacks) it, with the last line of stderr as
+its error. The ack deadline is extended while the command runs, and --timeout or a signal lets
+it finish. If the shell cannot run the command and no run has succeeded yet, subscribe stops.
 
-If there is no such group, it begins now: at the earliest event kept or where --start says,
-and with the policy that the other flags say. A group that exists goes on where it is, and
-must have that policy.
+The command receives the event's metadata in the environment variables ALMANAC_EVENT_TOPIC,
+_GROUP, _PARTITION, _POSITION, _ID, _KEY, _DUE_MS, _ATTEMPT, _FAILURES and _REPLAYED. A header
+such as trace-id becomes ALMANAC_EVENT_HEADER_TRACE_ID. A value that contains a zero byte is
+base64-encoded, in a variable whose name ends in _BASE64.
 
-With --nack the command refuses the events instead. The group gets them again after a
-pause; an event that fails too often goes to the group's dead letters, with --give-up at
-once.`,
+If the group does not exist, it is created with the policy that the flags specify, and starts at
+the earliest retained event or at --start. An existing group continues from its current
+position, and any policy flags must match its policy.
+
+--nack rejects the printed events instead of acking them. The group retries a nacked event after
+a delay, and moves it to its dead-letter queue after too many failures, or immediately with
+--give-up.`,
 		Example: `almanac event subscribe reminders --group me --count 1
 almanac event subscribe jobs --group workers --exec ./handle-job`,
 		Args: cli.CheckArgs,
@@ -64,17 +68,17 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 			switch {
 			case f.group == "":
 				return cli.Usage(errors.New("--group is missing"),
-					"name the group whose progress counts; a new name makes a new group")
+					"pass the name of the consumer group to join; a new name creates a new group")
 			case cmd.Flags().Changed("count") && f.count < 1:
-				return cli.Usagef("--count is at least 1")
+				return cli.Usagef("--count must be at least 1")
 			case cmd.Flags().Changed("timeout") && f.timeout <= 0:
-				return cli.Usagef("--timeout is above 0")
+				return cli.Usagef("--timeout must be greater than 0")
 			case f.nackAll && cmd.Flags().Changed("exec"):
-				return cli.Usagef("--nack and --exec cannot be combined: the command's exit status decides")
+				return cli.Usagef("--nack and --exec cannot be combined: the command's exit status selects ack or nack")
 			case !f.nackAll && !cmd.Flags().Changed("exec") && f.nack != client.NackOptions{}:
-				return cli.Usagef("--nack-delay, --give-up and --error go with --nack or --exec")
+				return cli.Usagef("--nack-delay, --give-up and --error require --nack or --exec")
 			case f.nack.Delay < 0:
-				return cli.Usagef("--nack-delay is not negative")
+				return cli.Usagef("--nack-delay must not be negative")
 			}
 			if cmd.Flags().Changed("exec") {
 				if err := checkCommand(f.exec); err != nil {
@@ -94,30 +98,31 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&f.group, "group", "", "the group to be a member of")
-	flags.IntVar(&f.count, "count", 0, "return after this many deliveries (default: never)")
+	flags.StringVar(&f.group, "group", "", "name of the consumer group to join")
+	flags.IntVar(&f.count, "count", 0, "exit after this many deliveries (default: no limit)")
 	cli.SpanVar(flags, &f.timeout, "timeout", 0,
-		"return after this time; with fewer events than --count the exit code is 3")
+		"exit after this long; the exit code is 3 if fewer than --count events were received")
 	flags.StringVar(&start, "start", "earliest",
-		"where a new group starts: earliest, latest, a time, or with one partition a position")
+		"where a new group starts: earliest, latest, a time, or a position if the topic has one partition")
 	f.limits.add(flags)
 	flags.StringVar(&f.exec, "exec", "",
 		"shell command to run for each event, with the payload on stdin; exit status 0 acks")
-	flags.BoolVar(&f.nackAll, "nack", false, "refuse the events instead of acking them")
+	flags.BoolVar(&f.nackAll, "nack", false, "reject (nack) the events instead of acking them")
 	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0,
-		"with --nack or --exec: pause before the next delivery (default: as the group's policy says)")
+		"with --nack or --exec: delay before a nacked event is retried (default: the group's backoff)")
 	flags.BoolVar(&f.nack.GiveUp, "give-up", false,
-		"with --nack or --exec: put the events into the dead letters at once")
-	flags.StringVar(&f.nack.Error, "error", "", "with --nack or --exec: why, for who looks at the dead letters")
+		"with --nack or --exec: move nacked events to the dead-letter queue without retrying")
+	flags.StringVar(&f.nack.Error, "error", "",
+		"with --nack or --exec: error message to record with a nack, shown in the dead-letter queue")
 	return cmd
 }
 
-// finalAckTimeout is how long a subscription that ends waits until its last acks are committed.
-// The cluster delivers events again if their acks are lost.
+// finalAckTimeout limits how long an interrupted subscription waits for its last acks to be
+// committed. If they are lost, the cluster redelivers those events.
 const finalAckTimeout = 5 * time.Second
 
-// subscribe prints and acks events until it has printed --count of them, or --timeout has
-// passed, or the command is interrupted.
+// subscribe receives and handles events until it has handled --count of them, --timeout expires, or
+// the command is interrupted.
 func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Client, topic string) error {
 	timed := ctx
 	if f.timeout > 0 {
@@ -152,14 +157,14 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	case ctx.Err() != nil && f.count > received:
 		return fmt.Errorf("stopped after %d of %d events: %w", received, f.count, context.Cause(ctx))
 	case ctx.Err() != nil || received > 0 && received >= f.count:
-		return nil // the user ended the command, and nothing is missing
+		return nil // interrupted by the user or complete, with no --count left unmet
 	case f.count == 0 && a.JSON():
-		return nil // programs count the lines
+		return nil // a program that reads the JSON can count the events itself
 	}
 	e := &client.Error{Reason: client.ReasonDeadline, Remedy: "allow more time with --timeout"}
-	if e.Message = fmt.Sprintf("%d of %d events came in %s",
+	if e.Message = fmt.Sprintf("received only %d of %d events in %s",
 		received, f.count, cli.SpanText(f.timeout)); received == 0 {
-		e.Message = fmt.Sprintf("no event came in %s", cli.SpanText(f.timeout))
+		e.Message = fmt.Sprintf("received no events in %s", cli.SpanText(f.timeout))
 	}
 	var notice *client.Error
 	if errors.As(s.Notice(), &notice) {
@@ -174,14 +179,16 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	return e
 }
 
-// join makes the command a member of the group. A subscription can begin a group only at the
-// earliest event or the latest, so join first makes one that starts elsewhere.
+// join subscribes as a member of the group. Subscribe can create a group only at the earliest or
+// latest event, so for any other start, join creates the group first.
 func (f *subscribeFlags) join(
 	ctx context.Context, c *client.Client, topic string, warn io.Writer,
 ) (*client.Subscription, error) {
-	o := client.SubscribeOptions{Topic: topic, Group: f.group, Prefetch: min(f.count, maxPublishEvents), Policy: f.policy}
+	o := client.SubscribeOptions{
+		Topic: topic, Group: f.group, Prefetch: min(f.count, maxPublishEvents), Policy: f.policy,
+	}
 	if f.exec != "" {
-		o.Prefetch = 1 // events that wait behind a slow command could go to other members
+		o.Prefetch = 1 // leave other events to other members while a slow command runs
 	}
 	switch f.start.GetRule() {
 	case almanacv1.StartRule_START_RULE_LATEST:
@@ -196,7 +203,8 @@ func (f *subscribeFlags) join(
 	return c.Events.Subscribe(ctx, o)
 }
 
-// nextDue says when the next event of the topic falls due. It returns "" if it cannot find out.
+// nextDue returns a suffix for the timeout message that reports when the topic's next event is due.
+// It returns "" if that cannot be determined.
 func nextDue(ctx context.Context, c *client.Client, topic string) string {
 	ranges, err := c.Cluster.Ranges(ctx, "", topic)
 	if err != nil {
@@ -212,13 +220,13 @@ func nextDue(ctx context.Context, c *client.Client, topic string) string {
 		}
 	}
 	if next == 0 {
-		return "; none is pending"
+		return "; no event is pending"
 	}
-	return "; the next one falls due " + cli.ClockText(next, time.Local)
+	return "; the next event is due at " + cli.ClockText(next, time.Local)
 }
 
-// drain prints events and acks or refuses them. It ends after f.count events, or never if that is
-// 0.
+// drain prints events and then acks or nacks them. It returns after f.count events, or runs until
+// an error if f.count is 0.
 func (f *subscribeFlags) drain(ctx context.Context, a *cli.App, s *client.Subscription) (received int, _ error) {
 	out, count := bufio.NewWriter(a.Out), f.count
 	for count == 0 || received < count {

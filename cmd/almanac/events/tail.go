@@ -16,20 +16,22 @@ func newEventTailCommand(a *cli.App) *cobra.Command {
 	o := client.ReplayOptions{Follow: true}
 	cmd := &cobra.Command{
 		Use:   "tail TOPIC",
-		Short: "Print events as they fall due, for everybody who watches",
-		Long: `Print the events of a topic as they fall due, in the order of their due times, until
-you interrupt the command. Everybody who watches sees each event, and no group notices.
-Events must fit all flags that are given. If a node fails, the command goes on at
-another one, without a gap.`,
+		Short: "Print events as they become due, without consuming them",
+		Long: `Print events as they become due, without consuming them. The command prints the events of a
+topic in order of due time until you interrupt it. It uses no consumer group, so every running
+tail sees every event and no group is affected.
+
+An event must match all filter flags. If a node fails, the command continues on another node
+without missing events.`,
 		Example: "almanac event tail reminders\nalmanac event tail reminders --from 9:00 --id-prefix order-17/",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.to != "" {
-				return cli.Usage(errors.New("--to does not go with what is still to fall due"),
-					"use `almanac event replay`")
+				return cli.Usage(errors.New("--to cannot be used with tail, which follows new events indefinitely"),
+					"use `almanac event replay` for a bounded time range")
 			}
 			if o.Count < 0 || o.Count == 0 && cmd.Flags().Changed("count") {
-				return cli.Usagef("--count is at least 1")
+				return cli.Usagef("--count must be at least 1")
 			}
 			var zone *time.Location
 			var err error
@@ -37,19 +39,19 @@ another one, without a gap.`,
 				return err
 			}
 			o.Gone = func(last time.Time) {
-				fmt.Fprintf(a.Err, "the topic has deleted events that fell due up to %s and were not shown\n",
+				fmt.Fprintf(a.Err, "the topic deleted events that were due up to %s before they could be shown\n",
 					cli.ClockText(last.UnixMilli(), zone))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				err := replay(cmd, a, c, args[0], &o, zone)
 				if cmd.Context().Err() != nil && o.Count == 0 {
-					return nil // the user ended the command, and nothing is missing
+					return nil // without --count, an interrupt is the normal way to stop
 				}
 				return err
 			})
 		},
 	}
 	f.add(cmd.Flags())
-	cmd.Flags().IntVar(&o.Count, "count", 0, "return after this many events (default: never)")
+	cmd.Flags().IntVar(&o.Count, "count", 0, "exit after this many events (default: no limit)")
 	return cmd
 }

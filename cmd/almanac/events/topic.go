@@ -20,7 +20,7 @@ func NewTopicCommand(a *cli.App) *cobra.Command {
 	topic := &cobra.Command{
 		Use:     "topic",
 		Example: "almanac topic create reminders",
-		Short:   "Make, show, change and delete topics",
+		Short:   "Manage topics, the named streams of events",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
@@ -33,16 +33,19 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 	var o client.TopicOptions
 	var l topicLimits
 	cmd := &cobra.Command{
-		Use:     "create TOPIC",
-		Short:   "Make a topic",
+		Use:   "create TOPIC",
+		Short: "Create a topic",
+		Long: `Create a topic. A topic is a named stream of events. It is divided into partitions, each of
+which orders its events by due time. The partitions are stored in ranges, the units in which the
+cluster replicates and moves data.`,
 		Example: "almanac topic create reminders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case o.Partitions == 0:
-				return cli.Usagef("--partitions is at least 1")
+				return cli.Usagef("--partitions must be at least 1")
 			case cmd.Flags().Changed("replicas") && o.Replicas == 0:
-				return cli.Usagef("--replicas is at least 1")
+				return cli.Usagef("--replicas must be at least 1")
 			}
 			if err := l.check(); err != nil {
 				return err
@@ -57,7 +60,7 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				if t.Pending != "" {
-					fmt.Fprintf(a.Err, "topic %s exists, but %s; until then requests to it may wait\n",
+					fmt.Fprintf(a.Err, "topic %s exists, but %s; requests to it may be delayed until then\n",
 						t.Name, t.Pending)
 				}
 				return a.List([]*cli.Record{topicRecord(t)})
@@ -65,18 +68,18 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.Uint32Var(&o.Partitions, "partitions", 8, "number of partitions, fixed for the topic's life")
-	flags.StringVar(&o.Protocol, "protocol", "raft", "how its ranges replicate: raft, or chain")
-	flags.Uint32Var(&o.Replicas, "replicas", 0, "replicas of each range (default: the cluster's)")
+	flags.Uint32Var(&o.Partitions, "partitions", 8, "number of partitions; cannot be changed later")
+	flags.StringVar(&o.Protocol, "protocol", "raft", "replication protocol: raft or chain")
+	flags.Uint32Var(&o.Replicas, "replicas", 0, "number of replicas of each range (default: the cluster's default)")
 	cli.PlacementFlags(flags, &o.In, &o.LeadersIn)
 	l.flags(flags)
 	flags.BoolVar(&o.KeyIndex, "key-index", false,
-		"index events by ordering key, so that publishers can use --expect; fixed for the topic's life")
-	flags.BoolVar(&o.IfNotExists, "if-not-exists", false, "an existing topic is no error and stays as it is")
+		"index events by ordering key, which event publish --expect requires; cannot be changed later")
+	flags.BoolVar(&o.IfNotExists, "if-not-exists", false, "succeed without changes if the topic already exists")
 	return cmd
 }
 
-// topicLimits are the limits of a topic, as flags set them.
+// topicLimits holds the flags for a topic's limits, retention and quotas.
 type topicLimits struct {
 	event, retained, quota, bytes cli.ByteSize
 	events                        uint64
@@ -85,24 +88,28 @@ type topicLimits struct {
 }
 
 func (l *topicLimits) flags(flags *pflag.FlagSet) {
-	flags.Var(&l.event, "max-event-bytes", "largest event, with headers, id and key; 0 means no limit of the topic")
-	cli.SpanVar(flags, &l.horizon, "max-horizon", 0, "how far ahead events may fall due; 0 means no limit of the topic")
+	flags.Var(&l.event, "max-event-bytes",
+		"maximum size of an event, including headers, ID and key; 0 means no topic limit")
+	cli.SpanVar(flags, &l.horizon, "max-horizon", 0,
+		"how far in the future events may be scheduled; 0 means no topic limit")
 	cli.SpanVar(flags, &l.window, "dedup-window", 7*24*time.Hour,
-		"how long a message id is taken, at least until its event falls due")
-	cli.SpanVar(flags, &l.retention, "retention", 0, "how long events are kept after they fell due; 0 means forever")
-	flags.Var(&l.retained, "retention-bytes", "the oldest events go if the topic has more bytes; 0 means no limit")
-	flags.BoolVar(&l.hard, "retention-hard", false, "events go also if a group has not settled them")
-	flags.Var(&l.quota, "quota-bytes", "publishes are refused while the topic has more bytes; 0 means no limit")
-	flags.Uint64Var(&l.events, "rate-events", 0, "most events published in a second; 0 means no limit")
-	flags.Var(&l.bytes, "rate-bytes", "most bytes published in a second; 0 means no limit")
+		"how long a message ID is remembered to drop duplicates; always at least until its event is due")
+	cli.SpanVar(flags, &l.retention, "retention", 0, "how long events are kept after they become due; 0 means forever")
+	flags.Var(&l.retained, "retention-bytes",
+		"delete the oldest events when the topic exceeds this size; 0 means no limit")
+	flags.BoolVar(&l.hard, "retention-hard", false,
+		"let retention delete events even if a consumer group has not finished with them")
+	flags.Var(&l.quota, "quota-bytes", "reject publishes while the topic exceeds this size; 0 means no limit")
+	flags.Uint64Var(&l.events, "rate-events", 0, "maximum number of events published per second; 0 means no limit")
+	flags.Var(&l.bytes, "rate-bytes", "maximum number of bytes published per second; 0 means no limit")
 }
 
 func (l *topicLimits) check() error {
 	switch {
 	case l.retention < 0:
-		return cli.Usagef("--retention is not negative")
+		return cli.Usagef("--retention must not be negative")
 	case l.horizon < 0 || l.window < 0:
-		return cli.Usagef("--max-horizon and --dedup-window are not negative")
+		return cli.Usagef("--max-horizon and --dedup-window must not be negative")
 	}
 	return nil
 }
@@ -110,7 +117,7 @@ func (l *topicLimits) check() error {
 func newTopicListCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "list",
-		Short:   "Show all topics",
+		Short:   "List all topics",
 		Example: "almanac topic list",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -132,7 +139,7 @@ func newTopicListCommand(a *cli.App) *cobra.Command {
 func newTopicDescribeCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "describe TOPIC",
-		Short:   "Show a topic",
+		Short:   "Show the settings and size of a topic",
 		Example: "almanac topic describe reminders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -154,9 +161,14 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 	var protocol cli.ProtocolChange
 	cmd := &cobra.Command{
 		Use:   "alter TOPIC",
-		Short: "Change the policy of a topic",
-		Example: "almanac topic alter reminders --replicas 5\nalmanac topic alter reminders --in region=eu\nalmanac " +
-			"topic alter reminders --dedup-window 1d",
+		Short: "Change the settings of a topic",
+		Long: `Change the settings of a topic. Only the settings whose flags you pass are changed.
+
+With --protocol, the command waits until all of the topic's ranges (its units of replication)
+have switched protocol. --no-wait and --timeout control that wait.`,
+		Example: `almanac topic alter reminders --replicas 5
+almanac topic alter reminders --in region=eu
+almanac topic alter reminders --dedup-window 1d`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			request := &almanacv1.AlterTopicRequest{Name: args[0], Replicas: cli.Given(cmd, "replicas", &replicas),
@@ -172,7 +184,8 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 				RateBytes:      (*uint64)(cli.Given(cmd, "rate-bytes", &l.bytes)),
 				Protocol:       cli.Given(cmd, "protocol", &protocol.To)}
 			if proto.Equal(request, &almanacv1.AlterTopicRequest{Name: args[0]}) {
-				return cli.Usagef("nothing is to change: name what is, such as --replicas, --leaders-in or --retention")
+				return cli.Usagef(
+					"nothing to change: pass at least one flag, such as --replicas, --leaders-in or --retention")
 			}
 			if err := l.check(); err != nil {
 				return err
@@ -196,7 +209,7 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().Uint32Var(&replicas, "replicas", 0, "replicas of each range; 0 means the cluster's default")
+	cmd.Flags().Uint32Var(&replicas, "replicas", 0, "number of replicas of each range; 0 means the cluster's default")
 	cli.PlacementFlags(cmd.Flags(), &in, &leaders)
 	l.flags(cmd.Flags())
 	protocol.Flags(cmd)
@@ -206,8 +219,10 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 func newTopicDeleteCommand(a *cli.App) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
-		Use:     "delete TOPIC",
-		Short:   "Delete a topic with all its events and groups; asks in a terminal",
+		Use:   "delete TOPIC",
+		Short: "Delete a topic with all its events and consumer groups",
+		Long: `Delete a topic with all its events and consumer groups. On a terminal, the command asks for
+confirmation.`,
 		Example: "almanac topic delete reminders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -248,7 +263,7 @@ func topicRecord(t client.Topic) *cli.Record {
 	return r.Num("bytes", int64(t.Bytes)).As("size", cli.ByteCount(t.Bytes))
 }
 
-// retentionText says how long events are kept.
+// retentionText formats a topic's retention settings for the table.
 func retentionText(t *client.Topic) string {
 	kept := "forever"
 	switch {
@@ -265,7 +280,7 @@ func retentionText(t *client.Topic) string {
 	return kept
 }
 
-// limitText describes a limit, of which 0 means none.
+// limitText formats a limit with text, or returns "any" for 0, which means no limit.
 func limitText[T uint64 | time.Duration](limit T, text func(T) string) string {
 	if limit == 0 {
 		return "any"

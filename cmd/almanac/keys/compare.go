@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// comparison is what an if compares, and a guard.
+// comparison is one condition on a key. It is used in the `if` statements of a script and in event
+// guards.
 type comparison struct {
 	key      []byte
 	target   string // exists, absent, value, version, create or mod
@@ -26,7 +27,7 @@ var relations = map[string]client.Relation{
 	"=": client.Equal, "!=": client.NotEqual, "<": client.Less, ">": client.Greater,
 }
 
-// comparison takes KEY exists, KEY absent, or KEY, what of it is compared, how, and with what.
+// comparison parses `KEY exists`, `KEY absent`, or `KEY TARGET OPERATOR OPERAND`.
 func (p *parser) comparison() (c comparison, err error) {
 	if c.key, err = p.key(); err != nil {
 		return c, err
@@ -40,7 +41,7 @@ func (p *parser) comparison() (c comparison, err error) {
 		return c, nil
 	case "value", "version", "create", "mod":
 	default:
-		return c, fmt.Errorf("column %d: a condition is about exists, absent, value, version, create or mod, not %q",
+		return c, fmt.Errorf("column %d: expected exists, absent, value, version, create or mod, but found %q",
 			what.column, what.text)
 	}
 	how, err := p.next("=, !=, < or >")
@@ -49,7 +50,7 @@ func (p *parser) comparison() (c comparison, err error) {
 	}
 	known := false
 	if c.relation, known = relations[how.text]; !known {
-		return c, fmt.Errorf("column %d: a comparison is =, !=, < or >, not %q", how.column, how.text)
+		return c, fmt.Errorf("column %d: expected =, !=, < or >, but found %q", how.column, how.text)
 	}
 	if c.target == "value" {
 		c.value, err = p.value()
@@ -60,12 +61,12 @@ func (p *parser) comparison() (c comparison, err error) {
 		return c, err
 	}
 	if c.number, err = strconv.ParseUint(w.text, 10, 64); err != nil {
-		return c, fmt.Errorf("column %d: %q is no number", w.column, w.text)
+		return c, fmt.Errorf("column %d: expected a non-negative integer, but found %q", w.column, w.text)
 	}
 	return c, nil
 }
 
-// in returns the comparison as a condition of a transaction, on a key of a keyspace.
+// in returns a condition that evaluates the comparison within a transaction, in the given keyspace.
 func (c *comparison) in(keyspace string) condition {
 	return func(ctx context.Context, tx *client.Tx) (bool, error) {
 		kv, err := tx.WithKeyspace(keyspace).Get(ctx, c.key)
@@ -73,10 +74,11 @@ func (c *comparison) in(keyspace string) condition {
 	}
 }
 
-// holds says whether the comparison holds for a key; kv is nil if that does not exist.
+// holds reports whether the comparison is true for kv, which is nil if the key does not exist.
 func (c *comparison) holds(kv *client.KeyValue) bool {
 	relates := func(d int) bool {
-		return c.relation == client.Equal && d == 0 || c.relation == client.NotEqual && d != 0 || c.relation == client.Less && d < 0 ||
+		return c.relation == client.Equal && d == 0 || c.relation == client.NotEqual && d != 0 ||
+			c.relation == client.Less && d < 0 ||
 			c.relation == client.Greater && d > 0
 	}
 	switch c.target {
@@ -96,7 +98,7 @@ func (c *comparison) holds(kv *client.KeyValue) bool {
 	return relates(cmp.Compare(has, c.number))
 }
 
-// compare returns the comparison as a guard has it.
+// compare converts the comparison to the client's form, for use in an event guard.
 func (c *comparison) compare() client.Compare {
 	switch c.target {
 	case "exists":
@@ -106,14 +108,15 @@ func (c *comparison) compare() client.Compare {
 	case "value":
 		return client.CompareValue(c.key, c.relation, c.value)
 	case "version":
-		return client.CompareVersion(c.key, c.relation, int64(min(c.number, math.MaxInt64))) // no key reaches either version
+		// Clamping does not change the result, because no key ever reaches such a version.
+		return client.CompareVersion(c.key, c.relation, int64(min(c.number, math.MaxInt64)))
 	case "create":
 		return client.CompareCreated(c.key, c.relation, c.number)
 	}
 	return client.CompareModified(c.key, c.relation, c.number)
 }
 
-// guard takes comparisons with an and between them, up to the end of the line.
+// guard parses comparisons joined by "and", up to the end of the line.
 func (p *parser) guard() (g client.Guard, err error) {
 	for g.Keyspace = p.keyspace; ; {
 		c, err := p.comparison()
@@ -124,17 +127,17 @@ func (p *parser) guard() (g client.Guard, err error) {
 			return g, nil
 		}
 		if !strings.EqualFold(p.words[0].text, "and") {
-			return g, p.errorf("between two comparisons stands and, not %q", p.words[0].text)
+			return g, p.errorf("expected \"and\" between two comparisons, but found %q", p.words[0].text)
 		}
 		p.words = p.words[1:]
 	}
 }
 
-// ParseGuard reads the guard of an event, as it stands behind "only if" in a script.
+// ParseGuard parses the guard of an event, in the syntax that follows "only if" in a script.
 func ParseGuard(text, keyspace string) (client.Guard, error) {
 	p := parser{keyspace: keyspace}
 	if strings.ContainsAny(text, "\r\n") {
-		return client.Guard{}, errors.New("a guard stands on one line")
+		return client.Guard{}, errors.New("a guard must be on a single line")
 	}
 	if err := p.split(text); err != nil {
 		return client.Guard{}, err

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// A guard is printed as it can be written.
+// A guard is printed in a form that ParseGuard accepts.
 func TestParseGuard(t *testing.T) {
 	for text, want := range map[string]string{
 		"orders/17 value = open":                        `orders/17 value = "open"`,
@@ -29,10 +29,10 @@ func TestParseGuard(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                      "column 1: the key is missing",
 		"a":                     "column 2: exists, absent, value, version, create or mod is missing",
-		"a exists b exists":     `column 10: between two comparisons stands and, not "b"`,
+		"a exists b exists":     `column 10: expected "and" between two comparisons, but found "b"`,
 		"a value = „open“":      "column 11: „ is a curly quote",
 		"a exists and":          "column 13: the key is missing",
-		"a value = x\nb exists": "one line",
+		"a value = x\nb exists": "a single line",
 	} {
 		if _, err := ParseGuard(text, ""); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v does not say %q", text, err, want)

@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// publish takes TOPIC PAYLOAD, options of the event, and a guard behind "only if".
+// publish parses `TOPIC PAYLOAD`, the event's options, and an optional guard after "only if".
 func (p *parser) publish() error {
 	topic, err := p.next("the topic")
 	if err != nil {
@@ -39,7 +39,7 @@ func (p *parser) publish() error {
 	return p.checkEventUnchanged(topic.text, o)
 }
 
-// cancel takes TOPIC, options that name an event, and optionally "if pending".
+// cancel parses `TOPIC`, the options that identify an event, and an optional "if pending".
 func (p *parser) cancel() error {
 	topic, err := p.next("the topic")
 	if err != nil {
@@ -56,7 +56,7 @@ func (p *parser) cancel() error {
 	cancel := (*client.Tx).Cancel
 	if condition, ok := o["if"]; ok {
 		if !strings.EqualFold(condition.text, "pending") {
-			return fmt.Errorf("column %d: the only condition of a cancel is \"if pending\", not %q",
+			return fmt.Errorf("column %d: expected \"pending\" after \"if\" in a cancel, but found %q",
 				condition.column, condition.text)
 		}
 		cancel = (*client.Tx).CancelIfPending
@@ -65,7 +65,7 @@ func (p *parser) cancel() error {
 	return p.checkEventUnchanged(topic.text, o)
 }
 
-// move takes TOPIC, and options that name an event and say where it goes.
+// move parses `TOPIC` and the options that identify an event and set its new due time.
 func (p *parser) move() error {
 	topic, err := p.next("the topic")
 	if err != nil {
@@ -81,7 +81,7 @@ func (p *parser) move() error {
 	}
 	if _, at := o["at"]; !at {
 		if _, in := o["in"]; !in {
-			return p.errorf("at TIME or in SPAN is missing")
+			return p.errorf("the new due time is missing: add \"at TIME\" or \"in DURATION\"")
 		}
 	}
 	to, err := o.event()
@@ -92,7 +92,7 @@ func (p *parser) move() error {
 	return p.checkEventUnchanged(topic.text, o)
 }
 
-// checkEventUnchanged refuses two statements about one event.
+// checkEventUnchanged rejects a statement about an event that an earlier statement already changes.
 func (p *parser) checkEventUnchanged(topic string, o options) error {
 	id, named := o["id"]
 	if !named {
@@ -116,8 +116,8 @@ func (p *parser) addEvent(do func(*client.Tx) error) {
 // options are pairs of a name and a value, such as id r-17.
 type options map[string]word
 
-// options takes all that is left of the line, or what stands before "only if", if that is one of
-// the names.
+// options parses name-value pairs up to the end of the line. names lists the allowed ones. If it
+// includes "only if", parsing stops after those two words.
 func (p *parser) options(names ...string) (options, error) {
 	o := options{}
 	for len(p.words) > 0 {
@@ -131,35 +131,35 @@ func (p *parser) options(names ...string) (options, error) {
 			return o, nil
 		}
 		if _, twice := o[known]; twice || !slices.Contains(names, known) {
-			return nil, fmt.Errorf("column %d: here may stand %s, each once, not %q",
+			return nil, fmt.Errorf("column %d: expected one of %s, each at most once, but found %q",
 				name.column, strings.Join(names, ", "), name.text)
 		}
-		value, err := p.next("what belongs to " + known)
+		value, err := p.next("the value of " + known)
 		if err != nil {
 			return nil, err
 		}
 		if value.text == "" {
-			return nil, fmt.Errorf("column %d: the %s is empty", value.column, known)
+			return nil, fmt.Errorf("column %d: the value of %s must not be empty", value.column, known)
 		}
 		o[known] = value
 	}
 	return o, nil
 }
 
-// event returns an event that is due when the options say.
+// event returns an event with the due time or delay from the options.
 func (o options) event() (e client.NewEvent, err error) {
 	at, timed := o["at"]
 	in, delayed := o["in"]
 	switch {
 	case timed && delayed:
-		return e, fmt.Errorf("column %d: at and in exclude one another", max(at.column, in.column))
+		return e, fmt.Errorf("column %d: \"at\" and \"in\" cannot be combined", max(at.column, in.column))
 	case timed:
 		if e.Due, err = cli.ParseDue(at.text, time.Now(), time.Local); err != nil {
 			err = fmt.Errorf("column %d: %w", at.column, err)
 		}
 	case delayed:
 		if e.Delay, err = config.ParseSpan(in.text); err == nil && e.Delay < 0 {
-			err = errors.New("the time is negative")
+			err = errors.New("the delay must not be negative")
 		}
 		if err != nil {
 			err = fmt.Errorf("column %d: %w", in.column, err)
@@ -168,7 +168,7 @@ func (o options) event() (e client.NewEvent, err error) {
 	return e, err
 }
 
-// ref returns the event that the options name.
+// ref returns a reference to the event that the options identify.
 func (p *parser) ref(o options) (client.EventRef, error) {
 	if _, ok := o["id"]; !ok {
 		return client.EventRef{}, p.errorf("the event's id is missing")
@@ -176,8 +176,8 @@ func (p *parser) ref(o options) (client.EventRef, error) {
 	return client.EventRef{MessageID: o["id"].text, OrderingKey: []byte(o["key"].text)}, nil
 }
 
-// annotateRejection adds the line of the statement to the error of a transaction that could not change an
-// event.
+// annotateRejection prefixes err with the line of the responsible statement if the transaction
+// failed because one of its event operations was rejected.
 func (s *script) annotateRejection(held bool, err error) error {
 	var e *client.Error
 	if !errors.As(err, &e) || e.Refused == nil {

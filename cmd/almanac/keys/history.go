@@ -14,14 +14,14 @@ func newHistoryCommand(a *cli.App) *cobra.Command {
 	limit := 20
 	cmd := &cobra.Command{
 		Use:   "history KEY",
-		Short: "Show what a key was, the newest version first",
-		Long: `Show what a key was, the newest version first. Deletes are versions too. How long a keyspace
-keeps old versions is its --history: see almanac keyspace describe.`,
+		Short: "List the versions of a key, newest first",
+		Long: `List the versions of a key, newest first. A deletion also counts as a version. The keyspace's
+history setting determines how long old versions are kept; see "almanac keyspace describe".`,
 		Example: "almanac kv history users/ada\nalmanac kv history users/ada --limit 0 -o json",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 {
-				return cli.Usagef("--limit is not negative")
+				return cli.Usagef("--limit must not be negative")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				var records []*cli.Record
@@ -35,13 +35,13 @@ keeps old versions is its --history: see almanac keyspace describe.`,
 					}
 				}
 				if len(records) == 0 && a.StderrIsTerminal() {
-					fmt.Fprintf(a.Err, "nothing is known of a key %s\n", cli.Printable([]byte(args[0])))
+					fmt.Fprintf(a.Err, "no versions of key %s were found\n", cli.Printable([]byte(args[0])))
 				}
 				return a.List(records)
 			})
 		},
 	}
-	cmd.Flags().IntVar(&limit, "limit", limit, "the most versions to show; 0 means all")
+	cmd.Flags().IntVar(&limit, "limit", limit, "maximum number of versions to list; 0 means all")
 	return cmd
 }
 

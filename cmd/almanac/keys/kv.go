@@ -1,4 +1,4 @@
-// Package keys has the commands that read and write keys.
+// Package keys implements the commands that read and write keys: `kv` and `txn`.
 package keys
 
 import (
@@ -19,7 +19,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 	kv := &cobra.Command{
 		Use:     "kv",
 		Example: "almanac kv get users/ada",
-		Short:   "Read and write keys",
+		Short:   "Read, write and delete keys",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
@@ -34,9 +34,19 @@ func newGetCommand(a *cli.App) *cobra.Command {
 	var limit int64
 	cmd := &cobra.Command{
 		Use:   "get KEY [END]",
-		Short: "Read a key, the keys from KEY up to END, or those with a prefix",
-		Example: "almanac kv get users/ada\nalmanac kv get users/ --prefix\nalmanac kv get users/ada --consistency " +
-			"bounded=5s --explain",
+		Short: "Read a key, a range of keys, or all keys with a prefix",
+		Long: `Read a key, a range of keys, or all keys with a prefix. With END, the command reads the keys
+from KEY up to, but not including, END.
+
+A revision is the timestamp of a write. --consistency selects how fresh the result must be:
+  linearizable  the latest committed data
+  at=REVISION   the data as of that revision, like --rev
+  bounded=AGE   data that is stale by at most AGE, such as 5s
+  versions=N    data that is at most N writes behind, in a keyspace with chain replication
+  local         whatever the replica has, without contacting other nodes`,
+		Example: `almanac kv get users/ada
+almanac kv get users/ --prefix
+almanac kv get users/ada --consistency bounded=5s --explain`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			span, single, err := spanOf(args, prefix)
@@ -44,9 +54,9 @@ func newGetCommand(a *cli.App) *cobra.Command {
 			case err != nil:
 				return err
 			case keysOnly && valueOnly:
-				return cli.Usagef("--keys-only and --value-only exclude one another")
+				return cli.Usagef("--keys-only and --value-only cannot be combined")
 			case limit < 0:
-				return cli.Usagef("--limit is not negative")
+				return cli.Usagef("--limit must not be negative")
 			}
 			options, info, err := read.options(cmd.Flags())
 			if err != nil {
@@ -78,11 +88,11 @@ func newGetCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.BoolVar(&prefix, "prefix", false, "all keys that start with KEY")
+	flags.BoolVar(&prefix, "prefix", false, "read all keys that start with KEY")
 	read.add(flags)
-	flags.Int64Var(&limit, "limit", 0, "the most keys to return; 0 means all")
-	flags.BoolVar(&keysOnly, "keys-only", false, "leave the values out")
-	flags.BoolVar(&valueOnly, "value-only", false, "print the values alone")
+	flags.Int64Var(&limit, "limit", 0, "maximum number of keys to return; 0 means all")
+	flags.BoolVar(&keysOnly, "keys-only", false, "omit the values")
+	flags.BoolVar(&valueOnly, "value-only", false, "print only the values")
 	return cmd
 }
 
@@ -91,18 +101,19 @@ func newScanCommand(a *cli.App) *cobra.Command {
 	var o client.ScanOptions
 	cmd := &cobra.Command{
 		Use:   "scan [START [END]]",
-		Short: "Read any number of keys in order, as of one revision",
-		Long: `Read any number of keys in order, as of one revision: all of them, those from START, or
-those from START up to END. The keys are printed as they come, each with its value after a tab.`,
+		Short: "Stream any number of keys in order, from one consistent snapshot",
+		Long: `Stream any number of keys in order, from one consistent snapshot. Without arguments the command
+reads all keys. Otherwise it reads from START, up to but not including END. Keys are printed as
+they arrive, each followed by a tab and its value.`,
 		Example: "almanac kv scan users/ --prefix\nalmanac kv scan --keys-only --reverse",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			span := client.Prefix(nil)
 			switch {
 			case prefix && len(args) != 1:
-				return cli.Usagef("--prefix needs START, and no END")
+				return cli.Usagef("--prefix requires START and cannot be combined with END")
 			case cmd.Flags().Changed("rev") && o.Revision == 0:
-				return cli.Usagef("--rev is above 0")
+				return cli.Usagef("--rev must be greater than 0")
 			case prefix:
 				span = client.Prefix([]byte(args[0]))
 			case len(args) == 2 && args[1] != "":
@@ -125,14 +136,14 @@ those from START up to END. The keys are printed as they come, each with its val
 		},
 	}
 	flags := cmd.Flags()
-	flags.BoolVar(&prefix, "prefix", false, "all keys that start with START")
-	flags.Uint64Var(&o.Revision, "rev", 0, "read exactly at this revision")
-	flags.BoolVar(&o.Reverse, "reverse", false, "begin with the last key")
-	flags.BoolVar(&o.KeysOnly, "keys-only", false, "leave the values out")
+	flags.BoolVar(&prefix, "prefix", false, "read all keys that start with START")
+	flags.Uint64Var(&o.Revision, "rev", 0, "read the data as of this revision (the timestamp of a write)")
+	flags.BoolVar(&o.Reverse, "reverse", false, "read in descending order of keys")
+	flags.BoolVar(&o.KeysOnly, "keys-only", false, "omit the values")
 	return cmd
 }
 
-// printKV prints a key of a scan.
+// printKV prints one result of a scan.
 func printKV(out io.Writer, a *cli.App, kv *client.KeyValue, keysOnly bool) error {
 	if a.JSON() {
 		return a.Emit(out, kvRecord(kv, keysOnly), "")
@@ -188,23 +199,25 @@ func newPutCommand(a *cli.App) *cobra.Command {
 	var file string
 	cmd := &cobra.Command{
 		Use:   "put KEY [VALUE|-]",
-		Short: "Write a key, on a condition if asked",
-		Long: `Write a key, on a condition if asked. The value - is read from stdin, and --file reads
-it from a file: for values that are long, or that hold bytes which arguments can't. A
-value that begins with a dash stands after --, as in: almanac kv put -- t -5`,
+		Short: "Write a key, optionally only if a condition holds",
+		Long: `Write a key, optionally only if a condition holds. The command prints the revision (timestamp)
+of the write.
+
+For large or binary values, pass - as VALUE to read it from stdin, or use --file. If the value
+begins with a dash, put -- before the arguments: almanac kv put -- temperature -5`,
 		Example: "almanac kv put users/ada 'balance 100'\nalmanac kv put users/ada/photo --file ada.png",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			compare := cmd.Flags().Changed("if-rev")
 			switch {
 			case ifAbsent && compare:
-				return cli.Usagef("--if-absent and --if-rev exclude one another")
+				return cli.Usagef("--if-absent and --if-rev cannot be combined")
 			case args[0] == "":
-				return cli.Usagef("the key is empty")
+				return cli.Usagef("the key must not be empty")
 			case file == "" && len(args) < 2:
 				return cli.Usagef("argument VALUE is missing")
 			case file != "" && len(args) == 2:
-				return cli.Usagef("VALUE and --file exclude one another")
+				return cli.Usagef("VALUE and --file cannot be combined")
 			}
 			value, err := a.Content(args[len(args)-1], file, "value")
 			if err != nil {
@@ -231,8 +244,9 @@ value that begins with a dash stands after --, as in: almanac kv put -- t -5`,
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the value from this file")
-	cmd.Flags().BoolVar(&ifAbsent, "if-absent", false, "only if the key does not exist")
-	cmd.Flags().Uint64Var(&ifRev, "if-rev", 0, "only if this is the revision of the key's last write; 0: no such key")
+	cmd.Flags().BoolVar(&ifAbsent, "if-absent", false, "write only if the key does not exist")
+	cmd.Flags().Uint64Var(&ifRev, "if-rev", 0,
+		"write only if the key was last modified at this revision; 0 means that it must not exist")
 	return cmd
 }
 
@@ -240,10 +254,13 @@ func newDelCommand(a *cli.App) *cobra.Command {
 	var prefix, yes bool
 	cmd := &cobra.Command{
 		Use:   "del KEY [END]",
-		Short: "Delete a key, the keys from KEY up to END, or those with a prefix",
-		Long: `Delete a key, the keys from KEY up to END, or those with a prefix. An empty END deletes
-all keys from KEY to the end of the keyspace. Deleting all keys, with the prefix "" or with
-"" as KEY and END, asks for confirmation in a terminal, and needs --yes elsewhere.`,
+		Short: "Delete a key, a range of keys, or all keys with a prefix",
+		Long: `Delete a key, a range of keys, or all keys with a prefix. With END, the command deletes the keys
+from KEY up to, but not including, END. An empty END deletes all keys from KEY to the end of the
+keyspace.
+
+Deleting all keys, with the prefix "" or with "" as both KEY and END, asks for confirmation on a
+terminal, and requires --yes elsewhere.`,
 		Example: "almanac kv del users/ada\nalmanac kv del users/ --prefix",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -266,7 +283,7 @@ all keys from KEY to the end of the keyspace. Deleting all keys, with the prefix
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&prefix, "prefix", false, "all keys that start with KEY")
+	cmd.Flags().BoolVar(&prefix, "prefix", false, "delete all keys that start with KEY")
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }
@@ -275,7 +292,7 @@ all keys from KEY to the end of the keyspace. Deleting all keys, with the prefix
 func spanOf(args []string, prefix bool) (span client.Span, single bool, err error) {
 	switch {
 	case prefix && len(args) == 2:
-		return span, false, cli.Usagef("END and --prefix exclude one another")
+		return span, false, cli.Usagef("END and --prefix cannot be combined")
 	case prefix:
 		return client.Prefix([]byte(args[0])), false, nil
 	case len(args) == 2 && args[1] == "":
@@ -283,7 +300,7 @@ func spanOf(args []string, prefix bool) (span client.Span, single bool, err erro
 	case len(args) == 2:
 		return client.Between([]byte(args[0]), []byte(args[1])), false, nil
 	case args[0] == "":
-		return span, false, cli.Usagef("the key is empty")
+		return span, false, cli.Usagef("the key must not be empty")
 	}
 	return client.Key([]byte(args[0])), true, nil
 }

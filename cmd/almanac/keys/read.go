@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// readFlags say which state a read returns, and from where.
+// readFlags select the consistency of a read and the replica that serves it.
 type readFlags struct {
 	consistency string
 	rev, from   uint64
@@ -20,13 +20,15 @@ type readFlags struct {
 }
 
 func (f *readFlags) add(flags *pflag.FlagSet) {
-	flags.Uint64Var(&f.rev, "rev", 0, "read exactly at this revision")
+	flags.Uint64Var(&f.rev, "rev", 0, "read the data as of this revision (the timestamp of a write)")
 	flags.StringVar(&f.consistency, "consistency", "linearizable", Consistencies)
-	flags.Uint64Var(&f.from, "from", 0, "the node whose replica serves the read; 0 means any")
-	flags.BoolVar(&f.explain, "explain", false, "say how the read was served")
+	flags.Uint64Var(&f.from, "from", 0, "ID of the node whose replica must serve the read; 0 means any")
+	flags.BoolVar(&f.explain, "explain", false,
+		"also show which node served the read, by which path, and how stale the result may be")
 }
 
-// options returns the options of a read. They fill in info, which is nil unless --explain is given.
+// options returns the read options that the flags select. With --explain, the read fills in info;
+// otherwise info is nil.
 func (f *readFlags) options(flags *pflag.FlagSet) (list []client.ReadOption, info *client.ReadInfo, err error) {
 	read, err := ReadOption(f.consistency)
 	switch {
@@ -34,9 +36,9 @@ func (f *readFlags) options(flags *pflag.FlagSet) (list []client.ReadOption, inf
 		return nil, nil, err
 	case !flags.Changed("rev"):
 	case f.rev == 0:
-		return nil, nil, cli.Usagef("--rev is above 0")
+		return nil, nil, cli.Usagef("--rev must be greater than 0")
 	case flags.Changed("consistency"):
-		return nil, nil, cli.Usagef("--rev and --consistency exclude one another")
+		return nil, nil, cli.Usagef("--rev and --consistency cannot be combined")
 	default:
 		read = client.At(f.rev)
 	}
@@ -48,10 +50,10 @@ func (f *readFlags) options(flags *pflag.FlagSet) (list []client.ReadOption, inf
 	return list, info, nil
 }
 
-// Consistencies explains the flag --consistency.
-const Consistencies = "which state to read: linearizable, at=REVISION, bounded=AGE, versions=N or local"
+// Consistencies is the help text of the flag --consistency.
+const Consistencies = "read consistency: linearizable, at=REVISION, bounded=AGE, versions=N or local"
 
-// ReadOption reads the flag --consistency.
+// ReadOption parses the value of the flag --consistency.
 func ReadOption(s string) (client.ReadOption, error) {
 	if s == "linearizable" {
 		return client.ReadOption{}, nil
@@ -65,24 +67,27 @@ func ReadOption(s string) (client.ReadOption, error) {
 		if rev, err := strconv.ParseUint(operand, 10, 64); err == nil && rev > 0 {
 			return client.At(rev), nil
 		}
-		return client.ReadOption{}, cli.Usagef("--consistency at=%s names no revision", operand)
+		return client.ReadOption{}, cli.Usagef("--consistency at=%s: the revision must be an integer greater than 0",
+			operand)
 	case "bounded":
 		if d, err := config.ParseSpan(operand); err == nil && d >= time.Millisecond && d <= time.Hour {
 			return client.Bounded(d), nil
 		}
-		return client.ReadOption{}, cli.Usagef("--consistency bounded=%s: the age is 1ms to 1h, as in bounded=5s",
+		return client.ReadOption{}, cli.Usagef(
+			"--consistency bounded=%s: the age must be between 1ms and 1h, as in bounded=5s",
 			operand)
 	case "versions":
 		if n, err := strconv.ParseUint(operand, 10, 32); err == nil && n >= 1 && n <= 1000 {
 			return client.Versions(uint32(n)), nil
 		}
-		return client.ReadOption{}, cli.Usagef("--consistency versions=%s: the number is 1 to 1000", operand)
+		return client.ReadOption{}, cli.Usagef("--consistency versions=%s: the number must be between 1 and 1000",
+			operand)
 	}
 	return client.ReadOption{}, cli.Usagef(
 		"--consistency %q is unknown; use linearizable, at=REVISION, bounded=AGE, versions=N or local", s)
 }
 
-// addReadInfo adds how a read was served, if that was asked for.
+// addReadInfo adds the --explain columns to r, unless info is nil.
 func addReadInfo(r *cli.Record, info *client.ReadInfo) *cli.Record {
 	if info == nil {
 		return r

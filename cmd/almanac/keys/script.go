@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// script is a transaction as people write it, one statement a line.
+// script is a parsed transaction script. If all conditions hold, the steps in then run; otherwise
+// those in els do.
 type script struct {
 	conditions []condition
 	then, els  []step
@@ -22,22 +23,23 @@ type script struct {
 
 type condition func(context.Context, *client.Tx) (holds bool, err error)
 
-// step is a statement that does something. do returns what it read, if it reads.
+// step is a statement that reads or writes. For a `get`, do returns the keys that it read; for
+// other statements it returns nil.
 type step struct {
 	line  int
-	event bool  // it changes an event
+	event bool  // the statement publishes, cancels or moves an event
 	wipes *wipe // set if it deletes keys up to the end of a keyspace
 	do    func(context.Context, *client.Tx) ([]client.KeyValue, error)
 }
 
-// wipe is a delete without an upper bound. An unset shell variable is enough to write one by
-// mistake.
+// wipe describes a delete without an upper bound. The command warns about it, because an unset
+// shell variable is enough to write one by mistake.
 type wipe struct {
 	keyspace string
 	from     string // the first key; empty if every key is deleted
 }
 
-// parse reads a script. keyspace is that of the statements before the first `in`.
+// parse parses a script. keyspace applies to the statements before the first `in`.
 func parse(content []byte, keyspace string) (*script, error) {
 	text, err := cli.DecodeText(content)
 	if err != nil {
@@ -52,14 +54,14 @@ func parse(content []byte, keyspace string) (*script, error) {
 			err = p.statement(s)
 		}
 		if err == nil && len(p.words) > 0 {
-			err = p.errorf("%q is too much", p.words[0].text)
+			err = p.errorf("unexpected %q after the end of the statement", p.words[0].text)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("line %d, %w", p.line, err)
 		}
 	}
 	if len(s.then)+len(s.els) == 0 {
-		return nil, errors.New("the script does nothing")
+		return nil, errors.New("the script has no statements to execute")
 	}
 	return s, nil
 }
@@ -69,9 +71,9 @@ type parser struct {
 	keyspace string
 	into     *[]step
 	line     int
-	words    []word         // left in the line
-	end      int            // column after the line
-	changed  map[string]int // the keys and events that this part of the script changes, with their lines
+	words    []word         // the words of the current line that are not parsed yet
+	end      int            // the column just past the end of the line
+	changed  map[string]int // keys and events that the current branch changes, with the line of each change
 }
 
 type word struct {
@@ -91,8 +93,7 @@ func (p *parser) errorf(format string, args ...any) error {
 // curlyQuotes are the quotes that word processors substitute for straight ones.
 const curlyQuotes = "‘’‚‛“”„‟«»‹›"
 
-// split cuts a line into words, which are bare or quoted. A word that begins with # starts a
-// comment.
+// split tokenizes a line into bare and quoted words. A word that begins with # starts a comment.
 func (p *parser) split(line string) error {
 	p.words, p.end = p.words[:0], utf8.RuneCountInString(line)+1
 	for rest := line; ; {
@@ -114,27 +115,29 @@ func (p *parser) split(line string) error {
 			return fmt.Errorf("column %d: %w", column, err)
 		}
 		if n < len(rest) && rest[n] != ' ' && rest[n] != '\t' {
-			return fmt.Errorf("column %d: a space is missing after the quotes", column+utf8.RuneCountInString(rest[:n]))
+			return fmt.Errorf("column %d: expected a space after the closing quote",
+				column+utf8.RuneCountInString(rest[:n]))
 		}
 		w.column = column
 		p.words, rest = append(p.words, w), rest[n:]
 	}
 }
 
-// firstWord returns the word with which text begins, and its length in text. Double quotes have
-// Go's escapes. Single quotes and backquotes have none.
+// firstWord returns the first word of text, and the number of bytes that it occupies. Double quotes
+// support Go's escape sequences. Single quotes and backquotes have no escapes.
 func firstWord(text string) (w word, n int, err error) {
 	switch first, _ := utf8.DecodeRuneInString(text); {
 	case first == '"' || first == '`':
 		quoted, err := strconv.QuotedPrefix(text)
 		if err != nil {
-			return w, 0, errors.New("a word in quotes does not end, or has a \\ before what needs none")
+			return w, 0, errors.New("a quoted word has no closing quote, or contains an invalid \\ escape")
 		}
 		w.text, _ = strconv.Unquote(quoted)
 		n, w.quoted = len(quoted), true
 	case first == '\'':
 		if w.text, _, w.quoted = strings.Cut(text[1:], "'"); !w.quoted {
-			return w, 0, errors.New("a word in quotes does not end; put a word that begins with ' in double quotes")
+			return w, 0, errors.New(
+				"a quoted word has no closing quote; put a word that begins with ' in double quotes")
 		}
 		n = len(w.text) + 2
 	case strings.ContainsRune(curlyQuotes, first):
@@ -147,14 +150,15 @@ func firstWord(text string) (w word, n int, err error) {
 	return w, n, nil
 }
 
-// checkUnchanged refuses a statement that changes what another one has changed before. Most likely one of
-// them has a typing error.
+// checkUnchanged rejects a statement that changes a key or event that an earlier statement in the
+// same branch already changes, because one of the two probably has a typo. what describes the key
+// or event, and of is its keyspace or topic.
 func (p *parser) checkUnchanged(column int, what, of string) error {
 	if of != "" {
 		what += " of " + of
 	}
 	if line, twice := p.changed[what]; twice {
-		return fmt.Errorf("column %d: line %d changes %s already, and a transaction changes it once",
+		return fmt.Errorf("column %d: line %d already changes %s, and a transaction may change it only once",
 			column, line, what)
 	}
 	if p.changed == nil {
@@ -164,7 +168,7 @@ func (p *parser) checkUnchanged(column int, what, of string) error {
 	return nil
 }
 
-// checkKeyUnchanged rejects a second change of a key, by whichever name the script calls the default
+// checkKeyUnchanged rejects a second change of a key. It treats "default" and "" as the same
 // keyspace.
 func (p *parser) checkKeyUnchanged(column int, key string) error {
 	keyspace := p.keyspace
@@ -174,7 +178,7 @@ func (p *parser) checkKeyUnchanged(column int, key string) error {
 	return p.checkUnchanged(column, fmt.Sprintf("key %q", key), keyspace)
 }
 
-// next takes the next word; what says what it should be.
+// next consumes the next word. what describes the expected word, for the error if there is none.
 func (p *parser) next(what string) (word, error) {
 	if len(p.words) == 0 {
 		return word{}, p.errorf("%s is missing", what)
@@ -184,21 +188,21 @@ func (p *parser) next(what string) (word, error) {
 	return w, nil
 }
 
-// add adds a step to the part of the script where the line stands.
+// add appends a step to the current branch (then or else).
 func (p *parser) add(do func(context.Context, *client.Tx) ([]client.KeyValue, error)) {
 	*p.into = append(*p.into, step{line: p.line, do: do})
 }
 
-// key takes a key, which is not empty.
+// key parses a key, which must not be empty.
 func (p *parser) key() ([]byte, error) {
 	if len(p.words) > 0 && p.words[0].text == "" {
-		return nil, p.errorf("the key is empty")
+		return nil, p.errorf("the key must not be empty")
 	}
 	w, err := p.next("the key")
 	return []byte(w.text), err
 }
 
-// value takes a value: a word, or @FILE for what a file has.
+// value parses a value: a word, or @FILE for the contents of a file.
 func (p *parser) value() ([]byte, error) {
 	if len(p.words) > 0 && !p.words[0].quoted && strings.HasPrefix(p.words[0].text, "@") {
 		b, err := os.ReadFile(p.words[0].text[1:])
@@ -212,7 +216,8 @@ func (p *parser) value() ([]byte, error) {
 	return []byte(w.text), err
 }
 
-// span takes KEY, KEY to END or KEY prefix. unbounded reports that the span has no upper bound.
+// span parses `KEY`, `KEY to END` or `KEY prefix`. unbounded reports that the span has no upper
+// bound.
 func (p *parser) span() (_ client.Span, unbounded bool, _ error) {
 	if len(p.words) > 1 && p.words[0].text == "" && strings.EqualFold(p.words[1].text, "prefix") {
 		p.words = p.words[2:]
@@ -227,20 +232,21 @@ func (p *parser) span() (_ client.Span, unbounded bool, _ error) {
 	case "prefix":
 		return client.Prefix(key), false, nil
 	case "to":
-		end, err := p.next("the end")
+		end, err := p.next("the end key")
 		if err == nil && end.text != "" && end.text <= string(key) {
-			return client.Span{}, false, fmt.Errorf("column %d: the end is not behind the first key", end.column)
+			return client.Span{}, false, fmt.Errorf("column %d: the end key must be greater than the start key",
+				end.column)
 		}
 		if end.text == "" {
 			return client.From(key), true, err
 		}
 		return client.Between(key, []byte(end.text)), false, err
 	}
-	return client.Span{}, false, fmt.Errorf("column %d: behind the key stands %q instead of prefix or to END",
+	return client.Span{}, false, fmt.Errorf("column %d: expected \"prefix\" or \"to END\" after the key, but found %q",
 		w.column, w.text)
 }
 
-// statement adds the statement of a line to s.
+// statement parses the current line as one statement and adds it to s.
 func (p *parser) statement(s *script) error {
 	name, _ := p.next("")
 	keyspace, column := p.keyspace, p.end
@@ -254,14 +260,14 @@ func (p *parser) statement(s *script) error {
 		return err
 	case "if":
 		if p.into != &s.then || len(s.then) > 0 {
-			return fmt.Errorf("column %d: an if stands before all that is done", name.column)
+			return fmt.Errorf("column %d: \"if\" must come before all statements that read or write", name.column)
 		}
 		c, err := p.comparison()
 		s.conditions = append(s.conditions, c.in(keyspace))
 		return err
 	case "else":
 		if p.into == &s.els || len(s.conditions) == 0 {
-			return fmt.Errorf("column %d: an else needs an if before it, and stands once", name.column)
+			return fmt.Errorf("column %d: \"else\" requires a preceding \"if\", and may appear only once", name.column)
 		}
 		p.into, p.changed = &s.els, nil
 	case "put":
@@ -315,14 +321,14 @@ func (p *parser) statement(s *script) error {
 	case "move":
 		return p.move()
 	default:
-		return fmt.Errorf("column %d: there is no statement %q; there are in, if, else, put, del, get, publish, "+
-			"cancel and move", name.column, name.text)
+		return fmt.Errorf("column %d: unknown statement %q; use in, if, else, put, del, get, publish, cancel or move",
+			name.column, name.text)
 	}
 	return nil
 }
 
-// run does the script in a transaction. It returns what each get found, and whether the conditions
-// held.
+// run executes the script in a transaction. It returns the results of each `get`, and whether all
+// conditions held.
 func (s *script) run(ctx context.Context, tx *client.Tx) (found [][]client.KeyValue, held bool, err error) {
 	for _, c := range s.conditions {
 		if held, err = c(ctx, tx); err != nil || !held {
@@ -340,7 +346,7 @@ func (s *script) run(ctx context.Context, tx *client.Tx) (found [][]client.KeyVa
 	return found, held, err
 }
 
-// steps returns what is done if the conditions hold, or else.
+// steps returns the branch to execute: then if the conditions held, and els otherwise.
 func (s *script) steps(held bool) []step {
 	if held {
 		return s.then

@@ -28,7 +28,7 @@ func open(t *testing.T) *client.Client {
 	return c
 }
 
-// Scripts do the same however people save them.
+// A script has the same effect in every common encoding and line-ending style.
 func TestScripts(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "receipt")
 	if err := os.WriteFile(file, []byte("two pens\n"), 0o600); err != nil {
@@ -78,7 +78,7 @@ func TestScripts(t *testing.T) {
 	}
 }
 
-// Scripts change events, and say which line asks for what can't be done.
+// Scripts can change events. If an event operation is rejected, the error names its line.
 func TestScriptEventStatements(t *testing.T) {
 	c := open(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "reminders", client.TopicOptions{}); err != nil {
@@ -120,7 +120,7 @@ func TestScriptEventStatements(t *testing.T) {
 	}
 }
 
-// What an else does is another transaction, and keys with the same name in two keyspaces are two.
+// The then and else branches may change the same key, and keys with the same name in two keyspaces are distinct.
 func TestScriptDuplicateCheckIsPerBranchAndKeyspace(t *testing.T) {
 	for _, text := range []string{
 		"if a absent\nput a b\nelse\nput a c", "put a b\nin shop\nput a c", "del a prefix\nput a b",
@@ -134,47 +134,47 @@ func TestScriptDuplicateCheckIsPerBranchAndKeyspace(t *testing.T) {
 
 func TestScriptSyntaxErrors(t *testing.T) {
 	for text, want := range map[string]string{
-		"":                        "does nothing",
-		"# put a b":               "does nothing",
+		"":                        "has no statements to execute",
+		"# put a b":               "has no statements to execute",
 		"get a\nput b":            "line 2, column 6: the value is missing",
-		"put \"\" b":              "line 1, column 5: the key is empty",
-		"put a b c":               "line 1, column 9: \"c\" is too much",
-		"set a b":                 "line 1, column 1: there is no statement \"set\"",
-		"put a \"b":               "line 1, column 7: a word in quotes does not end",
-		"put \"a\"b":              "line 1, column 8: a space is missing",
-		"get ä to a":              "line 1, column 10: the end is not behind",
-		"get a b":                 "line 1, column 7: behind the key stands",
-		"put a b\nif a exists":    "line 2, column 1: an if stands before",
-		"else\nget a":             "line 1, column 1: an else needs an if",
-		"if a value == b\nget a":  "a comparison is =",
-		"if a mod = x\nget a":     "line 1, column 12: \"x\" is no number",
-		"if a size = 5\nget a":    "column 6: a condition is about",
+		"put \"\" b":              "line 1, column 5: the key must not be empty",
+		"put a b c":               "line 1, column 9: unexpected \"c\"",
+		"set a b":                 "line 1, column 1: unknown statement \"set\"",
+		"put a \"b":               "line 1, column 7: a quoted word has no closing quote",
+		"put \"a\"b":              "line 1, column 8: expected a space",
+		"get ä to a":              "line 1, column 10: the end key must be greater",
+		"get a b":                 "line 1, column 7: expected \"prefix\" or \"to END\" after the key",
+		"put a b\nif a exists":    "line 2, column 1: \"if\" must come before",
+		"else\nget a":             "line 1, column 1: \"else\" requires a preceding \"if\"",
+		"if a value == b\nget a":  "expected =",
+		"if a mod = x\nget a":     "line 1, column 12: expected a non-negative integer, but found \"x\"",
+		"if a size = 5\nget a":    "column 6: expected exists, absent",
 		"put a @/no/such/file":    "no such file",
 		"put a caf\xe9":           "not UTF-8",
 		"if a value =\nget a":     "line 1, column 13: the value is missing",
-		"if a exists really\nget": "line 1, column 13: \"really\" is too much",
+		"if a exists really\nget": "line 1, column 13: unexpected \"really\"",
 		"publish t":               "line 1, column 10: the value is missing",
-		"publish t p at":          "line 1, column 15: what belongs to at is missing",
-		"publish t p id a id b":   "line 1, column 18: here may stand at, in, id, key, only if, each once, not \"id\"",
-		"publish t p id \"\"":     "line 1, column 16: the id is empty",
-		"publish t p in 1m at 9":  "line 1, column 22: at and in exclude one another",
+		"publish t p at":          "line 1, column 15: the value of at is missing",
+		"publish t p id a id b":   "line 1, column 18: expected one of at, in, id, key, only if, each at most once, but found \"id\"",
+		"publish t p id \"\"":     "line 1, column 16: the value of id must not be empty",
+		"publish t p in 1m at 9":  "line 1, column 22: \"at\" and \"in\" cannot be combined",
 		"publish t p in soon":     "line 1, column 16: ",
 		"publish t p at never":    "line 1, column 16: ",
 		"cancel t":                "line 1, column 9: the event's id is missing",
-		"cancel t id a in 1m":     "line 1, column 15: here may stand id, key",
-		"get a\nmove t id a":      "line 2, column 12: at TIME or in SPAN is missing",
-		"put a b\nput a c":        "line 2, column 5: line 1 changes key \"a\" already",
-		"in x\nput a b\ndel a":    "line 3, column 5: line 2 changes key \"a\" of x already",
+		"cancel t id a in 1m":     "line 1, column 15: expected one of id, key",
+		"get a\nmove t id a":      "line 2, column 12: the new due time is missing",
+		"put a b\nput a c":        "line 2, column 5: line 1 already changes key \"a\",",
+		"in x\nput a b\ndel a":    "line 3, column 5: line 2 already changes key \"a\" of x,",
 
-		"put a 'b":                   "line 1, column 7: a word in quotes does not end",
-		"put a 'it''s'":              "line 1, column 11: a space is missing",
+		"put a 'b":                   "line 1, column 7: a quoted word has no closing quote",
+		"put a 'it''s'":              "line 1, column 11: expected a space",
 		"put a “open”":               "line 1, column 7: “ is a curly quote",
 		"if ‘a’ exists\nget a":       "line 1, column 4: ‘ is a curly quote",
 		"put a Gate #5":              "line 1, column 12: # before a digit is ambiguous",
-		"cancel t id a if due":       "line 1, column 18: the only condition of a cancel",
-		"put a b\nin default\ndel a": "line 3, column 5: line 1 changes key \"a\" already",
+		"cancel t id a if due":       "line 1, column 18: expected \"pending\"",
+		"put a b\nin default\ndel a": "line 3, column 5: line 1 already changes key \"a\",",
 
-		"publish t p id a\ncancel t id a": "line 2, column 13: line 1 changes event \"a\" of t already",
+		"publish t p id a\ncancel t id a": "line 2, column 13: line 1 already changes event \"a\" of t,",
 	} {
 		if _, err := parse([]byte(text), ""); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v does not say %q", text, err, want)
@@ -182,7 +182,7 @@ func TestScriptSyntaxErrors(t *testing.T) {
 	}
 }
 
-// Whatever stands in a script, it is a transaction or an error that says where it is wrong.
+// Any input either parses as a script or yields an error that gives its location.
 func FuzzParse(f *testing.F) {
 	f.Add("if a value = \"x\\n\"\nput a b # why\nelse\nget a to b", "")
 	f.Add("in shop\r\ndel \"\" prefix", "x")

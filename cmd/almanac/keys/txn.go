@@ -17,36 +17,48 @@ func NewTxnCommand(a *cli.App) *cobra.Command {
 	var exitCode bool
 	cmd := &cobra.Command{
 		Use:   "txn",
-		Short: "Change several keys and events, all or nothing",
-		Long: `Change several keys and events, all or nothing. The script comes from stdin or a file, one
-statement a line:
+		Short: "Run a script that changes keys and events in one atomic transaction",
+		Long: `Run a script that changes keys and events in one atomic transaction. The script is read from
+stdin or --file, and has one statement per line:
+  in KEYSPACE                      use this keyspace for the following statements
+  if CONDITION                     run the statements only if every condition holds
+  else                             run the statements that follow if a condition fails
+  put KEY VALUE                    write a key
+  del KEY [to END | prefix]        delete a key, a range of keys, or a prefix
+  get KEY [to END | prefix]        read and print keys
+  publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY] [only if CONDITION]
+  cancel TOPIC id ID [key KEY] [if pending]
+  move TOPIC id ID [key KEY] (in DURATION | at TIME)     reschedule an event
 
-  in shop                          keyspace of what follows
-  if orders/17 value = open        or version, create, mod, with = != < >; or: exists, absent
+A CONDITION is "KEY exists", "KEY absent", or KEY followed by value, version, create or mod (the
+revisions of its creation and last modification), one of = != < >, and an operand. For example:
+  in shop
+  if orders/17 value = open
   put orders/17 paid
-  del carts/17                     also: del KEY to END, del KEY prefix
-  get orders/ prefix
-  publish receipts "order 17" in 1m id r-17     in SPAN, at TIME, id ID, key KEY: as you need
-  publish reminders "order 17" in 30m only if orders/17 value = open and carts/17 absent
-  cancel reminders id pay-17 if pending         also: key KEY, if the event has one
-  move reminders id ship-17 in 2h  or: at TIME
-  else                             done instead if an if does not hold
+  del carts/17
+  publish receipts "order 17" in 1m id r-17
+  publish reminders "order 17" in 30m only if orders/17 value = paid and parcels/17 absent
+  cancel reminders id pay-17 if pending
+  move reminders id ship-17 in 2h
+  else
   get orders/17
 
-Values compare as bytes, not as numbers: 9 > 50 holds. For a missing key no comparison of a value
-holds, not even !=. Test for it with absent; its version, create and mod are 0.
+Values compare as bytes, not as numbers: 9 > 50 is true. For a missing key, every comparison of
+its value is false, even !=, and its version, create and mod are 0. Test for it with absent.
 
-The condition after "only if" is evaluated when the event is due. Groups get the event only if
-the whole condition holds. A cancel without "if pending" and a move fail the whole script if
-their event is already due or does not exist.
+The conditions after "only if", joined by "and", are evaluated when the event is due. Consumer
+groups receive the event only if all of them hold. A move, or a cancel without "if pending",
+fails the whole script if its event is already due or does not exist. Add "key KEY" to either if
+the event has an ordering key.
 
-Put a word with spaces in straight quotes: "two words\n" has escapes, 'two words' has none.
-@FILE is the content of a file, and # starts a comment. A get also finds what the script has
-written before it, with 0 as its revision.
+Put a word that contains spaces in straight quotes: "double quotes" support escapes such as \n,
+and 'single quotes' do not. @FILE stands for the contents of a file, and # starts a comment. A
+get also sees the script's earlier writes, with revision 0.
 
 The exit code is 0 whether or not the conditions hold, unless you pass --exit-code.`,
-		Example: "almanac txn --file pay.txt\nalmanac txn --keyspace shop --file pay.txt\nalmanac txn --exit-code " +
-			"--file lock.txt",
+		Example: `almanac txn --file pay.txt
+almanac txn --keyspace shop --file pay.txt
+almanac txn --exit-code --file lock.txt`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			text, err := a.Content("-", file, "script")
@@ -74,19 +86,20 @@ The exit code is 0 whether or not the conditions hold, unless you pass --exit-co
 				}
 				return &client.Error{
 					Reason: client.ReasonCompareFailed, Message: "a condition of the script does not hold",
-					Remedy: "add an else part with get to see the current values",
+					Remedy: "add an else branch with a get to see the current values",
 				}
 			})
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the script from this file")
-	cmd.Flags().BoolVar(&exitCode, "exit-code", false, "exit with 1 if a condition does not hold")
+	cmd.Flags().BoolVar(&exitCode, "exit-code", false, "exit with code 1 if a condition does not hold")
 	cli.KeyspaceVar(cmd.Flags(), &a.Keyspace)
 	return cmd
 }
 
-// warnOfWipes reports the unbounded deletes of a committed script, and how to read the deleted
-// keys. Unlike "kv del", a script cannot ask for confirmation: it may be the standard input.
+// warnOfWipes warns about each unbounded delete of a committed script, and explains how to read the
+// deleted keys. Unlike `kv del`, `txn` cannot ask for confirmation, because the script may occupy
+// stdin.
 func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 	for _, step := range steps {
 		w := step.wipes
