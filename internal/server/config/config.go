@@ -1,6 +1,6 @@
-// Package config reads the settings of a node from flags, the environment and a file. Flags win
-// over the environment, which wins over the file. It defines the names and defaults of the
-// settings. Package node defines their meaning.
+// Package config reads the settings of a node from flags, environment variables and a YAML file.
+// Flags override the environment, which overrides the file. This package defines the names and
+// defaults of the settings, and package node defines their meaning.
 package config
 
 import (
@@ -35,59 +35,62 @@ type Config struct {
 
 const envPrefix = "ALMANAC_"
 
-// Flags adds all settings to f, with their defaults. Their texts are also the table in
-// docs/operating/deployment.md.
+// Flags adds all settings to f, with their defaults. The manual's table of node settings is
+// generated from these descriptions.
 func Flags(f *pflag.FlagSet) {
-	f.String("config", "", "YAML file with settings named as the flags are")
-	f.String("data-dir", "almanac-data", "directory for the data of this node alone")
-	f.String("listen", "127.0.0.1:7400", "address for clients: almanac.v1 and the etcd v3 API")
-	f.String("peer", "127.0.0.1:7401", "address for other nodes")
+	f.String("config", "", "YAML configuration file, whose keys are the names of these flags")
+	f.String("data-dir", "almanac-data", "directory for this node's data; each node needs its own")
+	f.String("listen", "127.0.0.1:7400", "listen address for gRPC clients (Almanac's API and the etcd v3 API)")
+	f.String("peer", "127.0.0.1:7401", "listen address for traffic from other nodes")
 	f.String("http", "127.0.0.1:7402",
-		"address for the dashboard, the API for curl, health checks, metrics and profiles")
+		"listen address for the HTTP API, dashboard, health checks, metrics and profiles")
 	f.Bool("http-api", true,
-		"serve the API and the dashboard at --http; with false only health checks, metrics and profiles are there")
-	f.String("advertise", "", "address that clients use, if it differs from --listen")
-	f.String("advertise-peer", "", "address that other nodes use, if it differs from --peer")
-	f.StringSlice("join", nil, "peer addresses of members, or of all nodes that are to form a cluster")
-	f.String("peer-transport", "tcp", "what carries messages to other nodes: tcp, grpc or http")
-	f.String("locality", "", "where the node is, by up to 4 labels, the outermost first: region=eu,zone=a")
-	f.String("memory", "2GiB", "memory that the process should stay within, at least 128MiB; "+
-		"in a container, the default is at most three quarters of the container's limit")
-	f.String("certs", "", "directory with ca.crt, tls.crt and tls.key: encrypt all connections. Without it, a node "+
-		"that other machines reach uses the directory certs in --data-dir")
+		"serve the HTTP API and the dashboard; if false, --http serves only health checks, metrics and profiles")
+	f.String("advertise", "", "address at which clients reach this node, if it differs from --listen")
+	f.String("advertise-peer", "", "address at which other nodes reach this node, if it differs from --peer")
+	f.StringSlice("join", nil, "peer addresses of nodes in the cluster to join, or of all nodes of a new cluster")
+	f.String("peer-transport", "tcp", "transport for messages to other nodes: tcp, grpc or http")
+	f.String("locality", "",
+		"location of the node as up to 4 labels, from broadest to narrowest, such as region=eu,zone=a")
+	f.String("memory", "2GiB", "memory budget of the process, at least 128MiB; in a container, the default is capped "+
+		"at three quarters of the container's limit")
+	f.String("certs", "", "directory with ca.crt, tls.crt and tls.key, which enables TLS on all connections; if "+
+		"omitted, a node that is reachable from other machines uses the certs directory in --data-dir")
 	f.Bool("insecure", false,
-		"take connections without encryption, also from other machines; with --certs, take both kinds")
+		"accept unencrypted connections, even from other machines; with --certs, accept them in addition to TLS")
 	f.String("audit", "",
-		"file for a line of JSON about each refusal, each login, and each call that manages or administers something")
-	span(f, "max-clock-offset", 500*time.Millisecond, "how far a healthy node's wall clock may be off")
-	f.Bool("leases", true, "rely on the clock to read without asking other nodes. With false, reads (but local "+
-		"ones), writes and batches of events cost a round trip more: for machines that a hypervisor may pause")
+		"audit log file, with one JSON line for each denied request, login, and management or administration call")
+	span(f, "max-clock-offset", 500*time.Millisecond, "maximum error of a healthy node's wall clock")
+	f.Bool("leases", true, "use clock-based leases to serve reads without contacting other nodes; set to false if a "+
+		"hypervisor may pause the machine, at the cost of one more round trip for each non-local read, write and "+
+		"batch of events")
 	span(f, "down-after", 5*time.Minute,
-		"how long a node may be silent before others take over its replicas; the same on all nodes")
-	f.String("max-key", "4KiB", "largest key")
-	f.String("max-etcd-request", "1.5MiB", "largest etcd request that writes")
-	f.String("max-payload", "4MiB", "largest payload of an event, and most that its headers hold together")
-	f.String("max-batch", "16MiB", "largest request, and largest batch of events")
-	f.Int("max-batch-events", 10_000, "most events in a batch")
+		"how long a node may be unreachable before its replicas are replaced; use the same value on all nodes")
+	f.String("max-key", "4KiB", "maximum size of a key")
+	f.String("max-etcd-request", "1.5MiB", "maximum size of an etcd write request")
+	f.String("max-payload", "4MiB", "maximum size of an event's payload, and also of its headers in total")
+	f.String("max-batch", "16MiB", "maximum size of a request or of a batch of events")
+	f.Int("max-batch-events", 10_000, "maximum number of events in a batch")
 	f.Int("max-connections", 10_000,
-		"most connections of clients; fewer if the limit of open files (ulimit -n) leaves no room for them")
-	span(f, "max-due-ahead", 100*366*24*time.Hour, "how far ahead an event may fall due; the default is 100 years")
-	span(f, "timer-resolution", time.Millisecond, "how much later than its time an event may fall due or be tried "+
-		"again, 1ms to 1s; coarser costs less if many events fall due one by one")
-	f.Int("metrics-groups", 100, "how many groups, those with the most lag, have metrics of their own")
-	f.String("log-level", "info", "debug, info, warn or error")
-	f.String("log-format", "text", "text or json; the log goes to stderr")
+		"maximum number of client connections; reduced if the open file limit (ulimit -n) is too low")
+	span(f, "max-due-ahead", 100*366*24*time.Hour,
+		"how far in the future an event may be scheduled; the default is 100 years")
+	span(f, "timer-resolution", time.Millisecond, "granularity of the timers for due events and retries, 1ms to 1s; "+
+		"a larger value delays events by up to that much, but costs less when many have distinct due times")
+	f.Int("metrics-groups", 100, "number of consumer groups that get their own metrics, chosen by highest lag")
+	f.String("log-level", "info", "minimum level of log messages: debug, info, warn or error")
+	f.String("log-format", "text", "format of the log on stderr: text or json")
 }
 
-// span adds a setting that is a duration.
+// span adds a duration setting.
 func span(f *pflag.FlagSet, name string, value time.Duration, usage string) {
 	f.Var((*Span)(&value), name, usage)
 }
 
-// Load reads the settings. f must have the flags of Flags and must be parsed.
+// Load reads and validates the settings. f must have been set up by Flags and parsed.
 func Load(f *pflag.FlagSet) (*Config, error) { return loadOn(os.DirFS("/"), f) }
 
-// loadOn is Load on a machine whose /proc and /sys are below root.
+// loadOn is Load with /proc and /sys read from root, which tests replace.
 func loadOn(root fs.FS, f *pflag.FlagSet) (*Config, error) {
 	k := koanf.New(".")
 	path, _ := f.GetString("config")
@@ -117,14 +120,16 @@ func loadOn(root fs.FS, f *pflag.FlagSet) (*Config, error) {
 	return c, nil
 }
 
-// prefixed names the source of an error, and keeps its kind and its remedy.
+// prefixed prefixes an error with the setting or file that caused it, and keeps its kind and
+// remedy.
 func prefixed(err error, source string) error {
 	f := fault.As(err)
 	return fault.Wrap(f.Kind, err, "%s", source).WithRemedy("%s", f.Remedy)
 }
 
-// Getenv returns the value of a variable. Files of variables add to it what no value is meant to
-// have: blanks, the carriage return of a Windows line, and quotes, which Docker keeps.
+// Getenv returns the value of an environment variable without surrounding whitespace or quotes.
+// Environment files often add these by accident: Windows line endings leave a carriage return, and
+// Docker does not strip quotes.
 func Getenv(name string) string { return trimEnvValue(os.Getenv(name)) }
 
 func trimEnvValue(value string) string {
@@ -137,8 +142,8 @@ func trimEnvValue(value string) string {
 	return value
 }
 
-// fromEnv converts a name such as ALMANAC_DATA_DIR to data-dir. An empty variable is as good as
-// none.
+// fromEnv converts a variable name such as ALMANAC_DATA_DIR to the setting name data-dir. An empty
+// variable is treated as unset.
 func fromEnv(key, value string) (string, any) {
 	if value = trimEnvValue(value); value == "" {
 		return "", nil
@@ -146,7 +151,7 @@ func fromEnv(key, value string) (string, any) {
 	return strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(key, envPrefix)), "_", "-"), value
 }
 
-// settings reads typed values. It keeps the first error.
+// settings reads typed values from the merged configuration, and records the first error.
 type settings struct {
 	k   *koanf.Koanf
 	err error
@@ -158,7 +163,7 @@ func setting[T any](s *settings, name string, parse func(string) (T, error), rem
 	text := s.text(name)
 	v, err := parse(text)
 	if err != nil && s.err == nil {
-		s.err = fault.New(fault.Invalid, "--%s %q can't be read", name, text).WithRemedy("%s", remedy)
+		s.err = fault.New(fault.Invalid, "invalid value for --%s: %q", name, text).WithRemedy("%s", remedy)
 	}
 	return v
 }
@@ -180,7 +185,7 @@ func (s *settings) path(name string) string {
 }
 
 func (s *settings) duration(name string) time.Duration {
-	return setting(s, name, ParseSpan, "write it like 500ms, 24h or 1d")
+	return setting(s, name, ParseSpan, "use a duration such as 500ms, 24h or 1d")
 }
 
 func build(k *koanf.Koanf) (*Config, error) {
@@ -201,12 +206,12 @@ func build(k *koanf.Koanf) (*Config, error) {
 			RoundsOnly:      !setting(s, "leases", strconv.ParseBool, "use true or false"),
 			DownAfter:       s.duration("down-after"),
 			TimerResolution: s.duration("timer-resolution"),
-			MetricsGroups:   setting(s, "metrics-groups", strconv.Atoi, "give a whole number"),
+			MetricsGroups:   setting(s, "metrics-groups", strconv.Atoi, "use an integer"),
 			Limits: node.Limits{
 				KeyBytes: int(s.bytes("max-key")), EtcdBytes: int(s.bytes("max-etcd-request")),
 				PayloadBytes: int(s.bytes("max-payload")), BatchBytes: int(s.bytes("max-batch")),
-				BatchEvents: setting(s, "max-batch-events", strconv.Atoi, "give a whole number"),
-				Connections: setting(s, "max-connections", strconv.Atoi, "give a whole number"),
+				BatchEvents: setting(s, "max-batch-events", strconv.Atoi, "use an integer"),
+				Connections: setting(s, "max-connections", strconv.Atoi, "use an integer"),
 				DueAhead:    s.duration("max-due-ahead"),
 			},
 		},
@@ -215,16 +220,17 @@ func build(k *koanf.Koanf) (*Config, error) {
 		return nil, s.err
 	}
 	if err := c.LogLevel.UnmarshalText([]byte(s.text("log-level"))); err != nil {
-		return nil, fault.New(fault.Invalid, "--log-level %q",
+		return nil, fault.New(fault.Invalid, "invalid value for --log-level: %q",
 			s.text("log-level")).WithRemedy("use debug, info, warn or error")
 	}
 	if c.LogFormat != "text" && c.LogFormat != "json" {
-		return nil, fault.New(fault.Invalid, "--log-format %q", c.LogFormat).WithRemedy("use text or json")
+		return nil, fault.New(fault.Invalid, "invalid value for --log-format: %q",
+			c.LogFormat).WithRemedy("use text or json")
 	}
 	return c, c.Node.Validate()
 }
 
-// list reads a setting with several values, from a YAML list or from text with commas.
+// list reads a multi-valued setting, given as a YAML list or as comma-separated text.
 func list(k *koanf.Koanf, name string) (values []string) {
 	given := k.Strings(name)
 	if s, ok := k.Get(name).(string); ok {

@@ -133,8 +133,8 @@ func TestLoadRejectsInvalidSettings(t *testing.T) {
 		"nested setting":      {file: "log:\n  level: debug\n", says: `no setting "log.level"`},
 		"a file names a file": {file: "config: other.yaml\n", says: `no setting "config"`},
 		"no YAML":             {file: "{{{", says: "configuration file"},
-		"a tab in a file":     {file: "join:\n\t- a:1\n", says: "line 2 begins with a tab"},
-		"a no-break space":    {file: "listen:\u00a0a:1\npeer: a:2\n", says: "line 1 has a no-break space"},
+		"a tab in a file":     {file: "join:\n\t- a:1\n", says: "line 2 is indented with a tab"},
+		"a no-break space":    {file: "listen:\u00a0a:1\npeer: a:2\n", says: "line 1 contains a no-break space"},
 		"another encoding":    {file: "data-dir: /für\xfc\n", says: "save the file as UTF-8"},
 		"missing file":        {args: []string{"--config", "/nowhere.yaml"}, says: "/nowhere.yaml"},
 		"no size":             {args: []string{"--memory", "lots"}, says: "--memory"},
@@ -193,8 +193,7 @@ func TestParseBytes(t *testing.T) {
 	}
 }
 
-// People, Windows, Docker and spreadsheets add blanks, carriage returns and quotes to settings.
-// They mean the same.
+// Whitespace, carriage returns and quotes around a setting, as Windows and Docker leave them, do not change its value.
 func TestLoadTrimsWhitespaceAndQuotes(t *testing.T) {
 	const file = "data-dir: /d\nlisten: 127.0.0.1:1\njoin: a:1, b:2\nlocality: region=eu, zone=a\ndown-after: 1d\n" +
 		"log-format: JSON\nmemory:\n"

@@ -22,8 +22,9 @@ import (
 // pathSettings are the settings whose values are paths.
 var pathSettings = []string{"data-dir", "certs", "audit"}
 
-// InputPath returns the path to open for a file that the user wants read. It differs from
-// datadir.LocalPath in accepting every file that exists, because reading creates nothing.
+// InputPath returns the path to open for an input file that the user specified. Unlike
+// datadir.LocalPath, it accepts any path that exists, because reading cannot create a file in the
+// wrong place.
 func InputPath(path string) (string, error) {
 	if _, err := os.Stat(path); err == nil {
 		return path, nil
@@ -52,7 +53,7 @@ func readFile(path string, flags *pflag.FlagSet) (map[string]any, error) {
 			if n.Kind == yaml.MappingNode && len(n.Content) > 0 {
 				name += "." + n.Content[0].Value
 			}
-			return nil, fault.New(fault.Invalid, "there is no setting %q",
+			return nil, fault.New(fault.Invalid, "unknown setting %q",
 				name).WithRemedy("see `almanac start --help`")
 		}
 		value, err := settingValue(name, &n)
@@ -124,9 +125,9 @@ func settingValue(name string, n *yaml.Node) (any, error) {
 	return fmt.Sprint(typed), nil // YAML has more notations for numbers than the flags, such as 10_000.
 }
 
-// checkTypedPath checks a path that YAML reads as another type, such as 007 or true. Earlier
-// releases used the converted value, 7. A node whose data is there must not start on an empty
-// directory.
+// checkTypedPath validates a path that YAML parses as a number or boolean, such as 007 or true.
+// Earlier releases used the converted value (7 for 007). If a node's data is in that directory, the
+// node must not start on a new, empty one.
 func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	converted := fmt.Sprint(typed)
 	if _, err := os.Lstat(n.Value); err == nil {
@@ -134,7 +135,7 @@ func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	}
 	if _, isBool := typed.(bool); isBool {
 		return fault.New(fault.Invalid, "line %d: %s must be a path, not %s", n.Line, name, n.Value).
-			WithRemedy("give a path, or remove the setting")
+			WithRemedy("specify a path, or remove the setting")
 	}
 	if _, err := os.Lstat(converted); err == nil {
 		return fault.New(fault.Invalid,
@@ -152,12 +153,12 @@ func syntaxError(text []byte, err error) error {
 	for i, line := range strings.Split(string(text), "\n") {
 		switch {
 		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):
-			return f.WithRemedy("line %d begins with a tab: use spaces", i+1)
+			return f.WithRemedy("line %d is indented with a tab: use spaces", i+1)
 		case strings.Contains(line, "\u00a0"):
-			return f.WithRemedy("line %d has a no-break space: type a normal one", i+1)
+			return f.WithRemedy("line %d contains a no-break space: replace it with a normal space", i+1)
 		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"): // UTF-16 has NUL bytes and is accepted.
 			return f.WithRemedy("save the file as UTF-8")
 		}
 	}
-	return f.WithRemedy("name a YAML file with settings named as the flags are")
+	return f.WithRemedy("specify a YAML file whose keys are the names of the flags of `almanac start`")
 }

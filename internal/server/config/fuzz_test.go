@@ -26,7 +26,7 @@ func FuzzParseBytes(f *testing.F) {
 	})
 }
 
-// A duration that is read is written so that it is read again.
+// A parsed duration is formatted in a form that parses again.
 func FuzzParseSpan(f *testing.F) {
 	for _, s := range []string{
 		"1d", "90 s", "1h30", "PT1H", "P1DT2H", "2 weeks", "1.5h", "9999999999w", ".5s", "1e9h", "-5s", "",
@@ -55,7 +55,7 @@ func FuzzParseDocument(f *testing.F) {
 	})
 }
 
-// Every configuration file is read or refused with advice.
+// Every configuration file is either loaded or rejected with a remedy.
 func FuzzLoad(f *testing.F) {
 	for _, s := range []string{
 		"data-dir: /d\nmemory: 1GiB\njoin: [a:1, b:2]\n", "join: a:1,b:2\nmax-due-ahead: 1h\n", "log-level: loud\n",

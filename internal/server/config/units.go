@@ -31,12 +31,12 @@ func ParseBytes(s string) (int64, error) {
 	}
 	f, err := strconv.ParseFloat(number, 64)
 	if err != nil || !(f >= 0 && f*float64(size) <= 1<<62) { // the condition is false for NaN too
-		return 0, fault.New(fault.Invalid, "%q is not a size", s).WithRemedy("write it like 512MiB or 2GiB")
+		return 0, fault.New(fault.Invalid, "%q is not a valid size", s).WithRemedy("use a size such as 512MiB or 2GiB")
 	}
 	return int64(f * float64(size)), nil
 }
 
-// spanUnits are the units of durations, by what their names begin with.
+// spanUnits maps the singular name of each duration unit to its length.
 var spanUnits = map[string]time.Duration{
 	"ns":     time.Nanosecond,
 	"us":     time.Microsecond,
@@ -65,8 +65,8 @@ var (
 // ParseSpan parses a duration such as 90m, 1d12h, "90 s", "2 weeks", 1h30 or PT1H. A day has 24
 // hours and a week 7 days.
 func ParseSpan(s string) (time.Duration, error) {
-	wrong := fault.New(fault.Invalid, "%q is not a duration",
-		s).WithRemedy("write it like 90m, 1h30m, 1d12h, 2w or 100ms")
+	wrong := fault.New(fault.Invalid, "%q is not a valid duration",
+		s).WithRemedy("use a duration such as 90m, 1h30m, 1d12h, 2w or 100ms")
 	rest, negative := strings.CutPrefix(strings.TrimSpace(s), "-")
 	if isoSpan.MatchString(rest) {
 		rest = strings.NewReplacer("p", "", "t", "").Replace(strings.ToLower(rest))
@@ -83,7 +83,7 @@ func ParseSpan(s string) (time.Duration, error) {
 		}
 		rest = rest[len(part[0]):]
 		name := part[2]
-		if name != "M" { // a month?
+		if name != "M" { // "M" may mean months, so it is rejected instead of being read as minutes
 			name = strings.ToLower(name)
 		}
 		unit := spanUnits[name]
@@ -102,7 +102,7 @@ func ParseSpan(s string) (time.Duration, error) {
 	return total, nil
 }
 
-// Span is the value of a flag for a duration.
+// Span is a duration flag that accepts the formats of ParseSpan.
 type Span time.Duration
 
 // Set implements pflag.Value.
