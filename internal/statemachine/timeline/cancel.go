@@ -5,39 +5,47 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Cancel takes back events of one partition.
+// Cancel is the command that cancels events of one partition.
 type Cancel struct {
 	Partition base.PartitionID
 	Events    []Ref
 	First     uint32 // index of the first event in its request; 0 if the command has no request ID
-	Marked    bool   // transactions may have marks in the range; it is not in the command
+	// Marked is set if transactions may hold locks in the range. It is not encoded in the command.
+	Marked bool
 }
 
-// Changed says what became of an event that was to be cancelled or moved.
+// Changed is the result of cancelling or moving one event.
 type Changed struct {
 	Result   ChangeResult
-	Position base.Position // of the event; zero if there is none
+	Position base.Position // the event's position; zero if there is no such event
 }
 
-// ChangeResult is what a cancel or a move did. On the wire between nodes; never renumber.
+// ChangeResult is the outcome of a cancel or a move. The values are sent between nodes; never
+// renumber them.
 type ChangeResult uint8
 
-// Answers.
+// Outcomes of a cancel or a move.
 const (
-	ResultCancelled ChangeResult = 1 // it was pending, and nobody gets it
-	ResultWithdrawn ChangeResult = 2 // it was due, and nobody has got it nor will; only an orderer can say so
-	// it was due, and a member may have it; groups that have not settled it are done with it
+	// ResultCancelled means that the event was still pending, so it is never delivered.
+	ResultCancelled ChangeResult = 1
+	// ResultWithdrawn means that the event was due, but has not been delivered and never will be.
+	// Only the leader can return this result, because deliveries are not in the log.
+	ResultWithdrawn ChangeResult = 2
+	// ResultDelivered means that the event was due and may have been delivered to a group member.
+	// Groups that have not settled it yet skip it.
 	ResultDelivered        ChangeResult = 3
-	ResultAlreadyCancelled ChangeResult = 4 // it was cancelled before
-	ResultNotFound         ChangeResult = 5 // there is no such event
+	ResultAlreadyCancelled ChangeResult = 4 // the event had already been cancelled
+	ResultNotFound         ChangeResult = 5 // the event does not exist
 	ResultMoved            ChangeResult = 6
-	ResultDue              ChangeResult = 7 // it is due, so it stays
+	ResultDue              ChangeResult = 7 // the event is already due, so it cannot be moved
 )
 
-// ApplyCancel cancels events and answers for each, in order. clock is the range's clock. A pending
-// event is deleted, and its message id stays taken. One that is due stays where it is, with a flag,
-// and the cursors that stand before it pass it. If a transaction has marked one of them, it refuses
-// all (Locked). Every other error is fatal.
+// ApplyCancel cancels events and returns one result for each, in order. clock is the range clock.
+//
+// A pending event is deleted, but its message ID stays taken. A due event stays in the timeline
+// with FlagCancelled set, and the group cursors that are waiting at it move past it. If a
+// transaction has locked one of the events, the whole command is rejected with fault.Locked. Every
+// other error is fatal.
 func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, c *Cancel) ([]Changed, error) {
 	if c.Marked {
 		items := make([]Item, len(c.Events))
@@ -92,13 +100,13 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	return c, e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
 
-// cancelDeleted answers the cancel of an event that the timeline does not have. If retention has deleted
-// it, groups may still get the copy in their retry list or their dead letters.
+// cancelDeleted cancels an event that is not in the timeline. Even after retention has deleted an
+// event, a group can still receive the copy in its retry list or dead-letter queue.
 func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	groups, err := e.p.liveGroups(e.v)
 	for i := 0; i < len(groups) && err == nil; i++ {
 		at, found, failed := e.p.copyOf(e.v, &groups[i], pos)
-		if found { // a repeated cancel must not find it, not even in the same command
+		if found { // withdraw it at once, so that a second cancel in the same command misses it
 			return Changed{ResultDelivered, at}, e.releaseGroups([]base.Position{at})
 		}
 		err = failed
@@ -106,9 +114,9 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	return Changed{Result: ResultNotFound}, err
 }
 
-// changeable returns the event that ref names and the size of its value. The size is 0 if there is
-// none or it is cancelled: then c says so. Of an event that retention deleted, the message id still
-// tells the position.
+// changeable returns the event that ref identifies and the size of its encoded value. If the event
+// does not exist or is already cancelled, size is 0 and c holds the result to report. For an event
+// that retention has deleted, ev.Position is still set if its message ID is still taken.
 func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error) {
 	pos, value, taken, err := e.p.find(e.v, e.clockMS, ref)
 	if err != nil {
@@ -126,7 +134,9 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 	return Event{Position: pos}, 0, Changed{Result: ResultNotFound}, nil
 }
 
-// releaseGroups lets all groups go on without events that were due and are cancelled.
+// releaseGroups stops all groups from waiting for the given due events, which were cancelled or
+// removed. It flags their copies in dead letters, removes their retry entries, and advances each
+// group's cursor as far as possible.
 func (e *editor) releaseGroups(cancelled []base.Position) error {
 	groups, err := e.p.liveGroups(e.v)
 	if err != nil {

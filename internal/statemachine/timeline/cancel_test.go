@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// A group gave an event up, which somebody cancels then. So the group does not get it from its dead
-// letters, not even if retention has deleted the event: before the cancel, or between the cancel
-// and the redrive. The letter stays until then.
+// An event that is cancelled after it was dead-lettered is not delivered by a redrive. This also
+// holds if retention deletes the event, either before the cancel or between the cancel and the
+// redrive. The dead letter remains until the redrive.
 func TestCancelReachesDeadLetters(t *testing.T) {
 	limits := base.TopicPolicy{RetentionMS: 10, DedupWindowMS: 1_000_000}
 	for name, tt := range map[string]struct {
@@ -98,9 +98,9 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 
 func byPosition(p Published) Ref { return Ref{Position: p.Position} }
 
-// Nobody acks cancelled events. So the cursor of a new group passes them at once, and that of a
-// group behind a great many of them with the next sweeps. They are no lag, and retention may delete
-// them.
+// Cancelled events are never acked. A new group's cursor passes them immediately, and a cursor with
+// very many of them ahead passes them in the following sweeps. They do not count as lag, and
+// retention may delete them.
 func TestCancelledEventsDoNotBlockCursors(t *testing.T) {
 	const many = maxSkipped + 5
 	v, limits := newView(t), base.TopicPolicy{RetentionMS: 1000}
@@ -133,7 +133,7 @@ func TestCancelledEventsDoNotBlockCursors(t *testing.T) {
 	}
 }
 
-// What retention deleted is not found, also by a message id that is still taken.
+// An event that retention has deleted is not found, even by a message ID that is still taken.
 func TestCancelOfDeletedEventIsNotFound(t *testing.T) {
 	v, limits := newView(t), base.TopicPolicy{RetentionMS: 10, DedupWindowMS: 1_000_000}
 	p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a"}}}}}
@@ -154,8 +154,8 @@ func TestCancelOfDeletedEventIsNotFound(t *testing.T) {
 	}
 }
 
-// Retention deletes an event, and a group gets it again from its dead letters. A cancel takes back
-// the copy.
+// After retention has deleted an event, a redrive puts a copy of it into the retry list. A cancel
+// removes that copy.
 func TestCancelReachesCopyInRetryList(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)

@@ -6,96 +6,100 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// Limits of a published event. They bound keys and the memory that a reader
-// allocates for one event; the size of a command bounds the size of payloads.
+// Limits of a published event. They bound the length of storage keys and the memory that a reader
+// allocates for one event. Payloads are bounded by the maximum size of a command.
 const (
 	MaxMessageID   = 1024 // bytes
 	MaxOrderingKey = 1024 // bytes
-	MaxHeaders     = 1024 // headers of one event
+	MaxHeaders     = 1024 // headers per event
 )
 
-// MaxDueMS is the last due time that a range's clock can reach, in milliseconds since
-// 1970.
+// MaxDueMS is the latest due time that a range clock can reach, in Unix milliseconds.
 var MaxDueMS = base.MaxTimestamp.Millis()
 
-// check says why an event cannot be published, whatever stands in its partition; nil if it can.
+// check validates an event against the topic's policy, without reading the partition. It returns
+// the reason to reject the event, or nil if the event is valid.
 func (a *publisher) check(e *NewEvent, expects bool) *fault.Error {
 	if f := e.Check(); f != nil {
 		return f
 	}
 	limit := a.policy.MaxEventBytes
 	if n := uint64(e.Contents()); limit > 0 && n > limit {
-		return fault.New(fault.TooLarge, "an event of %d bytes is above the topic's limit of %d", n, limit).
-			WithRemedy("store what it says elsewhere, and publish where; or raise max_event_bytes")
+		return fault.New(fault.TooLarge, "the event has %d bytes, which exceeds the topic's limit of %d", n, limit).
+			WithRemedy("store the payload elsewhere and publish a reference to it, or raise max_event_bytes")
 	}
 	due := e.DueMS
 	if due == 0 {
 		due = a.clockMS + min(e.DelayMS, MaxDueMS)
 	}
 	if due > MaxDueMS {
-		return fault.New(fault.Invalid, "due time is after the end of time, %d ms since 1970", MaxDueMS).
+		return fault.New(fault.Invalid, "the due time exceeds the maximum of %d ms since 1970", MaxDueMS).
 			WithRemedy("use milliseconds, and check that seconds or nanoseconds were not passed instead")
 	}
 	if maxDelay := a.policy.MaxHorizonMS; maxDelay > 0 && due-a.clockMS > maxDelay {
-		return fault.New(fault.Invalid, "due time is %d ms ahead, and the topic's limit is %d ms",
+		return fault.New(fault.Invalid, "the due time is %d ms in the future, which exceeds the topic's limit of %d ms",
 			due-a.clockMS, maxDelay).
 			WithRemedy("publish it later, or raise max_horizon_ms")
 	}
 	if expects && e.Expects && !a.policy.KeyIndex {
-		return fault.New(fault.Invalid, "expect_last needs a topic with a key index").
-			WithRemedy("create the topic with key_index; it is fixed at creation")
+		return fault.New(fault.Invalid, "expect_last requires a topic with a key index").
+			WithRemedy("create the topic with key_index; the setting cannot be changed later")
 	}
 	return nil
 }
 
-// Check says why no topic takes the event; nil if one may. It does not look at the due time.
+// Check validates the event against the limits that apply to every topic. It returns the reason to
+// reject the event, or nil if the event is valid. It does not check the due time.
 func (e *NewEvent) Check() *fault.Error {
 	above := func(what string, n, limit int) *fault.Error {
-		return fault.New(fault.TooLarge, "%s of %d bytes is above the limit of %d",
-			what, n, limit).WithRemedy("use a hash of it")
+		return fault.New(fault.TooLarge, "%s of %d bytes exceeds the limit of %d",
+			what, n, limit).WithRemedy("use a shorter value, such as a hash")
 	}
 	switch {
 	case len(e.MessageID) > MaxMessageID:
-		return above("a message id", len(e.MessageID), MaxMessageID)
+		return above("a message ID", len(e.MessageID), MaxMessageID)
 	case len(e.OrderingKey) > MaxOrderingKey:
 		return above("an ordering key", len(e.OrderingKey), MaxOrderingKey)
 	case len(e.OnlyIf) > MaxGuard:
-		return fault.New(fault.TooLarge, "a guard of %d bytes is above the limit of %d", len(e.OnlyIf), MaxGuard).
+		return fault.New(fault.TooLarge, "a guard of %d bytes exceeds the limit of %d", len(e.OnlyIf), MaxGuard).
 			WithRemedy("compare revisions instead of values, or fewer keys")
 	case len(e.Headers) > MaxHeaders:
-		return fault.New(fault.TooLarge, "%d headers are above the limit of %d", len(e.Headers), MaxHeaders).
-			WithRemedy("put them into the payload")
+		return fault.New(fault.TooLarge, "the event has %d headers, which exceeds the limit of %d",
+			len(e.Headers), MaxHeaders).
+			WithRemedy("move some of the headers into the payload")
 	case e.Replace && e.MessageID == "":
-		return fault.New(fault.Invalid, "replace needs a message id").
-			WithRemedy("set message_id, which names the event to replace")
+		return fault.New(fault.Invalid, "replace requires a message ID").
+			WithRemedy("set message_id to the ID of the event to replace")
 	case !e.Expects:
 	case e.Replace:
-		return fault.New(fault.Invalid, "replace and expect_last exclude one another").WithRemedy("set one of them")
+		return fault.New(fault.Invalid, "replace and expect_last are mutually exclusive").
+			WithRemedy("set only one of them")
 	case len(e.OrderingKey) == 0:
-		return fault.New(fault.Invalid, "expect_last needs an ordering key").
-			WithRemedy("set ordering_key, whose last event is meant")
+		return fault.New(fault.Invalid, "expect_last requires an ordering key").
+			WithRemedy("set ordering_key to the key whose last event should be checked")
 	case e.LastSeq < -1:
-		return fault.New(fault.Invalid, "expect_last %d is no sequence",
-			e.LastSeq).WithRemedy("use -1 if the key should have no event")
+		return fault.New(fault.Invalid, "expect_last must be a sequence number or -1, but is %d",
+			e.LastSeq).WithRemedy("use -1 to require that the ordering key has no event")
 	}
 	return nil
 }
 
 func conflict(expected, last int64) Published {
-	f := fault.New(fault.Conflict, "the last event of the ordering key has sequence %d, not %d", last, expected)
+	f := fault.New(fault.Conflict, "the last event of the ordering key has sequence %d, but expect_last is %d",
+		last, expected)
 	if last < 0 {
-		f.Text = "the ordering key has no event"
+		f.Text = "expect_last does not match: the ordering key has no event"
 	}
 	return Published{
 		Outcome:   OutcomeConflict,
 		LastSeq:   last,
-		Rejection: f.WithRemedy("read what was published since, and decide again"),
+		Rejection: f.WithRemedy("read the latest events of the ordering key, then retry with an updated expect_last"),
 	}
 }
 
-// dueMS returns when an event falls due: as asked for, but never before the clock, so
-// that nothing is inserted below it (E3). The first millisecond is the earliest, because
-// the zero position stands before every event.
+// dueMS returns the due time of a new event. This is the requested time, but never earlier than the
+// range clock, because no event may be inserted below the clock (E3). The minimum is 1 ms, because
+// the zero position must sort before every event.
 func dueMS(clockMS int64, e *NewEvent) int64 {
 	switch {
 	case e.DueMS != 0 && plant.On(plant.MovedBelowClock):

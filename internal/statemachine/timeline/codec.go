@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Format versions of the records of a partition. On disk; they only go up, and a
-// higher one is written only once the range's feature level allows it.
+// Format versions of a partition's records. They are stored on disk and only increase. A higher
+// version is written only after the range's feature level allows it.
 const (
 	eventFormat = 1
 	metaFormat  = 1
@@ -22,7 +22,7 @@ const (
 	deadFormat  = 1
 
 	copiesFormat       = 1
-	retryFormatUntaken = 2 // with the number of deliveries that no application took
+	retryFormatUntaken = 2 // adds the number of deliveries that no application took
 
 	checkpointFormat = 1
 
@@ -34,9 +34,9 @@ const (
 	changesFormat = 1
 )
 
-// appendEvent appends the value of an event: format version, flags, how it has moved, revision,
-// message id, ordering key, headers, payload, and the guard if it has one. The position itself
-// stands in the key.
+// appendEvent appends the encoded value of an event: format version, flags, handle, revision,
+// message ID, ordering key, headers, payload, and the guard if there is one. The position is part
+// of the key, not of the value.
 func appendEvent(b []byte, e *Event) []byte {
 	b = AppendHandle(append(b, eventFormat, byte(e.Flags)), e.Handle, e.Position)
 	b = binary.AppendUvarint(b, uint64(e.Revision))
@@ -46,8 +46,8 @@ func appendEvent(b []byte, e *Event) []byte {
 	return AppendOnlyIf(codec.AppendBytes(b, e.Payload), e)
 }
 
-// AppendHandle appends the handle of an event that stands at a known position, in one byte if it
-// has never moved.
+// AppendHandle appends the handle of the event at position at. If the event has never moved, its
+// handle equals its position and is encoded in one byte.
 func AppendHandle(b []byte, handle, at base.Position) []byte {
 	if b = codec.AppendBool(b, handle != at); handle == at {
 		return b
@@ -55,14 +55,14 @@ func AppendHandle(b []byte, handle, at base.Position) []byte {
 	return codec.AppendPosition(b, handle)
 }
 
-// ReadHandle reads the handle of an event that stands at a position.
+// ReadHandle decodes the handle of the event at position at. It is the inverse of AppendHandle.
 func ReadHandle(r *codec.Reader, at base.Position) base.Position {
 	if !r.Bool() {
 		return at
 	}
 	handle := r.Position()
 	if handle == at {
-		r.Fail("an event has moved to where it was")
+		r.Fail("an event is encoded as moved, but its handle equals its position")
 	}
 	return handle
 }
@@ -76,7 +76,7 @@ func readLocated(r *codec.Reader) located {
 	return located{now, ReadHandle(r, now)}
 }
 
-// AppendHeaders appends the headers of an event, as they stand in records and messages.
+// AppendHeaders appends an event's headers in the encoding that records and messages share.
 func AppendHeaders(b []byte, headers []Header) []byte {
 	b = binary.AppendUvarint(b, uint64(len(headers)))
 	for i := range headers {
@@ -85,7 +85,7 @@ func AppendHeaders(b []byte, headers []Header) []byte {
 	return b
 }
 
-// ReadHeaders reads the headers of an event; nil if it has none.
+// ReadHeaders decodes an event's headers. It returns nil if there are none.
 func ReadHeaders(r *codec.Reader) []Header {
 	headers := codec.Make[Header](r, 2)
 	for i := range headers {
@@ -94,8 +94,8 @@ func ReadHeaders(r *codec.Reader) []Header {
 	return headers
 }
 
-// decodeEvent reads the value of the event at pos. The byte slices of the answer alias
-// value; empty ones are nil.
+// decodeEvent decodes the value of the event at pos. The byte slices of the result alias value, and
+// empty ones are nil.
 func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	r := codec.NewReader(value)
 	r.Format(eventFormat, "an event")
@@ -112,14 +112,15 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	return e, nil
 }
 
-// decodeError returns the error of a record that does not parse. A record of an
-// unknown format is corrupt here: no node writes a later format before the feature level
-// allows it (K10).
+// decodeError wraps the error of a record that cannot be decoded as fault.Corrupt. An unknown
+// format version also counts as corruption, because no node writes a newer format before the
+// feature level allows it (K12).
 func decodeError(err error, format string, args ...any) error {
 	return fault.Wrap(fault.Corrupt, err, format, args...)
 }
 
-// indexed says whether other records find an event, by its value.
+// indexed reports, from an event's encoded value, whether a secondary index (the key index or the
+// index of moved events) may have an entry for the event.
 func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
 	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
 		return false, decodeError(err, "event at %v", pos)
@@ -127,10 +128,10 @@ func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, e
 	return policy.KeyIndex || value[2] != 0, nil
 }
 
-// eventFlags reads only the flags of an event's value.
+// eventFlags returns the flags from an event's encoded value, without decoding the rest.
 func eventFlags(pos base.Position, value []byte) (Flags, error) {
 	if len(value) < 2 || value[0] != eventFormat {
-		return 0, fault.New(fault.Corrupt, "event at %v does not parse", pos)
+		return 0, fault.New(fault.Corrupt, "cannot decode the event at %v", pos)
 	}
 	return Flags(value[1]), nil
 }
@@ -164,7 +165,8 @@ func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 	return m, nil
 }
 
-// AppendPublished appends the answer to a NewEvent, as it stands in records and results.
+// AppendPublished appends the result of publishing one event, in the encoding that request records
+// and command results share.
 func AppendPublished(b []byte, p *Published) []byte {
 	b = append(b, byte(p.Outcome))
 	if p.Outcome < OutcomeConflict {
@@ -173,7 +175,7 @@ func AppendPublished(b []byte, p *Published) []byte {
 	return codec.AppendFault(binary.AppendVarint(b, p.LastSeq), p.Rejection)
 }
 
-// ReadPublished reads the answer to a NewEvent.
+// ReadPublished decodes the result of publishing one event into p.
 func ReadPublished(r *codec.Reader, p *Published) {
 	p.Outcome = PublishOutcome(r.Byte())
 	switch p.Outcome {
@@ -182,14 +184,15 @@ func ReadPublished(r *codec.Reader, p *Published) {
 		p.Position, p.Handle = at.now, at.handle
 	case OutcomeConflict, OutcomeRejected:
 		if p.LastSeq, p.Rejection = r.Varint(), r.Fault(); p.Rejection == nil {
-			r.Fail("an event was refused without a reason")
+			r.Fail("the result of a rejected event has no error")
 		}
 	default:
 		r.Fail("an event has the unknown outcome %d", p.Outcome)
 	}
 }
 
-// appendPublishResults appends the record of a part of a request: the answers to its events.
+// appendPublishResults appends the deduplication record of one Part of a request, which holds the
+// result for each of its events.
 func appendPublishResults(b []byte, results []Published) []byte {
 	b = append(b, partFormat)
 	for i := range results {
@@ -198,7 +201,8 @@ func appendPublishResults(b []byte, results []Published) []byte {
 	return b
 }
 
-// decodePublishResults appends the answers to n events in such a record.
+// decodePublishResults decodes a record with n results, as written by appendPublishResults, and
+// appends them to results.
 func decodePublishResults(p base.PartitionID, results []Published, n int, value []byte) ([]Published, error) {
 	r := codec.NewReader(value)
 	r.Format(partFormat, "a request's record")
@@ -213,17 +217,17 @@ func decodePublishResults(p base.PartitionID, results []Published, n int, value 
 	return results, nil
 }
 
-// readPosition reads where an event stands: its due time is never negative.
+// readPosition decodes an event's position, and fails r if the due time is negative.
 func readPosition(r *codec.Reader) base.Position {
 	pos := r.Position()
 	if pos.DueMS < 0 {
-		r.Fail("an event is due at %d ms", pos.DueMS)
+		r.Fail("an event has the negative due time %d ms", pos.DueMS)
 	}
 	return pos
 }
 
-// appendGroup appends a group's record; the id stands in the key. The record of a deleted group has
-// no start rule, and nothing else.
+// appendGroup appends a group's record. The group ID is part of the key. The record of a deleted
+// group is a tombstone: its start rule is 0 and no other field follows.
 func appendGroup(b []byte, g *Group) []byte {
 	b = append(b, groupFormat, byte(g.Start))
 	if g.Deleted() {
@@ -250,10 +254,10 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 	return g, nil
 }
 
-// AppendStart appends where a group begins, as it stands in records and messages.
+// AppendStart appends a group's start position in the encoding that records and messages share.
 func AppendStart(b []byte, s *Start) []byte {
 	return codec.AppendPosition(append(b, byte(s.Rule)), s.Behind)
 }
 
-// ReadStart reads where a group begins.
+// ReadStart decodes a group's start position.
 func ReadStart(r *codec.Reader) Start { return Start{Rule: StartRule(r.Byte()), Behind: r.Position()} }

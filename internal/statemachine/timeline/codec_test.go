@@ -60,7 +60,7 @@ func fullEvent() *Event {
 	}
 }
 
-// The bytes on disk are decided once: these must never change.
+// These golden bytes are the on-disk format, and must never change.
 func TestRecordsOnDisk(t *testing.T) {
 	tests := []struct {
 		record, want string
@@ -100,7 +100,7 @@ func TestRecordsOnDisk(t *testing.T) {
 	}
 }
 
-// Nor must the keys. They begin with the family and the key of the partition.
+// The keys on disk must never change either. They start with the family and the partition's key.
 func TestKeysOnDisk(t *testing.T) {
 	const partition = "0301070103" + "0001"
 	p, at := newPartition(testPartition), pos(5, 9)
@@ -184,7 +184,7 @@ func TestDecodersSurviveArbitraryBytes(t *testing.T) {
 	})
 }
 
-// A damaged length or count must be refused before it allocates.
+// A corrupt length or count must be rejected before any memory is allocated for it.
 func TestHugeLengthsAllocateNothing(t *testing.T) {
 	huge := []byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f}
 	head := appendEvent(nil, &Event{Revision: 1})[:4]

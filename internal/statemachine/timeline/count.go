@@ -11,37 +11,39 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Count asks how many events of some partitions a filter selects.
+// Count is a request to count the events that match a filter in some partitions.
 type Count struct {
 	Filter
-	StepMS int64 // counts the events of each step of this length since 1970; 0: all together
-	Exact  bool  // looks at every event, however many there are
-	// Outcomes also says what became of due events in the groups.
+	// StepMS is the width of a histogram bucket (a Step) in milliseconds. Steps are aligned to the
+	// Unix epoch. If StepMS is 0, all events are counted together.
+	StepMS int64
+	Exact  bool // scan every event instead of estimating large counts
+	// Outcomes also requests Step.Waiting and Step.Dead, the delivery state of the due events.
 	Outcomes bool
 }
 
-// Step is the count of the events that fall due within a step.
+// Step is one bucket of a histogram of events by due time.
 type Step struct {
-	FromMS        int64 // when it begins; 0 if the events are counted together
+	FromMS        int64 // start of the step in Unix milliseconds; 0 if Count.StepMS is 0
 	Events, Bytes uint64
 	Estimated     bool
-	Waiting       uint64 // due events that some group has not settled. Cancelled events wait for nobody
-	Dead          uint64 // others that some group gave up
+	Waiting       uint64 // due events that some group has not settled, excluding cancelled ones
+	Dead          uint64 // events that are not waiting and that some group has dead-lettered
 }
 
 const (
-	// maxCountScans is how many events a count looks at, over all its partitions, before it estimates
-	// the rest.
+	// maxCountScans is the number of events that a count scans, over all its partitions, before it
+	// estimates the rest.
 	maxCountScans = 200_000
-	// maxSteps bounds the answer to a Count.
+	// maxSteps is the maximum number of steps in the result of a Count.
 	maxSteps = 50_000
 )
 
 // Sizes estimates how many bytes the keys [lower, upper) take on disk.
 type Sizes func(lower, upper []byte) (uint64, error)
 
-// ReadCount counts events of a topic's partitions [from, to), by rising time. clockMS is the
-// range's clock. It leaves out steps without events.
+// ReadCount counts the events in the partitions [from, to) of a topic, and returns the non-empty
+// steps in time order. clockMS is the range clock.
 func ReadCount(
 	r storage.Reader, sizes Sizes, t base.TopicID, from, to base.Partition, clockMS int64, c *Count,
 ) ([]Step, error) {
@@ -56,7 +58,8 @@ func ReadCount(
 	return all.steps.sorted(), nil
 }
 
-// Join adds the counts of steps together that begin at the same time after move has moved them.
+// Join maps the start time of each step through move, and sums the steps that then start at the
+// same time. The result is in time order.
 func Join(list []Step, move func(ms int64) int64) []Step {
 	joined := make(steps)
 	for _, s := range list {
@@ -66,7 +69,7 @@ func Join(list []Step, move func(ms int64) int64) []Step {
 	return joined.sorted()
 }
 
-// steps are counts by the beginning of their steps.
+// steps maps the start time of a step to its counts.
 type steps map[int64]*Step
 
 func (m steps) add(s *Step) {
@@ -93,7 +96,7 @@ type counter struct {
 	sizes   Sizes
 	clockMS int64
 	p       *partition
-	left    int // events that it may still look at in this partition
+	left    int // remaining scan budget for this partition, in events
 	steps   steps
 }
 
@@ -108,8 +111,8 @@ func (c *counter) partition() error {
 		upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64 {
 		return c.scan(&meta, after, upTo, c.add)
 	}
-	// The records of the partition know how many events there are, and milestones how many of them
-	// are due.
+	// Fast path without a full scan: the partition's meta record has the total number of events,
+	// and the count checkpoints give the number up to any position that is already due.
 	total := Step{Events: meta.Events, Bytes: meta.Bytes}
 	if upTo.Compare(now) <= 0 {
 		if total, err = c.upTo(&meta, upTo); err != nil {
@@ -127,7 +130,8 @@ func (c *counter) partition() error {
 	return nil
 }
 
-// upTo counts the events that stand at or before a position below the clock.
+// upTo counts the events at or before pos, which must not be later than the range clock. It scans
+// only the events after the nearest count checkpoint.
 func (c *counter) upTo(meta *Stats, pos base.Position) (total Step, err error) {
 	from, known, err := c.p.checkpointBefore(c.r, meta, pos)
 	if err != nil {
@@ -152,9 +156,10 @@ func (c *counter) add(s Step) {
 	c.steps.add(&s)
 }
 
-// scan calls add with the selected events after a position, up to another one. When it has looked
-// at too many, it takes whole steps at once, and estimates them. If all events are selected, it
-// does so as soon as it sees that the step has too many.
+// scan calls add for the events with after < position ≤ upTo that match the filter. Unless the
+// count is exact, it stops scanning when its budget is spent, and estimates whole steps from
+// SSTable sizes instead. If the filter matches every event, it estimates a step as soon as it sees
+// that the step exceeds the remaining budget.
 func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (err error) {
 	w, err := c.p.events(c.r, after, upTo)
 	if err != nil {
@@ -191,7 +196,7 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 					s.Waiting = s.Events
 				}
 				add(s)
-				w.seek(endOf(end.DueMS)) // no event has the highest sequence
+				w.seek(endOf(end.DueMS)) // skips the step: no event has the maximum sequence number
 				continue
 			}
 			c.left = max(c.left, fewEvents)
@@ -221,7 +226,7 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 	return nil
 }
 
-// endOfStep returns the last position of the step that at is in, or upTo if that comes before.
+// endOfStep returns the last position of the step that contains at, or upTo if that is earlier.
 func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	if c.StepMS <= 0 {
 		return upTo
@@ -232,15 +237,15 @@ func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	return upTo
 }
 
-// Below fewBytes a span is counted, because sizes of files are known by blocks. It holds about
-// fewEvents.
+// A span smaller than fewBytes is scanned instead of estimated, because the engine knows sizes only
+// at block granularity. Such a span holds about fewEvents events.
 const (
 	fewBytes  = 64 << 10
 	fewEvents = 1000
 )
 
-// share estimates which part of the partition's events stands from a position up to another one, by
-// the sizes of files; 0 if it is small or not in files yet.
+// share estimates, from SSTable sizes, the fraction of the partition's events that lie between from
+// and upTo. It returns 0 if the span is small or has not been flushed to SSTables yet.
 func (c *counter) share(from, upTo base.Position) (float64, error) {
 	size := func(from, upTo base.Position) (uint64, error) {
 		lower := bytes.Clone(c.p.eventKey(from))
@@ -256,5 +261,5 @@ func (c *counter) share(from, upTo base.Position) (float64, error) {
 
 func tooManySteps() *fault.Error {
 	return fault.New(fault.Invalid, "the events fall into more than %d steps", maxSteps).
-		WithRemedy("count a shorter span, or by longer steps")
+		WithRemedy("count a shorter time span, or use a longer step")
 }

@@ -11,22 +11,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A milestone says how many events ever stood at or before a position below the clock, where
-// nothing changes any more but that retention deletes the oldest. So the events up to a position
-// can be counted from the last milestone before it. The floor of a partition is like a milestone
-// that its record holds.
+// A count checkpoint is a stored prefix sum: the number and size of all events at or before a
+// position, including the events that retention has since deleted. Checkpoints lie below the range
+// clock, where the timeline is immutable except that retention deletes the oldest events. Counting
+// the events up to a position therefore only needs to scan from the nearest earlier checkpoint. The
+// retention floor in the partition's meta record serves as the first checkpoint.
 
-// checkpointEvery is after how many new events a partition gets a milestone. Each looks at up to
-// twice as many events that fell due, so that a partition catches up whose events were all
-// published long before.
-var checkpointEvery uint64 = 4096 // tests lower it
+// checkpointEvery is the number of new events after which a partition writes a count checkpoint.
+// Each checkpoint may scan twice that many due events, so that the checkpoints can catch up in a
+// partition whose events were published long before they fell due.
+var checkpointEvery uint64 = 4096 // a variable so that tests can lower it
 
 func (p *partition) checkpointKey(pos base.Position) []byte {
 	p.buf = keys.AppendPosition(p.prefix(keys.FamilyMilestone), pos)
 	return p.buf
 }
 
-// writeNextCheckpoint writes the next milestone, if events fell due since the last one.
+// writeNextCheckpoint writes a count checkpoint if events have fallen due since the last one.
 func (e *editor) writeNextCheckpoint() error {
 	now, err := e.p.immutableUpTo(e.v, endOf(e.clockMS))
 	if err != nil {
@@ -34,7 +35,7 @@ func (e *editor) writeNextCheckpoint() error {
 	}
 	if _, pending, err := NextDue(e.v, e.p.id, e.clockMS); err != nil {
 		return err
-	} else if !pending && now == endOf(e.clockMS) { // then all events stand up to here, and later ones will not
+	} else if !pending && now == endOf(e.clockMS) { // all events are due, so the meta record has the sum
 		return e.setCheckpoint(base.Position{DueMS: e.clockMS, Seq: e.meta.NextSeq - 1}, e.meta.cumulative())
 	}
 	from, total, err := e.p.checkpointBefore(e.v, &e.meta, now)
@@ -62,8 +63,9 @@ func (e *editor) writeNextCheckpoint() error {
 	return e.setCheckpoint(last, total)
 }
 
-// nextCheckpointTime returns when a sweep should write a milestone, for events that fall due long after
-// the last publish; 0: never.
+// nextCheckpointTime returns when a sweep should write a count checkpoint, in Unix milliseconds, or
+// 0 if none is needed. Publishes normally write the checkpoints; a sweep does it for events that
+// fall due long after the last publish.
 func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS int64) (atMS int64, err error) {
 	if meta.Events < 2*checkpointEvery {
 		return 0, nil
@@ -82,15 +84,15 @@ func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS in
 	return atMS, w.Close()
 }
 
-// cumulative returns the sum of all events that the partition has and had, but for those that were taken
-// back.
+// cumulative returns the sum of the partition's current events and of those that retention has
+// deleted. Events that a cancel, move or replacement removed are not included.
 func (s *Stats) cumulative() Sum {
 	total := s.Gone
 	total.add(s.Sum)
 	return total
 }
 
-// sumOf returns the sum of the event that a walk stands on, and its value.
+// sumOf returns the Sum and the encoded value of the event at the iterator's current position.
 func (e *editor) sumOf(w *positions) (one Sum, value []byte, err error) {
 	if value, err = w.value(); err != nil {
 		return one, nil, err
@@ -108,8 +110,8 @@ func (e *editor) setCheckpoint(at base.Position, total Sum) error {
 	return e.v.Set(e.p.checkpointKey(at), e.value)
 }
 
-// checkpointBefore returns the last milestone at or before a position, or the floor if there is
-// none.
+// checkpointBefore returns the last count checkpoint at or before pos, or the retention floor if
+// there is none.
 func (p *partition) checkpointBefore(
 	r storage.Reader, meta *Stats, pos base.Position,
 ) (at base.Position, total Sum, err error) {
@@ -129,12 +131,13 @@ func (p *partition) checkpointBefore(
 	return p.readCheckpoint(it, len(prefix))
 }
 
-// readCheckpoint reads the milestone that an iterator stands on. prefix is the length of its key
-// before the position.
+// readCheckpoint decodes the count checkpoint at the iterator's current key. prefix is the number
+// of key bytes that precede the position.
 func (p *partition) readCheckpoint(it storage.Iterator, prefix int) (at base.Position, total Sum, err error) {
 	at, rest, err := keys.DecodePosition(it.Key()[prefix:])
 	if err != nil || len(rest) > 0 {
-		return at, total, fault.New(fault.Corrupt, "key %x of partition %v holds no milestone", it.Key(), p.id)
+		return at, total, fault.New(fault.Corrupt, "key %x of partition %v is not a valid count checkpoint key",
+			it.Key(), p.id)
 	}
 	value, err := it.Value()
 	if err != nil {
@@ -148,9 +151,9 @@ func appendCheckpoint(b []byte, s Sum) []byte { return appendSum(append(b, check
 
 func decodeCheckpoint(p base.PartitionID, value []byte) (Sum, error) {
 	d := codec.NewReader(value)
-	d.Format(checkpointFormat, "a milestone")
+	d.Format(checkpointFormat, "a count checkpoint")
 	s := readSum(&d)
-	if err := d.End("a milestone"); err != nil {
+	if err := d.End("a count checkpoint"); err != nil {
 		return Sum{}, decodeError(err, "partition %v", p)
 	}
 	return s, nil

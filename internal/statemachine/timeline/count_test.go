@@ -100,8 +100,8 @@ func counted(t *testing.T, n, due int) engine.Engine {
 	return e
 }
 
-// Milestones spare a count from looking at the events that are due.
-func TestMilestones(t *testing.T) {
+// With count checkpoints, a count does not have to scan the due events.
+func TestCountUsesCheckpoints(t *testing.T) {
 	const n, due = 20_000, 15_000
 	e := counted(t, n, due)
 	p := newPartition(testPartition)
@@ -126,8 +126,8 @@ func TestMilestones(t *testing.T) {
 	}
 }
 
-// While nothing is pending, a milestone needs no look at any event.
-func TestMilestoneOfAll(t *testing.T) {
+// While no event is pending, a count checkpoint is written without a scan.
+func TestCheckpointNeedsNoScanWithoutPendingEvents(t *testing.T) {
 	v := memengine.New(memengine.Options{}).NewBatch(true)
 	defer v.Close()
 	p := Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, checkpointEvery+9)}}}
@@ -143,8 +143,8 @@ func TestMilestoneOfAll(t *testing.T) {
 	}
 }
 
-// A count that has looked at enough events estimates the rest, and says so.
-func TestEstimates(t *testing.T) {
+// A count that has spent its scan budget estimates the rest, and flags the result as estimated.
+func TestCountEstimatesBeyondScanBudget(t *testing.T) {
 	const n = 20_000
 	e := counted(t, n, 0)
 	for _, step := range []int64{0, 1000} {

@@ -12,29 +12,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// DeadReason says why a group gave an event up. On disk; never renumber.
+// DeadReason is the reason why a group dead-lettered an event. The values are stored on disk; never
+// renumber them.
 type DeadReason uint8
 
-// Reasons.
+// Reasons for dead-lettering an event.
 const (
-	DeadAttempts   DeadReason = 1 // it failed as often as the policy allows
-	DeadDeliveries DeadReason = 2 // it was delivered as often as the policy allows
-	DeadGivenUp    DeadReason = 3 // a member gave it up
+	DeadAttempts   DeadReason = 1 // the event failed Policy.MaxAttempts times
+	DeadDeliveries DeadReason = 2 // the event was delivered Policy.MaxDeliveries times
+	DeadGivenUp    DeadReason = 3 // a group member asked to dead-letter the event
 )
 
-// DeadLetter is an event that a group gave up, with a copy of the event.
+// DeadLetter is an entry in a group's dead-letter queue. It contains a copy of the event.
 type DeadLetter struct {
-	Number     uint64 // in the group and partition, from 0; never used again
+	Number     uint64 // sequential from 0 per group and partition; never reused
 	Deliveries uint32
 	Failures   uint32
 	Reason     DeadReason
-	DiedMS     int64  // by the range's clock
-	Error      string // of the last failure
+	DiedMS     int64  // range clock when the event was dead-lettered
+	Error      string // error message of the last failure
 	Event      Event
 }
 
-// deadLetter writes a dead letter and removes the event from the retry list. value is the event's, as in
-// the timeline.
+// deadLetter writes a dead letter for an event and, if listed is set, removes the event from the
+// retry list. value is the event's encoded value, as stored in the timeline.
 func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []byte, listed bool) error {
 	d := DeadLetter{
 		Number:     s.g.NextDead,
@@ -64,7 +65,7 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 	return s.removeRetry(e.Position)
 }
 
-// appendDead appends the record of a dead letter. event is the event's value as in the timeline.
+// appendDead appends the record of a dead letter. event is the encoded value of its event.
 func appendDead(b []byte, d *DeadLetter, pos base.Position, event []byte) []byte {
 	b = codec.AppendPosition(append(b, deadFormat), pos)
 	b = append(codec.AppendNumbers(b, uint64(d.Deliveries), uint64(d.Failures)), byte(d.Reason))
@@ -72,7 +73,7 @@ func appendDead(b []byte, d *DeadLetter, pos base.Position, event []byte) []byte
 	return codec.AppendBytes(codec.AppendBytes(b, d.Error), event)
 }
 
-// decodeDead reads the record of a dead letter. Its event's byte slices alias value.
+// decodeDead decodes the record of a dead letter. The byte slices of its event alias value.
 func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, error) {
 	r := codec.NewReader(value)
 	r.Format(deadFormat, "a dead letter")
@@ -106,8 +107,8 @@ func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint6
 	return d, err == nil, err
 }
 
-// ScanDead calls fn with a group's dead letters from a number on, in order, until fn returns false.
-// They are the callee's to keep.
+// ScanDead calls fn for a group's dead letters in order, starting at number from, until fn returns
+// false. fn may retain its argument.
 func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64, fn func(DeadLetter) bool) (err error) {
 	return newPartition(p).scanDeadLetters(r, g, from, func(number uint64, value []byte) (bool, error) {
 		d, err := decodeDead(p, number, bytes.Clone(value))
@@ -115,8 +116,8 @@ func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64,
 	})
 }
 
-// scanDeadLetters calls fn with the records of a group's dead letters from a number on, until it returns
-// false.
+// scanDeadLetters calls fn with the encoded records of a group's dead letters in order, starting at
+// number from, until fn returns false or an error.
 func (p *partition) scanDeadLetters(
 	r storage.Reader, g base.GroupID, from uint64, fn func(number uint64, value []byte) (bool, error),
 ) (err error) {
@@ -130,7 +131,7 @@ func (p *partition) scanDeadLetters(
 	for ok := it.First(); ok; ok = it.Next() {
 		number, rest, err := keys.DecodeOrdered(it.Key()[len(prefix):])
 		if err != nil || len(rest) > 0 {
-			return fault.New(fault.Corrupt, "key %x of partition %v names no dead letter", it.Key(), p.id)
+			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid dead letter key", it.Key(), p.id)
 		}
 		value, err := it.Value()
 		if err != nil {
@@ -143,23 +144,29 @@ func (p *partition) scanDeadLetters(
 	return it.Error()
 }
 
-// DeadLetterOp does something with dead letters of a group in one partition, and has the group get
-// other events again.
+// DeadLetterOp is the command that redrives or purges dead letters of a group in one partition. It
+// can also replay arbitrary events of the partition to that group.
 type DeadLetterOp struct {
 	Partition base.PartitionID
 	Group     base.GroupID
 	Numbers   []uint64
-	// put the events into the group's retry list, as if they had never failed; else forget them
+	// Redrive puts the events of the dead letters in Numbers into the group's retry list, with
+	// their failure counts reset. If it is false, the dead letters are purged.
 	Redrive bool
-	Replay  []base.Position // put these events there too, whatever became of them
+	Replay  []base.Position // events to put into the retry list, even if the group has settled them
 }
 
-// Len returns the number of answers: first those to the numbers, then those to the replayed events.
+// Len returns the number of outcomes: one for each of Numbers, followed by one for each of Replay.
 func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
 
-// ApplyDeadLetterOp carries out l and answers each item: Retrying or Done, NotFound if there is no
-// such letter or event, or Full if the retry list has no room for its event. retrying are the
-// events that are in that list now, or that the group gets anyway. Every error is fatal.
+// ApplyDeadLetterOp applies l and returns an outcome for each item:
+//   - Retrying if the group will receive the event again;
+//   - Done if the dead letter was purged, or the event was cancelled or skipped;
+//   - NotFound if there is no such dead letter or event;
+//   - Full if the retry list is at capacity.
+//
+// retrying lists the positions of the events with the outcome Retrying; it is nil if the group's
+// record did not change. Every error is fatal.
 func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
 	out = make([]Outcome, l.Len())
 	p := newPartition(l.Partition)
@@ -193,7 +200,7 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 	return out, retrying, fatal(v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g)))
 }
 
-// redriveOrPurge redrives or forgets one dead letter, and returns where its event is.
+// redriveOrPurge redrives or purges one dead letter. It also returns the position of the event.
 func (s *settler) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Position, error) {
 	value, ok, err := s.v.Get(s.p.deadKey(s.g.Group, number))
 	if !ok || err != nil {
@@ -217,7 +224,7 @@ func (s *settler) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Pos
 	return outcome, d.Event.Position, s.v.Delete(s.p.deadKey(s.g.Group, number))
 }
 
-// replay puts the event at a position into the retry list, whatever became of it.
+// replay puts the event at pos into the retry list, even if the group has settled it.
 func (s *settler) replay(pos base.Position) (Outcome, error) {
 	e, ok, err := ReadEvent(s.v, s.p.id, pos)
 	if !ok || err != nil {
@@ -226,8 +233,9 @@ func (s *settler) replay(pos base.Position) (Outcome, error) {
 	return s.redrive(&e)
 }
 
-// redrive puts an event into the retry list, unless the group gets it anyway since its cursor was
-// reset. Nobody gets an event again that was cancelled: then it answers Done.
+// redrive puts an event into the retry list. No entry is needed if the group will receive the event
+// anyway, because its cursor was reset to before it. A cancelled event is never delivered again, so
+// its outcome is Done.
 func (s *settler) redrive(e *Event) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Done, nil

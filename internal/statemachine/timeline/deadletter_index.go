@@ -11,13 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A dead letter has a copy of its event, and outlives it. So a cancel has to reach the copy: what
-// retention deletes cannot say later that it was cancelled. Each group has an index from events to
-// the numbers of their letters, beside the letters themselves. It finds an event by its sequence
-// and, if the event has moved, by its first one too, which a handle names.
+// A dead letter contains a copy of its event, and can outlive the original. A cancel must therefore
+// flag the copy as well: after retention has deleted the original, nothing else would record that
+// the event was cancelled.
+//
+// To find the copies without a scan, each group has an index from events to dead letter numbers,
+// stored in the same key family as the dead letters. The index is keyed by the event's sequence
+// number. An event that has moved is also indexed by its original sequence number, which is the one
+// in its handle.
 
-// byEvent stands behind the group id in the keys of the index. Letters have the length of their
-// number there.
+// byEvent follows the group ID in the keys of the index. It cannot collide with the key of a dead
+// letter, which has the length of its number in that byte.
 const byEvent = 0xff
 
 func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
@@ -25,7 +29,8 @@ func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
 	return p.buf
 }
 
-// copies returns the numbers of a group's dead letters with an event.
+// copies returns the numbers of the group's dead letters that contain the event with sequence
+// number seq.
 func (p *partition) copies(r storage.Reader, g base.GroupID, seq uint64) ([]uint64, error) {
 	value, ok, err := r.Get(p.copiesKey(g, seq))
 	if !ok || err != nil {
@@ -36,15 +41,16 @@ func (p *partition) copies(r storage.Reader, g base.GroupID, seq uint64) ([]uint
 
 func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 	d := codec.NewReader(value)
-	d.Format(copiesFormat, "the dead letters of an event")
+	d.Format(copiesFormat, "an entry of the dead letter index")
 	numbers := codec.List(&d, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
-	if err := d.End("the dead letters of an event"); err != nil {
+	if err := d.End("an entry of the dead letter index"); err != nil {
 		return nil, decodeError(err, "partition %v", p)
 	}
 	return numbers, nil
 }
 
-// indexCopy notes in the index that a letter has a copy of an event, or no longer.
+// indexCopy adds a dead letter to the index entries of its event or, if there is false, removes it
+// from them.
 func (p *partition) indexCopy(v storage.View, g base.GroupID, number uint64, e *Event, there bool) error {
 	for _, seq := range e.sequences() {
 		numbers, err := p.copies(v, g, seq)
@@ -71,7 +77,8 @@ func appendCopies(b []byte, numbers []uint64) []byte {
 	return codec.AppendNumbers(codec.AppendNumbers(append(b, copiesFormat), uint64(len(numbers))), numbers...)
 }
 
-// sequences returns the numbers by which a position or a handle names the event.
+// sequences returns the sequence numbers that identify the event: that of its position and, if it
+// has moved, that of its handle.
 func (e *Event) sequences() []uint64 {
 	if e.Handle == e.Position {
 		return []uint64{e.Position.Seq}
@@ -79,8 +86,9 @@ func (e *Event) sequences() []uint64 {
 	return []uint64{e.Position.Seq, e.Handle.Seq}
 }
 
-// copyOf returns where the event with a position or handle stood of which a group has a copy that
-// it may still get.
+// copyOf checks whether the group has a deliverable copy of an event in its retry list or
+// dead-letter queue. pos is the event's position or handle. If there is a copy, copyOf returns the
+// event's position.
 func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at base.Position, ok bool, err error) {
 	if g.Retrying > 0 {
 		if _, ok, err = p.readRetry(r, g.Group, pos); ok || err != nil {
@@ -91,8 +99,8 @@ func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at ba
 	return at, ok, err
 }
 
-// eachCopy calls fn with each dead letter of a group that has a copy of an event which was not
-// cancelled.
+// eachCopy calls fn for each dead letter of the group that contains the event with position or
+// handle pos. It skips copies that are already cancelled.
 func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn func(*DeadLetter) error) error {
 	if g.Dead == 0 {
 		return nil
@@ -109,8 +117,8 @@ func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn f
 	return err
 }
 
-// cancelCopies marks the copies that a group's dead letters have of an event. The letters stay, and
-// keep their size.
+// cancelCopies sets FlagCancelled on the copies of an event in the group's dead letters. The dead
+// letters remain, and their encoded size does not change.
 func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) error {
 	if plant.On(plant.CopiesUncancelled) {
 		return nil
@@ -121,8 +129,8 @@ func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) er
 	})
 }
 
-// IndexDeadLetters makes the index for the dead letters of a span of partitions. Ranges below
-// feature level 3 have none.
+// IndexDeadLetters builds the dead letter index for the partitions in span. It runs when a range is
+// raised to feature level 3; ranges below that level have no index.
 func IndexDeadLetters(v storage.View, span base.Span) error {
 	return fatal(partitions(v, span, func(id base.PartitionID) error {
 		p := newPartition(id)

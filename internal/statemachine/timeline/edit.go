@@ -8,18 +8,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// editor adds and removes events of one partition, together with the records that find them.
+// editor adds and removes events of one partition, and keeps their index entries and the
+// partition's meta record consistent.
 type editor struct {
 	v       storage.View
 	policy  *base.TopicPolicy
 	clockMS int64
 	p       *partition
 	meta    Stats
-	before  Stats  // as written
-	value   []byte // scratch
+	before  Stats  // the meta record as stored, to detect changes
+	value   []byte // scratch buffer for encoding values
 }
 
-// open turns to a partition.
+// open selects the partition to edit and reads its meta record.
 func (e *editor) open(id base.PartitionID) (err error) {
 	e.p = newPartition(id)
 	e.meta, _, err = e.p.readMeta(e.v)
@@ -27,7 +28,8 @@ func (e *editor) open(id base.PartitionID) (err error) {
 	return err
 }
 
-// close writes the partition's record if it has changed.
+// close writes the partition's meta record if it has changed, and a count checkpoint if one is
+// needed.
 func (e *editor) close() error {
 	if e.meta == e.before {
 		return nil
@@ -41,8 +43,9 @@ func (e *editor) close() error {
 	return e.v.Set(e.p.metaKey(), e.value)
 }
 
-// add writes an event with the next sequence, due at e.clockMS or later, and sets its position. An
-// event that has no handle is new. The caller takes its message id.
+// add writes ev with the next sequence number and sets its position. dueMS must not be below
+// e.clockMS. An event without a handle is new, and gets its position as its handle. The caller must
+// record the message ID as taken.
 func (e *editor) add(dueMS int64, ev *Event) error {
 	ev.Position = base.Position{DueMS: dueMS, Seq: e.meta.NextSeq}
 	if ev.Handle == (base.Position{}) {
@@ -72,7 +75,8 @@ func (e *editor) add(dueMS int64, ev *Event) error {
 	return nil
 }
 
-// remove deletes an event. Its message id stays taken. size is that of the event's value.
+// remove deletes an event and its index entries, but its message ID stays taken. size is the length
+// of the event's encoded value.
 func (e *editor) remove(ev *Event, size int) error {
 	if err := e.v.Delete(e.p.eventKey(ev.Position)); err != nil {
 		return err
@@ -86,7 +90,7 @@ func (e *editor) remove(ev *Event, size int) error {
 	return e.unindex(ev)
 }
 
-// sum returns the sum of one event. size is that of its value.
+// sum returns the Sum of a single event. size is the length of its encoded value.
 func (e *editor) sum(ev *Event, size int) Sum {
 	s := Sum{Events: 1, Bytes: uint64(size)}
 	if e.policy.KeyIndex || ev.Handle != ev.Position {
@@ -95,7 +99,8 @@ func (e *editor) sum(ev *Event, size int) Sum {
 	return s
 }
 
-// unindex deletes the records that find an event, but for its message id.
+// unindex deletes an event's entries in the index of moved events and in the key index. The entry
+// of its message ID remains.
 func (e *editor) unindex(ev *Event) error {
 	if ev.Handle != ev.Position {
 		if err := e.v.Delete(e.p.movedKey(ev.Handle.Seq)); err != nil {
@@ -108,7 +113,7 @@ func (e *editor) unindex(ev *Event) error {
 	return nil
 }
 
-// read returns the event at a position with the size of its value.
+// read returns the event at pos and the length of its encoded value.
 func (e *editor) read(pos base.Position) (ev Event, size int, ok bool, err error) {
 	value, ok, err := e.v.Get(e.p.eventKey(pos))
 	if !ok || err != nil {
@@ -118,7 +123,8 @@ func (e *editor) read(pos base.Position) (ev Event, size int, ok bool, err error
 	return ev, len(value), err == nil, err
 }
 
-// movedKey returns the key of the record that says where an event stands that has moved.
+// movedKey returns the key of the index entry that maps a moved event's original sequence number to
+// its current position.
 func (p *partition) movedKey(first uint64) []byte {
 	p.buf = keys.AppendOrdered(p.prefix(keys.FamilyMoved), first)
 	return p.buf
@@ -128,7 +134,7 @@ func appendMoved(b []byte, to base.Position) []byte {
 	return codec.AppendPosition(append(b, movedFormat), to)
 }
 
-// keyedPrefix returns what the keys of an ordering key's events in the key index begin with.
+// keyedPrefix returns the common prefix of an ordering key's entries in the key index.
 func (p *partition) keyedPrefix(key []byte) []byte {
 	p.buf = append(keys.AppendOrdered(p.prefix(keys.FamilyKeyIndex), uint64(len(key))), key...)
 	return p.buf
@@ -143,8 +149,8 @@ func appendKeyed(b []byte, dueMS int64) []byte {
 	return codec.AppendNumbers(append(b, keyedFormat), uint64(dueMS))
 }
 
-// lastOf returns the sequence of the last event of an ordering key, by the key index; -1 if it has
-// none.
+// lastOf looks up the sequence number of an ordering key's last event in the key index. It returns
+// -1 if the key has no event.
 func (p *partition) lastOf(r storage.Reader, key []byte) (seq int64, err error) {
 	lower := append([]byte(nil), p.keyedPrefix(key)...)
 	it, err := r.NewIter(lower, base.PrefixEnd(lower))

@@ -10,39 +10,40 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ref names an event of a partition: by its message id if that is set, else by its position, or by
-// its handle.
+// Ref identifies an event in a partition. MessageID is used if it is set. Otherwise, Position is
+// either the event's current position or its handle.
 type Ref struct {
 	MessageID string
 	Position  base.Position
 }
 
-// Found is an event with what became of it in each group.
+// Found is an event together with its delivery state in each group.
 type Found struct {
 	Listed
 	Groups []GroupState
 }
 
-// GroupState says what became of an event in a group.
+// GroupState is the delivery state of an event in one group.
 type GroupState struct {
 	Group         base.GroupID
 	DeliveryState DeliveryState
-	Failures      uint32 // of a Retried event, so far
-	NextMS        int64  // when the group may get a Retried event again
+	Failures      uint32 // failures so far, if the state is Retried
+	NextMS        int64  // earliest time of the next delivery, if the state is Retried
 }
 
-// DeliveryState is what became of an event in a group. On the wire between nodes; never renumber.
+// DeliveryState is the state of an event in a group. The values are sent between nodes; never
+// renumber them.
 type DeliveryState uint8
 
-// Standings.
+// Delivery states.
 const (
-	Unsettled    DeliveryState = 1 // the group does not have it yet, or a member works on it
+	Unsettled    DeliveryState = 1 // not delivered yet, or a group member is processing it
 	Acked        DeliveryState = 2
-	Retried      DeliveryState = 3 // in the retry list: the group gets it again
-	DeadLettered DeliveryState = 4 // among the dead letters
+	Retried      DeliveryState = 3 // in the retry list, so it will be delivered again
+	DeadLettered DeliveryState = 4 // in the dead-letter queue
 )
 
-// Find returns the event that ref names; ok is false if there is none. clockMS is the range's
+// Find returns the event that ref identifies; ok is false if there is none. clockMS is the range
 // clock.
 func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Found, ok bool, err error) {
 	p := newPartition(id)
@@ -68,7 +69,7 @@ func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Fou
 	return f, true, nil
 }
 
-// deliveryState says what became of the event at pos in a group.
+// deliveryState returns the state of the event at pos in group g.
 func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position) (s GroupState, err error) {
 	s = GroupState{Group: g.Group, DeliveryState: Unsettled}
 	settled := pos.Compare(g.Cursor) <= 0
@@ -96,8 +97,9 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 	return s, err
 }
 
-// find returns where the event that ref names stands, and its value; nil if there is none. taken
-// says that the message id is taken all the same.
+// find returns the position and encoded value of the event that ref identifies. value is nil if
+// there is no such event. taken reports whether ref's message ID is taken, which is possible even
+// if the event no longer exists.
 func (p *partition) find(
 	r storage.Reader, clockMS int64, ref *Ref,
 ) (pos base.Position, value []byte, taken bool, err error) {
@@ -127,8 +129,8 @@ func (p *partition) find(
 	return pos, value, false, err
 }
 
-// movedTo returns where an event stands that has moved; ok is false if none with this first
-// sequence has.
+// movedTo returns the current position of the moved event whose original sequence number is first.
+// ok is false if no such event has moved.
 func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, ok bool, err error) {
 	value, ok, err := r.Get(p.movedKey(first))
 	if !ok || err != nil {
@@ -140,22 +142,22 @@ func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, 
 
 func decodeMoved(p base.PartitionID, value []byte) (base.Position, error) {
 	d := codec.NewReader(value)
-	d.Format(movedFormat, "where an event moved")
+	d.Format(movedFormat, "the index entry of a moved event")
 	pos := readPosition(&d)
-	if err := d.End("where an event moved"); err != nil {
+	if err := d.End("the index entry of a moved event"); err != nil {
 		return base.Position{}, decodeError(err, "partition %v", p)
 	}
 	return pos, nil
 }
 
-// liveGroups returns the groups of the partition.
+// liveGroups returns the groups of the partition that have not been deleted.
 func (p *partition) liveGroups(r storage.Reader) (groups []Group, err error) {
 	err = p.groups(r, func(g Group) error { groups = append(groups, g); return nil })
 	return groups, err
 }
 
-// groups calls fn with every group of the partition that was not deleted, by rising id, until fn
-// fails.
+// groups calls fn for each group of the partition that has not been deleted, in order of ID. It
+// stops at the first error.
 func (p *partition) groups(r storage.Reader, fn func(Group) error) (err error) {
 	lower := bytes.Clone(p.prefix(keys.FamilyGroup))
 	it, err := r.NewIter(lower, base.PrefixEnd(lower))
@@ -166,7 +168,7 @@ func (p *partition) groups(r storage.Reader, fn func(Group) error) (err error) {
 	for ok := it.First(); ok; ok = it.Next() {
 		id, rest, err := keys.DecodeOrdered(it.Key()[len(lower):])
 		if err != nil || len(rest) != 0 {
-			return fault.New(fault.Corrupt, "key %x of partition %v holds no group", it.Key(), p.id)
+			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid group key", it.Key(), p.id)
 		}
 		value, err := it.Value()
 		if err != nil {

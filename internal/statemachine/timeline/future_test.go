@@ -101,7 +101,8 @@ func (m *machine) checkFind(t *rapid.T, id base.PartitionID, mp *modelPartition)
 	}
 }
 
-// A filter that selects few events ends its pages early, and still gets to the end.
+// With a filter that matches few events, pages end before they are full, but the listing still
+// reaches the end.
 func TestListIsBounded(t *testing.T) {
 	v := memengine.New(memengine.Options{}).NewBatch(true)
 	defer v.Close()
@@ -125,8 +126,8 @@ func TestListIsBounded(t *testing.T) {
 	}
 }
 
-// A partition with most events of the range ends one page after the other. What the others hold
-// behind them is not read for each.
+// When one partition holds most of the range's events, it determines the end of every page. The
+// later events of the other partitions must not be scanned again for each page.
 func TestPagesReadNoPartitionAgain(t *testing.T) {
 	v := newView(t)
 	events := 0

@@ -10,67 +10,74 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// StartRule says where a new group's cursor begins. On disk; never renumber.
+// StartRule specifies the initial position of a group's cursor. The values are stored on disk;
+// never renumber them.
 type StartRule uint8
 
 // Start rules.
 const (
 	StartEarliest StartRule = 1
-	StartLatest   StartRule = 2 // at (clock, last sequence) when created
-	StartBehind   StartRule = 3 // behind a position
+	StartLatest   StartRule = 2 // after all events that are due when the command is applied
+	StartBehind   StartRule = 3 // after the position Start.Behind
 )
 
-// Start says where a group begins, or begins anew.
+// Start specifies where the cursor of a new or reset group starts.
 type Start struct {
 	Rule   StartRule
-	Behind base.Position // with StartBehind
+	Behind base.Position // the initial cursor, if Rule is StartBehind
 }
 
-// CreateGroup makes a group's cursor stand in partitions of one range, and brings them its policy.
+// CreateGroup is the command that creates a group's cursor in partitions of one range, or updates
+// the group's policy there.
 type CreateGroup struct {
 	Group      base.GroupID
 	Start      Start
 	Policy     Policy // zero fields mean the defaults
 	Partitions []base.PartitionID
-	Old        bool // the range is below Level; it is not in the command
+	Old        bool // the range's feature level is below Level; not encoded
 }
 
-// ChangeGroup resets a group in partitions of one range, or deletes it there.
+// ChangeGroup is the command that resets or deletes a group in partitions of one range.
 type ChangeGroup struct {
 	Group      base.GroupID
 	Partitions []base.PartitionID
 	Delete     bool
-	To         Start // unless it is deleted
-	Old        bool  // the range is below Level; it is not in the command
+	To         Start // the new cursor; ignored if Delete is set
+	Old        bool  // the range's feature level is below Level; not encoded
 }
 
 // Group is a group's record in one partition.
 type Group struct {
 	Group      base.GroupID
-	Start      StartRule     // 0: it was deleted
-	Generation uint64        // settles of another one are expired
-	Cursor     base.Position // every event at or before it is settled, or in the retry list
-	Acked      uint32        // positions in the acked window
-	Retrying   uint32        // entries of the retry list
-	Dead       uint64        // dead letters that are kept
-	NextDead   uint64        // number of the next dead letter
-	DeadBytes  uint64        // of the dead letters that are kept, as encoded
-	Dropped    uint64        // events that retention deleted before they were settled
+	Start      StartRule     // 0 if the group was deleted
+	Generation uint64        // acks and nacks that carry another generation are Expired
+	Cursor     base.Position // every event up to here is settled or in the retry list
+	Acked      uint32        // number of ack markers above the cursor (the ack window)
+	Retrying   uint32        // number of entries in the retry list
+	Dead       uint64        // number of stored dead letters
+	NextDead   uint64        // number to assign to the next dead letter
+	DeadBytes  uint64        // total encoded size of the stored dead letters
+	Dropped    uint64        // number of events that retention deleted before they were settled
 	Policy     Policy
 }
 
-// Deleted says that the group was deleted. Its record stays for ever, so that no late command
-// brings back a cursor that nobody moves.
+// Deleted reports whether the record is the tombstone of a deleted group. The tombstone is
+// permanent, so that a delayed CreateGroup cannot recreate a cursor that no consumer would ever
+// advance.
 func (g *Group) Deleted() bool { return g.Start == 0 }
 
-// ApplyCreateGroup makes a group's cursor stand in the partitions of c. Where the group exists, a
-// newer policy replaces the older one, and nothing else changes; but another mode raises the
-// generation, so that all that members have is handed out anew. So a repeated command does nothing,
-// and a deleted group stays deleted. clock is the range's clock after this command raised it. An
-// unsound start or policy and group 0 refuse the command (Invalid); every other error is fatal.
+// ApplyCreateGroup creates the group's cursor in the partitions of c. clock is the range clock
+// after this command has advanced it.
+//
+// Where the group already exists, only its policy is replaced, and only by a newer version. The
+// command is therefore idempotent, and a deleted group stays deleted. A change of the mode also
+// increments the generation, so that all unsettled events are delivered again.
+//
+// An invalid start, an invalid policy or group ID 0 rejects the command with fault.Invalid. Every
+// other error is fatal.
 func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) error {
 	if c.Group == 0 {
-		return fault.New(fault.Invalid, "group id is missing")
+		return fault.New(fault.Invalid, "the group ID must not be 0")
 	}
 	if err := c.Start.Check(clock.Millis()); err != nil {
 		return err
@@ -86,16 +93,16 @@ func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) erro
 	return nil
 }
 
-// Check returns an Invalid fault if no group can begin there. clockMS is the time, in milliseconds
-// since 1970.
+// Check returns a fault.Invalid error if the rule is unknown or the start lies in the future.
+// clockMS is the current time in Unix milliseconds.
 func (s *Start) Check(clockMS int64) error {
 	switch {
 	case s.Rule < StartEarliest || s.Rule > StartBehind:
 		return fault.New(fault.Invalid, "start rule %d is unknown", s.Rule).
 			WithRemedy("use earliest, latest, a time or a position")
 	case s.Behind.DueMS > clockMS:
-		return fault.New(fault.Invalid, "a group cannot start at a time or a position that is still to come").
-			WithRemedy("use latest to skip all that is due now")
+		return fault.New(fault.Invalid, "a group cannot start at a time or a position in the future").
+			WithRemedy("use latest to skip all events that are already due")
 	}
 	return nil
 }
@@ -122,8 +129,8 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
-// skipWithdrawn moves the cursor of a group over cancelled events, which nobody acks. It passes no more than
-// one command may.
+// skipWithdrawn advances a group's cursor over cancelled and skipped events, which are never acked,
+// and returns the updated record. It skips at most maxSkipped events.
 func (p *partition) skipWithdrawn(v storage.View, clockMS int64, g Group) (Group, error) {
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
 	err := s.walk()
@@ -137,9 +144,10 @@ func higher(a, b base.Position) base.Position {
 	return a
 }
 
-// start returns the cursor of a group that begins there, but not below the floor. Without a last
-// sequence the latest one is the earliest: (clock, 0) would swallow the partition's first event if
-// it came within this millisecond.
+// start returns the initial cursor for s, which is never below the retention floor.
+//
+// In a partition that has never held an event, StartLatest yields the zero position. The cursor
+// (clock, 0) would skip the partition's first event if that were published in the same millisecond.
 func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Position, error) {
 	meta, _, err := p.readMeta(r)
 	if err != nil || meta.NextSeq == 0 && s.Rule == StartLatest {
@@ -151,10 +159,13 @@ func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Posit
 	return base.Position{DueMS: clockMS, Seq: meta.NextSeq - 1}, nil
 }
 
-// ApplyChangeGroup resets or deletes a group in the partitions of c. A reset moves the cursor and
-// forgets which events were acked above it and which ones failed. The group's generation rises, so
-// that nothing under way counts. Dead letters stay. A deleted group leaves a record for ever. An
-// unsound start refuses the command (Invalid); every other error is fatal.
+// ApplyChangeGroup resets or deletes a group in the partitions of c.
+//
+// A reset moves the cursor, and clears the ack window and the retry list, but keeps the dead
+// letters. It also increments the generation, which invalidates acks and nacks that are in flight.
+// A deletion leaves a permanent tombstone.
+//
+// An invalid start rejects the command with fault.Invalid. Every other error is fatal.
 func ApplyChangeGroup(v storage.View, clock base.Timestamp, c *ChangeGroup) error {
 	if !c.Delete {
 		if err := c.To.Check(clock.Millis()); err != nil {

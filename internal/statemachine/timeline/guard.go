@@ -12,29 +12,31 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// An event may have a guard: a condition on keys, which one transaction evaluates once the event is
-// due. This package stores the guard, and does not read it. Until the transaction has decided, the
-// event is open: nobody gets it, no cursor, milestone or retention passes it, and it can be
-// cancelled, moved and replaced as if it were pending. An index has the open events, so that the
-// orderer finds them.
+// An event may have a guard: a condition on keys that a transaction evaluates once the event is
+// due. This package stores the guard as opaque bytes.
+//
+// Until that transaction commits its Decision, the event is undecided. An undecided event is not
+// delivered, and no cursor, count checkpoint or retention floor moves past it. It can still be
+// cancelled, moved or replaced as if it were pending. An index of undecided events lets the leader
+// find them.
 
-// MaxGuard is the most bytes of a guard.
+// MaxGuard is the maximum size of an encoded guard in bytes.
 const MaxGuard = 16 << 10
 
-// Decision says whether groups get an event whose guard was evaluated.
+// Decision is the result of evaluating the guard of the event at Position.
 type Decision struct {
 	Position base.Position
-	Skip     bool // the guard does not hold, so no group gets the event
+	Skip     bool // the guard is false, so the event is not delivered to any group
 }
 
-// Undecided says that the event has a guard, and that nobody has evaluated it.
+// Undecided reports whether the event has a guard that has not been evaluated yet.
 func (e *Event) Undecided() bool { return len(e.OnlyIf) > 0 && e.Decided == 0 }
 
-// mutable says whether the event can still be cancelled, moved and replaced.
+// mutable reports whether the event can still be cancelled, moved or replaced.
 func (e *Event) mutable(clockMS int64) bool { return e.Position.DueMS > clockMS || e.Undecided() }
 
-// AppendOnlyIf appends the guard of an event, if it has one, and when that was evaluated. The
-// event's flags stand before it.
+// AppendOnlyIf appends an event's guard and the timestamp of its evaluation, if FlagGuarded is set.
+// The caller must have encoded the flags earlier.
 func AppendOnlyIf(b []byte, e *Event) []byte {
 	if e.Flags&FlagGuarded == 0 {
 		return b
@@ -42,7 +44,7 @@ func AppendOnlyIf(b []byte, e *Event) []byte {
 	return binary.AppendUvarint(codec.AppendBytes(b, e.OnlyIf), uint64(e.Decided))
 }
 
-// ReadOnlyIf reads the guard of an event whose flags are known.
+// ReadOnlyIf decodes the fields that AppendOnlyIf wrote. e.Flags must already be set.
 func ReadOnlyIf(r *codec.Reader, e *Event) {
 	if e.Flags&FlagGuarded == 0 {
 		return
@@ -65,13 +67,13 @@ func (p *partition) guardKey(pos base.Position) []byte {
 	return p.buf
 }
 
-// guards walks the open events with after < position ≤ upTo.
+// guards iterates over the undecided events with after < position ≤ upTo.
 func (p *partition) guards(r storage.Reader, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.prefix(keys.FamilyGuard), after, upTo)
 }
 
-// OpenEvents calls fn with the events of a partition that are due by clockMS and wait for a
-// decision about their guards, in order, until fn returns false.
+// OpenEvents calls fn, in order, for each event of a partition that is due at clockMS and whose
+// guard is undecided. It stops when fn returns false.
 func OpenEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*Event) bool) (err error) {
 	p := newPartition(id)
 	w, err := p.guards(r, base.Position{}, endOf(clockMS))
@@ -82,7 +84,7 @@ func OpenEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*E
 	for ; w.ok; w.next() {
 		e, ok, err := ReadEvent(r, id, w.at)
 		if err == nil && !ok {
-			err = fault.New(fault.Corrupt, "partition %v does not have the event at %v, whose guard waits", id, w.at)
+			err = fault.New(fault.Corrupt, "the guard index of partition %v refers to a missing event at %v", id, w.at)
 		}
 		if err != nil || !fn(&e) {
 			return err
@@ -91,8 +93,8 @@ func OpenEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*E
 	return nil
 }
 
-// NextGuard returns when the first event with a guard falls due after clockMS; ok is false if there
-// is none.
+// NextGuard returns the earliest due time after clockMS of an event with a guard; ok is false if
+// there is no such event.
 func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int64, ok bool, err error) {
 	w, err := newPartition(id).guards(r, endOf(max(clockMS, 0)), endOf(math.MaxInt64))
 	if err != nil {
@@ -102,22 +104,23 @@ func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int6
 	return w.at.DueMS, w.ok, nil
 }
 
-// validateDecision says why nobody can decide about the guard of an event; nil if somebody can. So a
-// guard is decided once.
+// validateDecision returns the rejection of a Decision whose event does not exist, is not due or is
+// already decided, and nil otherwise. This ensures that each guard is decided only once.
 func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	ev, _, ok, err := a.read(it.Decide.Position)
 	switch {
 	case err != nil:
 		return nil, err
 	case !ok:
-		return it.rejection(uint8(ResultNotFound), nil, "there is no such event"), nil
+		return it.rejection(uint8(ResultNotFound), nil, "the event does not exist"), nil
 	case !ev.Undecided() && !plant.On(plant.DecidesTwice), ev.Position.DueMS > a.clockMS:
-		return it.rejection(uint8(ResultAlreadyCancelled), nil, "there is nothing to decide about the event"), nil
+		return it.rejection(uint8(ResultAlreadyCancelled), nil, "the event is not due or has no undecided guard"), nil
 	}
 	return nil, nil
 }
 
-// decide lets groups get an open event, or skips it.
+// decide records the evaluation of an event's guard. The event becomes deliverable or, if skip is
+// set, is flagged as skipped.
 func (a *publisher) decide(ev *Event, size int, skip bool) error {
 	if err := a.v.Delete(a.p.guardKey(ev.Position)); err != nil {
 		return err

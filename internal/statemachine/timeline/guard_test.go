@@ -45,8 +45,8 @@ func open(t *testing.T, v storage.View, atMS int64) (list []base.Position) {
 	return list
 }
 
-// No cursor passes an event until somebody has decided about its guard. One that is skipped is
-// passed then, and one that is not is acked as any other.
+// No cursor passes an event whose guard is undecided. After the decision, cursors pass a skipped
+// event, and any other event is acked as usual.
 func TestCursorsWaitForGuards(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
@@ -95,8 +95,8 @@ func TestGuardsAreDecidedOnce(t *testing.T) {
 	}
 }
 
-// Until its guard is decided, an event is cancelled, moved and replaced as if it were pending, and
-// groups go on without it. Sums stay exact.
+// Until its guard is decided, an event can be cancelled, moved and replaced as if it were pending,
+// and groups continue without it. The partition's totals stay exact.
 func TestUndecidedEventsCanBeChanged(t *testing.T) {
 	id := Ref{MessageID: "r"}
 	for name, change := range map[string]func(storage.View) (ChangeResult, error){
@@ -160,7 +160,7 @@ func TestUndecidedEventsCanBeChanged(t *testing.T) {
 	}
 }
 
-// Milestones and retention wait for guards, because the event may still be taken out.
+// Count checkpoints and retention stop before an undecided event, because it may still be removed.
 func TestRetentionWaitsForGuards(t *testing.T) {
 	v := newView(t)
 	limits := base.TopicPolicy{RetentionMS: 10, RetentionHard: true}

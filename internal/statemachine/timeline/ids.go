@@ -12,35 +12,37 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A message id is taken until a moment by the range's clock. Ids stand in buckets of these moments,
-// so that one range delete removes those that are free again. Buckets have levels: each level's are
-// twice as long as those of the level below. An id stands in the shortest that is no shorter than
-// the time until it is free. So at any moment the ids of a level that are taken stand in two
-// buckets.
+// Publishes are deduplicated by message ID. An ID is taken until an expiry time on the range clock.
+// IDs are stored in buckets by expiry time, as in a hierarchical timing wheel, so that one range
+// delete removes a whole bucket of expired IDs.
+//
+// The buckets of each level cover twice as much time as those of the level below. An ID goes into
+// the lowest level whose buckets are at least as long as its remaining lifetime. At any time, the
+// unexpired IDs of a level are therefore in only two buckets: the current one and the next.
 
-// shortestBucketMS is the length of the buckets of level 0. Those of level 7 are 7 days long.
+// shortestBucketMS is the time that a bucket of level 0 covers. A bucket of level 7 covers 7 days.
 const shortestBucketMS = base.DefaultDedupWindowMS >> 7
 
-// bucket is a place for message ids.
+// bucket holds the message IDs of one level that expire within one time interval.
 type bucket struct {
 	level  uint8
-	number uint64 // since 1970
+	number uint64 // index of the interval, counted from the Unix epoch
 }
 
-// bucketAt returns the bucket of a level that a moment is in.
+// bucketAt returns the bucket of the given level that covers the Unix time ms.
 func bucketAt(level uint8, ms int64) bucket {
 	return bucket{level, uint64(ms / (shortestBucketMS << level))}
 }
 
 func (b bucket) next() bucket { return bucket{b.level, b.number + 1} }
 
-// bucketFor returns the bucket for an id that is taken from now until a later moment.
+// bucketFor returns the bucket for a message ID that is taken at nowMS and expires at freeMS.
 func bucketFor(nowMS, freeMS int64) bucket {
 	return bucketAt(uint8(bits.Len64(uint64(freeMS-nowMS-1)/shortestBucketMS)), freeMS)
 }
 
-// buckets is a set of buckets. The ids of a level that are taken stand in two neighbours, so a
-// level has one bit for buckets with even numbers, and one for those with odd ones.
+// buckets is a bit set of the buckets in use. The unexpired IDs of a level are in two adjacent
+// buckets, so two bits per level are enough: one for the even bucket and one for the odd bucket.
 type buckets uint64
 
 func (b bucket) bit() buckets { return 1 << (2*uint64(b.level) + b.number&1) }
@@ -59,17 +61,18 @@ func (s buckets) each(fn func(level uint8) error) error {
 	return nil
 }
 
-// takenID is the entry of a message id.
+// takenID is the deduplication entry of a message ID.
 type takenID struct {
 	in      bucket
-	freeMS  int64 // when it is free again
-	located       // of its event, which may be gone
-	fresh   bool  // this command took it, and is to write the entry
+	freeMS  int64 // when the ID expires, in Unix milliseconds
+	located       // position and handle of the event, which may no longer exist
+	fresh   bool  // this command took the ID and has yet to write the entry
 
-	replaced bool // an atomic part that is being judged will replace its event
+	replaced bool // an item that was validated but is not written yet will replace the event
 }
 
-// located is where an event stands, and its handle: its position when it was published.
+// located is an event's current position and its handle, which is the position at which it was
+// published.
 type located struct{ now, handle base.Position }
 
 func (p *partition) idKey(in bucket, id string) []byte {
@@ -83,7 +86,7 @@ func (p *partition) bucketKey(in bucket) []byte {
 	return p.buf
 }
 
-// findID looks for a message id that is taken.
+// findID returns the entry of a message ID; ok is false if the ID is not taken.
 func (p *partition) findID(
 	r storage.Reader, used buckets, clockMS int64, id string,
 ) (taken takenID, ok bool, err error) {
@@ -92,9 +95,9 @@ func (p *partition) findID(
 	return taken, ok, err
 }
 
-// findIDs returns those of the message ids that are taken. It looks in the buckets in use, and
-// sorts ids: the engine finds keys faster in their order. Nearly all ids are free, and Get finds
-// that out without a search in memory.
+// findIDs returns the entries of those ids that are taken. It reads only the buckets in use. It
+// sorts ids in place, because the engine serves lookups faster in key order. It uses point lookups,
+// because nearly all IDs are absent and Get can detect that without searching the memtable.
 func (p *partition) findIDs(
 	r storage.Reader, used buckets, clockMS int64, ids []string,
 ) (found map[string]takenID, err error) {
@@ -134,7 +137,8 @@ func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenI
 	return taken, err == nil, err
 }
 
-// findTaken looks for the message ids of events before any of them is written.
+// findTaken looks up the message IDs of events and stores the result in a.ids and a.taken. It must
+// be called before any of the events is written.
 func (a *publisher) findTaken(events []NewEvent) (err error) {
 	a.ids = a.ids[:0]
 	for i := range events {
@@ -146,7 +150,8 @@ func (a *publisher) findTaken(events []NewEvent) (err error) {
 	return err
 }
 
-// take marks one of these ids as taken until a moment.
+// take records that an ID is taken until freeMS. The ID must have been passed to findTaken, and
+// writeTaken writes the entry.
 func (a *publisher) take(id string, freeMS int64, at located) {
 	if freeMS <= a.clockMS {
 		return
@@ -157,7 +162,7 @@ func (a *publisher) take(id string, freeMS int64, at located) {
 	a.taken[id] = takenID{in: bucketFor(a.clockMS, freeMS), freeMS: freeMS, located: at, fresh: true}
 }
 
-// free removes the entry of one of these ids, if it is taken.
+// free deletes the entry of an ID, if it is taken. The ID must have been passed to findTaken.
 func (a *publisher) free(id string) error {
 	taken, ok := a.taken[id]
 	if !ok {
@@ -167,8 +172,8 @@ func (a *publisher) free(id string) error {
 	return a.v.Delete(a.p.idKey(taken.in, id))
 }
 
-// writeTaken writes the entries of the ids that were taken, in the order of their keys, because the
-// engine inserts them faster than among the events.
+// writeTaken writes the entries of the IDs that this command took. The engine inserts them faster
+// together and sorted than interleaved with the events.
 func (a *publisher) writeTaken() error {
 	for i, id := range a.ids {
 		t := a.taken[id]
@@ -184,7 +189,7 @@ func (a *publisher) writeTaken() error {
 	return nil
 }
 
-// dropBuckets deletes the buckets that passed between two moments by the range's clock.
+// dropBuckets deletes the buckets that expired while the range clock advanced from fromMS to toMS.
 func (e *editor) dropBuckets(fromMS, toMS int64) error {
 	return e.meta.Buckets.each(func(level uint8) error {
 		now := bucketAt(level, toMS)
@@ -198,7 +203,7 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		if err := e.v.DeleteRange(lower, e.p.bucketKey(now)); err != nil {
 			return err
 		}
-		for _, in := range [...]bucket{now, now.next()} { // their bits may be those of buckets that are gone
+		for _, in := range [...]bucket{now, now.next()} { // a deleted bucket may have set their bits
 			left, err := firstUnder(e.v, e.p.bucketKey(in))
 			if err != nil {
 				return err
@@ -217,12 +222,12 @@ func appendID(b []byte, t *takenID) []byte {
 
 func decodeID(p base.PartitionID, value []byte) (takenID, error) {
 	r := codec.NewReader(value)
-	r.Format(idFormat, "a message id")
+	r.Format(idFormat, "a message ID entry")
 	t := takenID{freeMS: int64(r.Uvarint()), located: readLocated(&r)}
 	if t.freeMS < 0 {
-		r.Fail("it is free at %d ms", t.freeMS)
+		r.Fail("the expiry time %d ms is negative", t.freeMS)
 	}
-	if err := r.End("a message id"); err != nil {
+	if err := r.End("a message ID entry"); err != nil {
 		return takenID{}, decodeError(err, "partition %v", p)
 	}
 	return t, nil

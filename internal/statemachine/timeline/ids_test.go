@@ -22,7 +22,7 @@ func countIDs(t *testing.T, v storage.View) (n int) {
 	return n
 }
 
-// Ids that are free again do not pile up, and a bucket that holds none is not searched.
+// Expired message IDs do not accumulate, and empty buckets are not searched.
 func TestExpiredMessageIDsAreDeleted(t *testing.T) {
 	v := newView(t)
 	const day = 24 * hourMS
@@ -50,8 +50,8 @@ func TestExpiredMessageIDsAreDeleted(t *testing.T) {
 	}
 }
 
-// Whatever the window, at any later moment an id that is taken is in one of the two buckets of its
-// level that are searched.
+// For any deduplication window and at any later time, an unexpired message ID is in one of the two
+// buckets of its level that a lookup searches.
 func TestMessageIDIsInSearchedBucket(t *testing.T) {
 	const now = 20_000*24*hourMS + 12345
 	for _, ahead := range []int64{
@@ -72,7 +72,8 @@ func TestMessageIDIsInSearchedBucket(t *testing.T) {
 	}
 }
 
-// An id is taken for its whole window, on whatever day of its bucket it was published.
+// A message ID stays taken for the whole deduplication window, wherever the publish falls within
+// its bucket.
 func TestIDsAreTakenForTheirWindow(t *testing.T) {
 	const day = 24 * hourMS
 	for first := range int64(8) {

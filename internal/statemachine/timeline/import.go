@@ -2,8 +2,8 @@ package timeline
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Import writes a partition that was read from an earlier format of the data directory. Nothing in
-// it has ever been moved, cancelled or deleted.
+// Import writes a partition during the conversion of a data directory from an earlier format. None
+// of the partition's events has ever been moved, cancelled or deleted.
 type Import struct {
 	p       *partition
 	clockMS int64
@@ -11,13 +11,13 @@ type Import struct {
 	set     func(key, value []byte) error
 }
 
-// NewImport begins a partition whose next event gets the sequence next. clock is that of its range.
-// set writes a key.
+// NewImport starts the import of a partition. next is the sequence number for the partition's next
+// event, clock is the range clock, and set writes one record.
 func NewImport(id base.PartitionID, next uint64, clock base.Timestamp, set func(key, value []byte) error) *Import {
 	return &Import{p: newPartition(id), clockMS: clock.Millis(), meta: Stats{NextSeq: next}, set: set}
 }
 
-// Event writes an event at its position. Its message id is taken until the event is due.
+// Event writes an event at its position. Its message ID stays taken until the event is due.
 func (i *Import) Event(e *Event) error {
 	value := appendEvent(nil, e)
 	i.meta.add(Sum{Events: 1, Bytes: uint64(len(value))})
@@ -30,7 +30,7 @@ func (i *Import) Event(e *Event) error {
 		appendID(nil, &takenID{freeMS: e.Position.DueMS, located: located{e.Position, e.Handle}}))
 }
 
-// Close writes the record of the partition.
+// Close writes the partition's meta record.
 func (i *Import) Close() error { return i.set(i.p.metaKey(), appendMeta(nil, &i.meta)) }
 
 // EncodeGroup returns the record of an imported group.

@@ -11,36 +11,41 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A transaction that is being committed leaves an intent in each partition: what it will do there.
-// The intent marks what it is about: events that will be cancelled or moved, events that a group
-// acks, ordering keys, message ids, and the request. No other command changes what is marked.
+// In two-phase commit, the prewrite leaves an intent in each partition that the transaction
+// touches. The intent lists the transaction's items in that partition and the locks that it holds
+// there. A transaction locks the events that it cancels, moves or replaces, the deliveries that it
+// acks, its ordering keys and message IDs, and its request ID. No other command may change anything
+// that is locked.
 //
-// Nobody gets a marked event, and nothing passes it: no cursor, no milestone, and no retention. So
-// once the transaction is committed, an event that was pending when it was marked can be taken out
-// as if it still were.
+// A locked event is not delivered, and no cursor, count checkpoint or retention floor moves past
+// it. An event that was pending when it was locked can therefore be removed at commit as if it were
+// still pending, even if it has fallen due in the meantime.
 
-// Kinds of key in keys.FamilyIntent. On disk; never renumber.
+// Kinds of key in keys.FamilyIntent, each with the rest of its key. All kinds except kindIntent are
+// locks, whose value identifies the attempt that holds the lock. The values are stored on disk;
+// never renumber them.
 const (
 	kindIntent    = 1 // attempt → intent
-	kindEvent     = 2 // position; the values of these and the next ones name the attempt
+	kindEvent     = 2 // position
 	kindAck       = 3 // group, position
 	kindKey       = 4 // ordering key
-	kindMessageID = 5 // message id
-	kindRequest   = 6 // request
+	kindMessageID = 5 // message ID
+	kindRequest   = 6 // request ID
 )
 
-// intent is what an attempt will do in a partition.
+// intent records the changes that one attempt of a transaction will make in a partition if it
+// commits.
 type intent struct {
 	by       base.Holder
-	lockKeys [][]byte // their keys, without what all keys of the partition's intents begin with
+	lockKeys [][]byte // keys of its locks, without the partition's keys.FamilyIntent prefix
 	items    []intentItem
 }
 
-// intentItem is an item with the event that it changes. No mark of an event's name is needed to find
-// it again.
+// intentItem is an item together with the position of the event that it changes, so that resolving
+// the intent does not have to look the event up by message ID or handle again.
 type intentItem struct {
 	Item
-	at base.Position // of the pending event that is cancelled, moved or replaced; else zero
+	at base.Position // the event to cancel, move, replace or decide; zero if there is none
 }
 
 func (p *partition) intentPrefix(kind byte) []byte {
@@ -53,7 +58,7 @@ func (p *partition) intentKey(of base.Attempt) []byte {
 	return p.buf
 }
 
-// The keys of marks are the caller's to keep.
+// The following methods return newly allocated lock keys, which the caller may retain.
 
 func (p *partition) eventLockKey(pos base.Position) []byte {
 	return bytes.Clone(keys.AppendPosition(p.intentPrefix(kindEvent), pos))
@@ -71,7 +76,8 @@ func (p *partition) idLockKey(id string) []byte {
 	return append(bytes.Clone(p.intentPrefix(kindMessageID)), id...)
 }
 
-// requestLockKeys returns no mark for a request without a name: it has no other attempts.
+// requestLockKeys returns the lock key of a request ID. A request without an ID is never retried,
+// so it needs no lock and the result is nil.
 func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	if id == (base.RequestID{}) {
 		return nil
@@ -79,23 +85,24 @@ func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	return [][]byte{codec.AppendRequest(bytes.Clone(p.intentPrefix(kindRequest)), id)}
 }
 
-// A mark's value is a format version, whether it still counts, and the attempt. A reset of a group
-// voids the marks of its acks.
+// appendLock appends the value of a lock: the format version, whether the lock is void, and the
+// attempt that holds it. Resetting or deleting a group voids the locks of its acks.
 func appendLock(b []byte, of base.Attempt, void bool) []byte {
 	return codec.AppendAttempt(codec.AppendBool(append(b, lockFormat), void), of)
 }
 
 func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 	r := codec.NewReader(value)
-	r.Format(lockFormat, "a mark")
+	r.Format(lockFormat, "a lock")
 	void, of = r.Bool(), r.Attempt()
-	if err := r.End("a mark"); err != nil {
-		return of, false, decodeError(err, "a mark")
+	if err := r.End("a lock"); err != nil {
+		return of, false, decodeError(err, "a lock")
 	}
 	return of, void, nil
 }
 
-// readLock reads a mark; ok is false if there is none, or it was voided.
+// readLock returns the attempt that holds a lock; ok is false if the lock does not exist or is
+// void.
 func (p *partition) readLock(r storage.Reader, key []byte) (of base.Attempt, ok bool, err error) {
 	value, ok, err := r.Get(key)
 	if !ok || err != nil {
@@ -105,7 +112,7 @@ func (p *partition) readLock(r storage.Reader, key []byte) (of base.Attempt, ok 
 	return of, err == nil && !void, err
 }
 
-// locked returns a fault of kind Locked if something with these keys of marks is marked.
+// locked returns a fault.Locked error if a transaction holds one of the given locks.
 func (p *partition) locked(r storage.Reader, marks ...[]byte) error {
 	for _, key := range marks {
 		of, ok, err := p.readLock(r, key)
@@ -119,23 +126,23 @@ func (p *partition) locked(r storage.Reader, marks ...[]byte) error {
 	return nil
 }
 
-// lockedBy returns the fault of somebody who met a mark of an attempt.
+// lockedBy returns the fault.Locked error for a command that ran into a lock of the given attempt.
 func (p *partition) lockedBy(r storage.Reader, of base.Attempt) error {
 	in, ok, err := p.readIntent(r, of)
 	if err != nil {
 		return err
 	}
 	if !ok {
-		return fault.New(fault.Corrupt, "partition %v has a mark without an intent", p.id)
+		return fault.New(fault.Corrupt, "partition %v has a lock without an intent", p.id)
 	}
 	return in.lockedError()
 }
 
-// records returns how many records the intent has, with its marks.
+// records returns the number of stored records that belong to the intent: itself and its locks.
 func (in *intent) records() uint64 { return 1 + uint64(len(in.lockKeys)) }
 
 func (in *intent) lockedError() error {
-	f := fault.New(fault.Locked, "an event is being changed by a transaction").WithRemedy("try again in a moment")
+	f := fault.New(fault.Locked, "an event is locked by a transaction that is in progress").WithRemedy("retry shortly")
 	by := in.by.Clone()
 	f.Holder = &by
 	return f
@@ -158,7 +165,7 @@ func appendIntent(b []byte, in *intent) []byte {
 	})
 }
 
-// decodeIntent reads an intent, which aliases b.
+// decodeIntent decodes an intent. The result aliases b.
 func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 	r := codec.NewReader(b)
 	r.Format(intentFormat, "an intent")
@@ -174,8 +181,8 @@ func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 	return in, nil
 }
 
-// VisitIntents calls f for the intents in a span until it returns false: with who has them, and
-// with the number of their records.
+// VisitIntents calls f for each intent in span, until f returns false. f receives the transaction
+// that holds the intent and the number of the intent's records, including its locks.
 func VisitIntents(r storage.Reader, span base.Span, f func(by *base.Holder, records uint64) bool) error {
 	return visitIntents(r, span, func(_ *partition, in *intent) (bool, error) { return f(&in.by, in.records()), nil })
 }
@@ -196,7 +203,7 @@ func visitIntents(r storage.Reader, span base.Span, f func(*partition, *intent) 
 			return err
 		}
 		p := newPartition(id)
-		if len(suffix) == 0 || suffix[0] != kindIntent { // marks come behind the intents
+		if len(suffix) == 0 || suffix[0] != kindIntent { // the rest of this partition's keys are locks
 			ok = it.SeekGE(base.PrefixEnd(p.prefix(keys.FamilyIntent)))
 			continue
 		}
@@ -216,14 +223,14 @@ func visitIntents(r storage.Reader, span base.Span, f func(*partition, *intent) 
 	return it.Error()
 }
 
-// CountIntents returns the number of records that transactions have in a span.
+// CountIntents returns the total number of intent and lock records in span.
 func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
 	err = VisitIntents(r, span, func(_ *base.Holder, records uint64) bool { n += records; return true })
 	return n, err
 }
 
-// Intended returns a fault of kind Locked if a transaction that may commit at or below a timestamp
-// will change partitions of these spans.
+// Intended returns a fault.Locked error if a partition in spans has an intent of a transaction that
+// may commit at or below the timestamp at.
 func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	if plant.On(plant.ListsPassMarks) {
 		return nil
@@ -243,7 +250,8 @@ func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	return nil
 }
 
-// Held says whether a transaction keeps a due event from a group.
+// Held reports whether a transaction has locked the event at pos, or group g's ack of it. Such an
+// event must not be delivered to the group.
 func Held(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Position) (bool, error) {
 	return newPartition(p).held(r, g, pos)
 }
@@ -257,8 +265,8 @@ func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (b
 	return marked, err
 }
 
-// immutableUpTo returns the last position up to another one before which no event can be cancelled or
-// moved any more: none is marked, and none waits for the decision about its guard.
+// immutableUpTo returns the highest position, at most upTo, up to which no event is locked or has
+// an undecided guard. Due events up to that position can no longer be removed by a cancel or move.
 func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Position, error) {
 	w, err := p.guards(r, base.Position{}, upTo)
 	if err != nil {
@@ -281,7 +289,8 @@ func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Po
 	return before(first), nil
 }
 
-// voidAcks lets the acks of a group in transactions that are not committed yet count for nothing.
+// voidAcks voids the ack locks that uncommitted transactions hold for a group, so that those acks
+// have no effect when the transactions commit.
 func (p *partition) voidAcks(v storage.View, g base.GroupID) error {
 	lower := bytes.Clone(keys.AppendOrdered(p.intentPrefix(kindAck), uint64(g)))
 	marks := make(map[string][]byte)

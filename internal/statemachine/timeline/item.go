@@ -8,41 +8,44 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Item is what a transaction does in one partition. Exactly one of the pointers is set.
+// Item is one operation of a transaction on one event. Exactly one of the pointer fields is set.
 type Item struct {
-	Index     uint32 // in the transaction's list of items, which sets it
+	Index     uint32 // index in the transaction's list of items; set by the transaction
 	Partition base.PartitionID
-	Publish   *NewEvent // if its message id is taken, this counts as done
-	Cancel    *Ref      // a pending event
-	Move      *Move     // a pending event; the partition in here does not matter
+	Publish   *NewEvent // succeeds without effect if the message ID is already taken
+	Cancel    *Ref      // the event must be pending
+	Move      *Move     // the event must be pending; Move.Partition is ignored
 	Ack       *Ack
 	Decide    *Decision
 	// IfPending makes a Cancel do nothing, instead of rejecting the transaction, if its event is
-	// not pending. The message id is still marked, so the event cannot be published before the
+	// not pending. The message ID is still locked, so the event cannot be published before the
 	// commit.
 	IfPending bool
 }
 
-// Ack says that a group is done with one delivery.
+// Ack acknowledges one delivery of an event to a group.
 type Ack struct {
 	Group      base.GroupID
-	Generation uint64 // of the group, as the delivery carried it
+	Generation uint64 // the group's generation, copied from the delivery
 	Position   base.Position
-	Attempt    uint32 // number of the delivery; only groups in ordered mode need it
+	Attempt    uint32 // attempt number of the delivery; required only in ordered mode
 }
 
 // MaxItems is the largest number of items of one transaction.
 const MaxItems = 8192
 
-// ValidateItems refuses items that no transaction can do, with a fault of kind Invalid or TooLarge.
+// ValidateItems checks a transaction's items without reading any state. It returns fault.TooLarge
+// if there are too many, and fault.Invalid if an item is malformed or two items refer to the same
+// event.
 func ValidateItems(items []Item) error {
 	if len(items) > MaxItems {
-		return fault.New(fault.TooLarge, "a transaction does %d things to events, and may do %d", len(items), MaxItems).
-			WithRemedy("do it in several transactions")
+		return fault.New(fault.TooLarge, "the transaction has %d event operations, which exceeds the limit of %d",
+			len(items), MaxItems).
+			WithRemedy("split it into several transactions")
 	}
 	type name struct {
 		partition base.PartitionID
-		group     base.GroupID // of an ack; else 0
+		group     base.GroupID // set only for an ack
 		Ref
 	}
 	seen := make(map[name]int, len(items))
@@ -58,7 +61,8 @@ func ValidateItems(items []Item) error {
 			}
 		}
 		if set != 1 {
-			return fault.New(fault.Invalid, "item %d of the transaction does %d things instead of one", i, set)
+			return fault.New(fault.Invalid, "item %d of the transaction has %d operations, but must have exactly one",
+				i, set)
 		}
 		if it.Ack != nil {
 			one.group, one.Position = it.Ack.Group, it.Ack.Position
@@ -74,15 +78,15 @@ func ValidateItems(items []Item) error {
 			}
 		}
 		if before, twice := seen[one]; twice {
-			return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event",
-				before, i).WithRemedy("name each event once")
+			return fault.New(fault.Invalid, "items %d and %d of the transaction refer to the same event",
+				before, i).WithRemedy("use each event at most once in a transaction")
 		}
 		seen[one] = i
 	}
 	return nil
 }
 
-// Kinds of item. On disk; never renumber.
+// Kinds of item. The values are stored on disk; never renumber them.
 const (
 	itemPublish = 1
 	itemCancel  = 2
@@ -93,7 +97,8 @@ const (
 	itemCancelIfPending = 6
 )
 
-// AppendItem appends an item without its partition, as it stands in records and commands.
+// AppendItem appends an item, without its partition, in the encoding that intents and commands
+// share.
 func AppendItem(b []byte, it *Item) []byte {
 	b = binary.AppendUvarint(b, uint64(it.Index))
 	switch {
@@ -113,7 +118,7 @@ func AppendItem(b []byte, it *Item) []byte {
 	}
 }
 
-// ReadItem reads an item of a partition.
+// ReadItem decodes an item into it, and sets its partition to p.
 func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	it.Partition, it.Index = p, r.Uint32()
 	switch kind := r.Byte(); kind {
@@ -137,7 +142,7 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	}
 }
 
-// AppendNewEvent appends an event as its publisher hands it in.
+// AppendNewEvent appends an event in the form in which a publisher submits it.
 func AppendNewEvent(b []byte, e *NewEvent) []byte {
 	b = codec.AppendBytes(b, e.MessageID)
 	b = codec.AppendBytes(b, e.OrderingKey)
@@ -159,7 +164,7 @@ func AppendNewEvent(b []byte, e *NewEvent) []byte {
 	return b
 }
 
-// The flags of a new event. On disk; never renumber.
+// Flags in the encoding of a NewEvent. The values are stored on disk; never renumber them.
 const (
 	flagReplace = 1 << iota
 	flagExpects
@@ -184,7 +189,7 @@ func ReadNewEvent(r *codec.Reader, e *NewEvent) {
 	}
 	if flags&flagLimited != 0 {
 		if e.RetryAfterMS = r.Varint(); e.RetryAfterMS == 0 {
-			r.Fail("an event is refused for no time")
+			r.Fail("a rate-limited event has a retry delay of 0")
 		}
 	}
 	if flags&flagGuarded != 0 {
@@ -194,12 +199,12 @@ func ReadNewEvent(r *codec.Reader, e *NewEvent) {
 	}
 }
 
-// AppendRef appends the name of an event.
+// AppendRef appends a reference to an event.
 func AppendRef(b []byte, ref *Ref) []byte {
 	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), ref.Position)
 }
 
-// ReadRef reads the name of an event.
+// ReadRef decodes a reference to an event.
 func ReadRef(r *codec.Reader, ref *Ref) { ref.MessageID, ref.Position = r.Text(), r.Position() }
 
 // AppendMove appends a move without its partition.

@@ -10,13 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// partition knows the physical keys of one partition. Methods that return a key build
-// it in buf: it is valid until the next such call.
+// partition builds the storage keys of one partition. Methods that return a key build it in buf, so
+// the key is valid only until the next such call.
 type partition struct {
 	id      base.PartitionID
 	logical []byte
 	buf     []byte
-	first   [keys.PartitionSize + 48]byte // memory of logical, and of buf until it needs more
+	// first is the inline backing array of logical, and of buf until buf outgrows it.
+	first [keys.PartitionSize + 48]byte
 }
 
 func newPartition(p base.PartitionID) *partition {
@@ -39,7 +40,7 @@ func (p *partition) eventKey(pos base.Position) []byte {
 	return p.buf
 }
 
-// requestKey returns the key of the record of a part.
+// requestKey returns the key of the deduplication record for one part of a request.
 func (p *partition) requestKey(part *Part) []byte {
 	p.buf = p.minuteKey(uint64(part.Request.Since().Millis() / minuteMS))
 	p.buf = codec.AppendRequest(p.buf, part.Request)
@@ -47,7 +48,8 @@ func (p *partition) requestKey(part *Part) []byte {
 	return p.buf
 }
 
-// minuteKey returns the first key of the records of requests that were first tried in a minute.
+// minuteKey returns the lower bound of the deduplication records of the requests whose first
+// attempt was in the given minute since the Unix epoch.
 func (p *partition) minuteKey(minute uint64) []byte {
 	p.buf = keys.AppendOrdered(p.prefix(keys.FamilyRequest), minute)
 	return p.buf
@@ -58,7 +60,7 @@ func (p *partition) groupKey(g base.GroupID) []byte {
 	return p.buf
 }
 
-// groupPrefix returns the part of a key before what a group has in a family.
+// groupPrefix returns the common prefix of a group's keys in family f.
 func (p *partition) groupPrefix(f keys.Family, g base.GroupID) []byte {
 	p.buf = keys.AppendOrdered(p.prefix(f), uint64(g))
 	return p.buf
@@ -79,37 +81,37 @@ func (p *partition) deadKey(g base.GroupID, number uint64) []byte {
 	return p.buf
 }
 
-// events walks the events with after < position ≤ upTo.
+// events iterates over the events with after < position ≤ upTo.
 func (p *partition) events(r storage.Reader, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.prefix(keys.FamilyTimeline), after, upTo)
 }
 
-// acked walks the acked marks of a group with after < position ≤ upTo.
+// acked iterates over a group's ack markers with after < position ≤ upTo.
 func (p *partition) acked(r storage.Reader, g base.GroupID, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.groupPrefix(keys.FamilyAcked, g), after, upTo)
 }
 
-// retries walks the retry list of a group.
+// retries iterates over a group's retry list.
 func (p *partition) retries(r storage.Reader, g base.GroupID) (*positions, error) {
 	return newPositions(r, p.id, p.groupPrefix(keys.FamilyRetry, g), base.Position{}, endOf(math.MaxInt64))
 }
 
-// endOf returns the last position that a millisecond can hold.
+// endOf returns the highest possible position with the due time ms.
 func endOf(ms int64) base.Position { return base.Position{DueMS: ms, Seq: math.MaxUint64} }
 
-// positions walks keys of the form (prefix, position). at is the position that it
-// stands on while ok; a storage error or a bad key ends the walk and stays in err.
+// positions is an iterator over keys of the form (prefix, position). While ok is true, at is the
+// current position. A storage error or a malformed key ends the iteration and is kept in err.
 type positions struct {
 	partition base.PartitionID
 	it        storage.Iterator
 	prefix    []byte
-	key       []byte // scratch of seek
+	key       []byte // scratch buffer for seek
 	at        base.Position
 	ok        bool
 	err       error
 }
 
-// newPositions starts a walk over after < position ≤ upTo; it owns nothing of prefix.
+// newPositions returns an iterator over after < position ≤ upTo. It does not retain prefix.
 func newPositions(
 	r storage.Reader, p base.PartitionID, prefix []byte, after, upTo base.Position,
 ) (*positions, error) {
@@ -120,7 +122,7 @@ func newPositions(
 	if upTo.Compare(after) <= 0 {
 		return w, nil
 	}
-	// A zero byte behind a key makes its immediate successor.
+	// Appending a zero byte to a key yields its immediate successor.
 	n := len(prefix)
 	buf := make([]byte, 0, 3*n+16+17+17)
 	buf = append(buf, prefix...)
@@ -137,7 +139,7 @@ func newPositions(
 	return w, nil
 }
 
-// decodeCurrent decodes where the iterator stands after a move.
+// decodeCurrent updates at, ok and err after the underlying iterator has moved.
 func (w *positions) decodeCurrent(valid bool) {
 	if w.ok = valid; !valid {
 		w.err = w.it.Error()
@@ -147,7 +149,7 @@ func (w *positions) decodeCurrent(valid bool) {
 	pos, rest, err := keys.DecodePosition(k[len(w.prefix):])
 	if err != nil || len(rest) != 0 || pos.DueMS < 0 {
 		w.ok = false
-		w.err = fault.New(fault.Corrupt, "key %x of partition %v holds no position", k, w.partition)
+		w.err = fault.New(fault.Corrupt, "key %x of partition %v does not end in a valid position", k, w.partition)
 		return
 	}
 	w.at = pos
@@ -160,8 +162,8 @@ func (w *positions) next() {
 	}
 }
 
-// seek moves forward to the first position at or after pos. It tries the next one
-// first, since acks come in runs.
+// seek moves forward to the first position at or after pos. It tries Next before the more expensive
+// SeekGE, because acks are usually for consecutive events.
 func (w *positions) seek(pos base.Position) {
 	if w.ok && w.at.Compare(pos) < 0 {
 		w.next()
@@ -175,7 +177,7 @@ func (w *positions) seek(pos base.Position) {
 // value returns the value at the current position, valid until the next move.
 func (w *positions) value() ([]byte, error) { return w.it.Value() }
 
-// Close releases the iterator and returns the first error of the walk.
+// Close releases the iterator and returns the first error of the iteration.
 func (w *positions) Close() error {
 	if w.it == nil {
 		return nil
@@ -187,11 +189,12 @@ func (w *positions) Close() error {
 	return err
 }
 
-// fatal marks an error of the view as one that is no refusal of the command: only
-// validation refuses, and it comes before the first write.
+// fatal wraps a storage error as fault.Internal, so that the caller cannot mistake it for a
+// rejection of the command. Only validation may reject a command, and it does so before the first
+// write. A fault.Corrupt error is returned unchanged.
 func fatal(err error) error {
 	if err == nil || fault.KindOf(err) == fault.Corrupt {
 		return err
 	}
-	return fault.Wrap(fault.Internal, err, "the range's state could not be read or written")
+	return fault.Wrap(fault.Internal, err, "cannot read or write the range's state")
 }

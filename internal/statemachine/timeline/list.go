@@ -11,31 +11,34 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// States is a set of states of events, by the range's clock.
+// States is a bit set of event states, which are relative to the range clock.
 type States uint8
 
 // States of events.
 const (
 	Pending   States = 1 << iota // not due yet
-	Due                          // due
-	Cancelled                    // in a Filter with Due: those too that were cancelled after they fell due
+	Due                          // the range clock has reached the due time
+	Cancelled                    // in a Filter with Due, also match due events that are cancelled
 )
 
 // Filter selects events of partitions.
 type Filter struct {
-	States       States
-	FromMS, ToMS int64    // due from FromMS on and before ToMS, in milliseconds since 1970; 0: no bound
-	IDPrefix     string   // of the message id
-	OrderingKey  []byte   // empty: any
-	Headers      []Header // the event has them all
+	States States
+	// FromMS and ToMS select the due times in [FromMS, ToMS), in Unix milliseconds. A bound of 0 is
+	// open.
+	FromMS, ToMS int64
+	IDPrefix     string   // required prefix of the message ID
+	OrderingKey  []byte   // empty matches any ordering key
+	Headers      []Header // the event must have all of these headers
 }
 
-// All says whether the filter selects every event with its states and due times.
+// All reports whether the filter matches every event within its bounds, so that events need not be
+// decoded to apply it.
 func (f *Filter) All() bool {
 	return f.States&(Due|Cancelled) != Due && f.IDPrefix == "" && len(f.OrderingKey) == 0 && len(f.Headers) == 0
 }
 
-// bounds returns the positions between which the selected events stand, the first one excluded.
+// bounds converts the filter's states and due times to the interval after < position ≤ upTo.
 func (f *Filter) bounds(clockMS int64) (after, upTo base.Position) {
 	first, last := f.FromMS, int64(math.MaxInt64)
 	if f.ToMS > 0 {
@@ -53,12 +56,12 @@ func (f *Filter) bounds(clockMS int64) (after, upTo base.Position) {
 	return after, endOf(last)
 }
 
-// SelectsDue says whether the filter selects an event that is due.
+// SelectsDue reports whether the filter matches e, which must be a due event.
 func (f *Filter) SelectsDue(e *Event) bool {
 	return e.Position.DueMS >= f.FromMS && (f.ToMS == 0 || e.Position.DueMS < f.ToMS) && f.selects(e)
 }
 
-// selects says whether the filter selects an event between its bounds.
+// selects reports whether the filter matches e, which must lie within the filter's bounds.
 func (f *Filter) selects(e *Event) bool {
 	return (f.States&Cancelled != 0 || !e.Flags.Withdrawn()) && strings.HasPrefix(e.MessageID, f.IDPrefix) &&
 		(len(f.OrderingKey) == 0 || bytes.Equal(e.OrderingKey, f.OrderingKey)) &&
@@ -69,29 +72,29 @@ func (f *Filter) selects(e *Event) bool {
 		})
 }
 
-// Place is where an event stands in a list over the partitions of a topic, which is ordered by due
-// time, partition and sequence.
+// Place is the sort key of an event in a listing across the partitions of a topic. Listings are
+// ordered by due time, then partition, then sequence number.
 type Place struct {
 	DueMS     int64
 	Partition base.Partition
 	Seq       uint64
 }
 
-// EndOfList stands behind every event.
+// EndOfList sorts after the Place of every event.
 var EndOfList = Place{math.MaxInt64, math.MaxUint32, math.MaxUint64}
 
-// Compare returns -1, 0 or 1.
+// Compare returns -1, 0 or 1 if a sorts before, equal to or after b.
 func (a Place) Compare(b Place) int {
 	return cmp.Or(cmp.Compare(a.DueMS, b.DueMS), cmp.Compare(a.Partition, b.Partition), cmp.Compare(a.Seq, b.Seq))
 }
 
-// next returns the first place behind a.
+// next returns the immediate successor of a.
 func (a Place) next() Place {
-	a.Seq++ // no event has the highest sequence
+	a.Seq++ // cannot overflow: no event has the maximum sequence number
 	return a
 }
 
-// before returns the last position of a partition that stands before a.
+// before returns the highest position in partition p that sorts before a.
 func (a Place) before(p base.Partition) base.Position {
 	switch {
 	case p < a.Partition:
@@ -102,15 +105,15 @@ func (a Place) before(p base.Partition) base.Position {
 	return base.Position{DueMS: a.DueMS, Seq: a.Seq - 1}
 }
 
-// Listed is an event in a list over partitions.
+// Listed is an event in a listing across partitions.
 type Listed struct {
 	Partition base.Partition
-	Size      int    // bytes that it takes in the timeline
+	Size      int    // encoded size of the event in bytes
 	State     States // Pending or Due
 	Event
 }
 
-// Place returns where the event stands in the list.
+// Place returns the event's sort key in the listing.
 func (l *Listed) Place() Place { return Place{l.Position.DueMS, l.Partition, l.Position.Seq} }
 
 func stateAt(clockMS int64, pos base.Position) States {
@@ -120,13 +123,13 @@ func stateAt(clockMS int64, pos base.Position) States {
 	return Due
 }
 
-// List asks for a page of the events of some partitions.
+// List is a request for one page of the events of some partitions.
 type List struct {
 	Filter
-	From   Place // where the page begins
-	Events int   // most events; at most MaxPageEvents
-	Bytes  int   // about the most bytes, at most MaxPageBytes; one event may have more
-	Bare   bool  // without ordering keys, headers and payloads
+	From   Place // start of the page, inclusive
+	Events int   // maximum number of events; capped at MaxPageEvents
+	Bytes  int   // soft size limit, which the last event may exceed; capped at MaxPageBytes
+	Bare   bool  // omit ordering keys, headers and payloads
 }
 
 // Limits of a page.
@@ -135,27 +138,28 @@ const (
 	MaxPageBytes  = 1 << 20
 )
 
-// Page is a part of a list: the selected events before Next.
+// Page is one page of a listing. It holds all matching events from List.From up to Next, exclusive.
 type Page struct {
 	Events []Listed
-	Next   Place // EndOfList if no more follow
-	// GoneMS is above 0 if retention has deleted events where the page begins. It is the due time
-	// of the last of them.
+	Next   Place // start of the next page; EndOfList if this is the last page
+	// GoneMS is non-zero if retention has deleted events at the start of the page. It is the due
+	// time of the last deleted event.
 	GoneMS int64
 }
 
-// maxListScans is how many events a page looks at, over all its partitions. If a filter selects few of
-// them, the page ends early.
+// maxListScans is the number of events that one page may scan, over all its partitions. If the
+// filter matches few of them, the page ends before it is full.
 const maxListScans = 100_000
 
-// ReadPage returns a page of the events of a topic's partitions [from, to). clockMS is the range's
-// clock.
+// ReadPage returns one page of the events in the partitions [from, to) of a topic. clockMS is the
+// range clock.
 func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS int64, l *List) (Page, error) {
 	page, clamped := Page{Next: EndOfList}, *l
 	l = &clamped
 	l.Events, l.Bytes = min(max(l.Events, 1), MaxPageEvents), min(max(l.Bytes, 1), MaxPageBytes)
-	// The partition at which the last page ended has the most events here. It goes first, because
-	// the others are only read up to its end.
+	// Start with the partition in which the previous page ended, because it probably has the most
+	// events here. It brings the end of the page closest, and the other partitions are only read up
+	// to that end.
 	n, first := to-from, base.Partition(0)
 	if from <= l.From.Partition && l.From.Partition < to {
 		first = l.From.Partition - from
@@ -173,8 +177,8 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	return page, nil
 }
 
-// run returns the events of one partition that belong to the page as it is so far. If it stops
-// before the page's end, the page ends there.
+// run returns the matching events of one partition that sort before the current page.Next. If it
+// reaches a limit first, it lowers page.Next to the place where it stopped.
 func (page *Page) run(
 	r storage.Reader, id base.PartitionID, clockMS int64, l *List, scans int,
 ) (run []Listed, err error) {
@@ -211,7 +215,7 @@ func (page *Page) run(
 		if l.selects(&e) {
 			if l.Bare {
 				e.OrderingKey, e.Headers, e.Payload = nil, nil, nil
-			} else if e, err = decodeEvent(w.at, bytes.Clone(value)); err != nil { // value does not outlive the walk
+			} else if e, err = decodeEvent(w.at, bytes.Clone(value)); err != nil { // the iterator reuses value
 				return nil, err
 			}
 			run = append(run, Listed{
@@ -227,7 +231,8 @@ func (page *Page) run(
 	return run, nil
 }
 
-// merge adds the events of another partition and cuts the page where it is full.
+// merge adds the events of one more partition to the page, and truncates the page to the limits of
+// l.
 func (page *Page) merge(run []Listed, l *List) {
 	all := append(page.Events, run...)
 	slices.SortFunc(all, func(a, b Listed) int { return a.Place().Compare(b.Place()) })

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// LiveBytes returns the bytes of all events in a span of partitions. It reads one record for each
-// partition.
+// LiveBytes returns the total encoded size of the events in the partitions of span. It reads only
+// the meta record of each partition.
 func LiveBytes(r storage.Reader, span base.Span) (n uint64, err error) {
 	it, err := r.NewIter(keys.FamilySpan(keys.FamilyPartition, span))
 	if err != nil {

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// NextSweep returns when a partition has something to sweep, in ms since 1970. 0 means never,
-// unless the partition changes. level is the range's feature level.
+// NextSweep returns the earliest time at which a Sweep will have work to do in a partition, in Unix
+// milliseconds. It returns 0 if no sweep is needed until the partition changes. level is the
+// range's feature level.
 func NextSweep(
 	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
 ) (atMS int64, err error) {
@@ -33,22 +34,22 @@ func NextSweep(
 	return atMS, nil
 }
 
-// sweepProbe is a look at a partition. Each of its methods returns when something of one kind can go; 0:
-// there is nothing.
+// sweepProbe inspects a partition for NextSweep. Each method returns the earliest time at which one
+// kind of cleanup is possible, in Unix milliseconds, or 0 if there is none to do.
 type sweepProbe struct {
 	r       storage.Reader
 	p       *partition
-	old     bool // see Sweep
+	old     bool // the range's feature level is below Level
 	policy  *base.TopicPolicy
 	clockMS int64
 	meta    Stats
 	groups  []Group
 }
 
-// requests is for records of requests.
+// requests returns when the oldest request deduplication records expire.
 func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 
-// ids is for buckets of message ids.
+// ids returns when the oldest bucket of message IDs expires, rounded up to a whole minute.
 func (l *sweepProbe) ids() (atMS int64, err error) {
 	err = l.meta.Buckets.each(func(level uint8) error {
 		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
@@ -65,7 +66,7 @@ func (l *sweepProbe) ids() (atMS int64, err error) {
 	return atMS, err
 }
 
-// deadLetters is for dead letters.
+// deadLetters returns when the first dead letter of any group expires.
 func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	for i := range l.groups {
 		g := &l.groups[i]
@@ -86,7 +87,8 @@ func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	return atMS, nil
 }
 
-// cancelled is for events that a cursor stands before and nobody gets.
+// cancelled returns the current time if the next event of some group is cancelled or skipped, so
+// that a sweep can advance that group's cursor.
 func (l *sweepProbe) cancelled() (atMS int64, err error) {
 	for i := 0; i < len(l.groups) && !l.old; i++ {
 		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
@@ -107,12 +109,13 @@ func (l *sweepProbe) cancelled() (atMS int64, err error) {
 	return 0, nil
 }
 
-// maxSweepDelayMS is the most time for which retention lets old events wait for others.
+// maxSweepDelayMS is the longest time for which retention delays deleting an expired event in order
+// to batch it with later ones.
 const maxSweepDelayMS = 10_000
 
-// events is for those that are too old or too many. If a group still needs the next one, it is up
-// to the group when they go. Some time is left in which further events become too old, so that they
-// go together.
+// events returns when retention can delete the oldest event, because of its age or the size of the
+// partition. It returns 0 if a group still needs that event, because the time then depends on the
+// group's progress. Deletion by age is delayed a little, so that one sweep deletes several events.
 func (l *sweepProbe) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
 	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplusBytes == 0 {
@@ -137,7 +140,7 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 	return pos.DueMS + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS), nil
 }
 
-// checkpoint is for one that is missing.
+// checkpoint returns when a missing count checkpoint should be written.
 func (l *sweepProbe) checkpoint() (int64, error) {
 	return l.p.nextCheckpointTime(l.r, &l.meta, l.clockMS)
 }

@@ -60,8 +60,8 @@ func want(t *testing.T, err error, kind fault.Kind) {
 	}
 }
 
-// Who was told that an event with an id is published can cancel it by that id, even if it is not
-// there yet.
+// A client whose transaction has committed a publish can cancel the event by its message ID, even
+// if the intent is not resolved yet.
 func TestPrepareLocksMessageIDs(t *testing.T) {
 	v := newView(t)
 	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
@@ -71,7 +71,7 @@ func TestPrepareLocksMessageIDs(t *testing.T) {
 	want(t, prepare(t, v, 2, 3, cancel), 0)
 }
 
-// Of two who want to publish the next event of an ordering key, one does.
+// If two transactions try to publish the next event of an ordering key, only one succeeds.
 func TestPrepareLocksOrderingKeys(t *testing.T) {
 	v := newView(t)
 	next := Item{Publish: &NewEvent{OrderingKey: []byte("order 1"), DueMS: 9000, Expects: true, LastSeq: -1}}
@@ -90,8 +90,8 @@ func TestPrepareLocksRequestIDs(t *testing.T) {
 	want(t, prepare(t, v, 2, 3, event), 0)
 }
 
-// A client was told that there is no event to cancel. The same request, which arrives once more,
-// does not cancel one that came since.
+// A cancel was rejected because its event did not exist. A later attempt of the same request must
+// not cancel an event that was published in between.
 func TestItemRejectionAppliesToRetries(t *testing.T) {
 	v := newView(t)
 	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
@@ -110,7 +110,8 @@ func resetGroup1(t *testing.T, v storage.View) {
 	}
 }
 
-// A group that is reset gets its events again, also one that a transaction was about to ack.
+// A group that is reset receives its events again, including one whose ack an uncommitted
+// transaction has prepared.
 func TestResetVoidsPreparedAcks(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 0, StartEarliest)
@@ -125,8 +126,8 @@ func TestResetVoidsPreparedAcks(t *testing.T) {
 	}
 }
 
-// After a reset, a transaction may ack an event while one from before the reset is about to. How
-// that ends does not matter to it.
+// After a reset, a transaction may ack an event while a transaction from before the reset still has
+// an ack of it prepared. The outcome of the older transaction does not affect the newer one.
 func TestVoidedAckDoesNotAffectLaterAck(t *testing.T) {
 	for name, committed := range map[string]base.Timestamp{"committed": at(1001), "aborted": 0} {
 		t.Run(name, func(t *testing.T) {

@@ -12,8 +12,8 @@ import (
 
 // Retention in the model. It looks at one event after the other.
 
-// manyMilestones lets partitions have many milestones, although a model has few events.
-func manyMilestones(t *testing.T) {
+// frequentCheckpoints lets partitions have many milestones, although a model has few events.
+func frequentCheckpoints(t *testing.T) {
 	was := checkpointEvery
 	checkpointEvery = 3
 	t.Cleanup(func() { checkpointEvery = was })

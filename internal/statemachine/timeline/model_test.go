@@ -435,14 +435,14 @@ func wantSameEvent(t *rapid.T, got, want Event) {
 
 // Run a million steps with -rapid.steps=100 -rapid.checks=10000.
 func TestModel(t *testing.T) {
-	manyMilestones(t)
+	frequentCheckpoints(t)
 	property.Check(t, func(t *rapid.T) {
 		runModel(t, memengine.New(memengine.Options{}), 1, "")
 	})
 }
 
-// The same on Pebble, whose iterators and batches are another implementation. Each run
-// has a topic of its own, among the remains of earlier ones.
+// This runs the model test on Pebble, which has its own implementation of iterators and batches.
+// Each run uses a new topic in a store that still holds the data of earlier runs.
 func TestModelOnPebble(t *testing.T) {
 	e, err := engine.OpenPebble("", engine.Options{FS: vfs.NewMem()})
 	if err != nil {

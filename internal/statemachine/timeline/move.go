@@ -8,21 +8,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Move gives a pending event another due time.
+// Move is the command that reschedules a pending event, and optionally replaces its payload.
 type Move struct {
 	Partition base.PartitionID
 	Event     Ref
-	DueMS     int64  // milliseconds since 1970; 0: none
-	DelayMS   int64  // added to the range's clock; used if DueMS is 0
-	Payload   []byte // the new one, if Replace is set
+	DueMS     int64  // new due time in Unix milliseconds; 0 to use DelayMS
+	DelayMS   int64  // delay relative to the range clock; used if DueMS is 0
+	Payload   []byte // the new payload, if Replace is set
 	Replace   bool
-	Marked    bool // transactions may have marks in the range; it is not in the command
+	Marked    bool // transactions may hold locks in the range; not encoded
 }
 
-// ApplyMove moves an event and says where it stands now. clock is the range's clock after this
-// command raised it; stamp becomes the event's revision. An event that the topic does not take with
-// this due time or payload refuses the command (Invalid, TooLarge), and so does a transaction that
-// has marked it (Locked); every other error is fatal.
+// ApplyMove reschedules an event and returns its new position. clock is the range clock after this
+// command has advanced it, and revision becomes the event's revision.
+//
+// The command is rejected with fault.Invalid or fault.TooLarge if the new due time or payload
+// violates the topic's limits, and with fault.Locked if a transaction has locked the event. Every
+// other error is fatal.
 func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
 	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, revision: revision}
 	if m.Marked {
@@ -51,7 +53,7 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	if err := p.move(&ev, size, &moved); err != nil {
 		return Changed{}, fatal(err)
 	}
-	if was.DueMS <= p.clockMS { // cursors waited for the decision about its guard
+	if was.DueMS <= p.clockMS { // the event was due but undecided, so cursors may be waiting at it
 		if err := p.releaseGroups([]base.Position{was}); err != nil {
 			return Changed{}, fatal(err)
 		}
@@ -59,7 +61,7 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	return Changed{ResultMoved, ev.Position}, fatal(p.close())
 }
 
-// apply returns what an event becomes.
+// apply returns the event with the move's due time and payload.
 func (m *Move) apply(ev *Event) NewEvent {
 	to := NewEvent{
 		MessageID:   ev.MessageID,
@@ -76,13 +78,15 @@ func (m *Move) apply(ev *Event) NewEvent {
 	return to
 }
 
-// alreadyApplied says whether an event is as the move wants it. Then this may be a repetition of a move whose
-// answer got lost, and the event has fallen due since.
+// alreadyApplied reports whether the event already has the requested due time and payload. In that
+// case the command may be the retry of a move whose response was lost, and it succeeds even though
+// the event has since fallen due.
 func (m *Move) alreadyApplied(ev *Event) bool {
 	return m.DueMS == ev.Position.DueMS && (!m.Replace || bytes.Equal(m.Payload, ev.Payload))
 }
 
-// move writes a pending event anew, with another due time and payload.
+// move deletes a pending event and writes it again with a new due time and payload. The event keeps
+// its handle, and the entry of its message ID is updated.
 func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	if err := a.remove(ev, size); err != nil {
 		return err

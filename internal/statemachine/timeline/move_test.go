@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// The answer to a move got lost, and the event has fallen due at its new time when the move is
-// repeated. The caller hears that it was moved. Another move comes too late.
+// The response to a move is lost, and the event falls due at its new time before the retry arrives.
+// The retry still reports that the event was moved. A different move is too late.
 func TestMoveRetriedAfterEventFallsDue(t *testing.T) {
 	v := newView(t)
 	policy := &base.TopicPolicy{}

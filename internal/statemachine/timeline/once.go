@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// changesSuffix ends the key of the record of a cancel or a move. Without it, a client that reuses
-// a request ID could make a publish find a record that it cannot decode.
+// changesSuffix ends the key of the deduplication record of a cancel or a move. Without it, a
+// client that reuses a request ID could make a publish find a record that it cannot decode.
 const changesSuffix = 1
 
 // ChangeOnce calls change for a part of a request that cancels or moves events, and records the
@@ -42,7 +42,7 @@ func decodeChanges(id base.PartitionID, n uint64, value []byte) ([]Changed, erro
 	r.Format(changesFormat, what)
 	changes := ReadChanges(&r)
 	if uint64(len(changes)) != n {
-		r.Fail("it has %d results for %d events", len(changes), n)
+		r.Fail("the record has %d results for %d events", len(changes), n)
 	}
 	if err := r.End(what); err != nil {
 		return nil, decodeError(err, "partition %v", id)

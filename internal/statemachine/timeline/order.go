@@ -5,24 +5,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// In ordered mode an ack lets the next event of its key go out. So it counts only if it is about
-// the latest delivery: else a member could have the next event while another one still works on the
-// earlier.
+// In ordered mode, an ack releases the next event with the same ordering key. An ack is therefore
+// accepted only if it is for the latest delivery of its event. Otherwise a stale ack could let one
+// member receive the next event while another member is still processing the earlier one.
 
-// OpenGroup lets an orderer hand out events to ordered groups. It ends all deliveries by earlier
-// orderers.
+// OpenGroup is the command that a new leader must commit before it delivers events to groups in
+// ordered mode. It fences off all deliveries that earlier leaders made.
 type OpenGroup struct {
 	Partitions []GroupPartition
 }
 
-// GroupPartition names a group in a partition.
+// GroupPartition identifies a group in one partition.
 type GroupPartition struct {
 	Partition base.PartitionID
 	Group     base.GroupID
 }
 
-// ApplyOpenGroup raises the generation of the groups. It leaves out those that are not ordered, or
-// were deleted. Every error is fatal.
+// ApplyOpenGroup increments the generation of each listed group. It skips groups that are deleted
+// or not in ordered mode. Every error is fatal.
 func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 	for _, l := range o.Partitions {
 		p := newPartition(l.Partition)
@@ -38,8 +38,9 @@ func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 	return nil
 }
 
-// outdated says whether an ack is not about the latest delivery of an event. recorded is how many
-// deliveries the log knows of.
+// outdated reports whether an ack must be rejected because the group is ordered and the ack is not
+// for the event's latest delivery. recorded is the number of earlier deliveries in the event's
+// retry entry.
 func (s *settler) outdated(w *settlement, recorded uint32) bool {
 	return s.g.Policy.Mode == Ordered && w.attempt != recorded+1 && !s.prevalidated
 }

@@ -10,21 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// outcomes say what became of the events of a partition in its groups. They are asked about one
-// event after another, by rising position.
+// outcomes looks up the delivery state of a partition's events in all of its groups. Its iterators
+// only move forward, so events must be queried in position order.
 type outcomes []outcome
 
-// outcome is of one group.
+// outcome holds the iterators and the cursor of one group.
 type outcome struct {
 	cursor         base.Position
 	acked, retries *positions
-	dead           map[uint64]bool // by the sequences of events
+	dead           map[uint64]bool // sequence numbers of the dead-lettered events
 }
 
-// maxDeadSeen is how many dead letters of a group outcomes know in a partition.
+// maxDeadSeen is the maximum number of dead-lettered events that outcomes loads per group and
+// partition.
 const maxDeadSeen = 100_000
 
-// outcomes begins with the events after a position.
+// outcomes opens the iterators for the events with after < position ≤ upTo. The caller must close
+// the result.
 func (p *partition) outcomes(r storage.Reader, after, upTo base.Position) (list outcomes, err error) {
 	err = p.groups(r, func(g Group) error {
 		list = append(list, outcome{cursor: g.Cursor, acked: &positions{}, retries: &positions{}})
@@ -54,7 +56,7 @@ func (p *partition) outcomes(r storage.Reader, after, upTo base.Position) (list 
 	return list, err
 }
 
-// deadEvents returns the sequences of the events of which a group has dead letters.
+// deadEvents returns the sequence numbers of the events in a group's dead-letter queue.
 func (p *partition) deadEvents(r storage.Reader, g base.GroupID) (dead map[uint64]bool, err error) {
 	lower := append(bytes.Clone(p.groupPrefix(keys.FamilyDead, g)), byEvent)
 	it, err := r.NewIter(lower, base.PrefixEnd(lower))
@@ -66,19 +68,21 @@ func (p *partition) deadEvents(r storage.Reader, g base.GroupID) (dead map[uint6
 	for ok := it.First(); ok && len(dead) < maxDeadSeen; ok = it.Next() {
 		seq, rest, err := keys.DecodeOrdered(it.Key()[len(lower):])
 		if err != nil || len(rest) > 0 {
-			return nil, fault.New(fault.Corrupt, "key %x of partition %v names no event", it.Key(), p.id)
+			return nil, fault.New(fault.Corrupt, "key %x of partition %v is not a valid key of the dead letter index",
+				it.Key(), p.id)
 		}
 		dead[seq] = true
 	}
 	return dead, it.Error()
 }
 
-// behind says whether some group has not come to a position.
+// behind reports whether the cursor of any group is before pos.
 func (list outcomes) behind(pos base.Position) bool {
 	return slices.ContainsFunc(list, func(o outcome) bool { return o.cursor.Compare(pos) < 0 })
 }
 
-// classify adds what became of the event at a position to its step.
+// classify adds the event at pos to the Waiting or Dead count of a step, if either applies. value
+// is the event's encoded value.
 func (list outcomes) classify(pos base.Position, value []byte, to *Step) error {
 	waits, dead := false, false
 	for i := range list {
@@ -103,7 +107,7 @@ func (list outcomes) classify(pos base.Position, value []byte, to *Step) error {
 	return nil
 }
 
-// Close releases the iterators and returns the first error of their walks.
+// Close releases the iterators and returns the first error that any of them encountered.
 func (list outcomes) Close() (err error) {
 	for _, o := range list {
 		closeInto(&err, o.acked)

@@ -10,14 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Mode says which events of a partition members of a group may have at the same time. On disk;
-// never renumber.
+// Mode specifies which events of a partition can be in flight to a group's members at the same
+// time. The values are stored on disk; never renumber them.
 type Mode uint8
 
 // Modes.
 const (
-	Shared  Mode = 1 // all
-	Ordered Mode = 2 // one of each ordering key, in their order; and all that have no key
+	Shared  Mode = 1 // any events, in any order
+	Ordered Mode = 2 // one event per ordering key, in order; events without a key are unrestricted
 )
 
 // String returns the mode as the command line names it.
@@ -31,21 +31,21 @@ func (m Mode) String() string {
 	return fmt.Sprintf("unknown (%d)", m)
 }
 
-// Policy says how a group gets events, and how it treats those that are not acked. In requests a
-// zero field means the default.
+// Policy holds a group's settings for delivery, retries and dead-lettering. In a request, a zero
+// field selects the default.
 type Policy struct {
-	Version       uint64 // rises with each change; 0 for the first policy of a group
+	Version       uint64 // incremented by each change; 0 for a group's first policy
 	Mode          Mode   // default Shared
 	AckDeadlineMS int64  // time to ack an event after the application took it; default 30 s
-	MaxAttempts   uint32 // nacks and missed deadlines before an event is dead; default 5
-	MaxDeliveries uint32 // deliveries before an event is dead, whatever became of them; default 20
-	BackoffMS     int64  // pause after the first failure, doubled after each further one; default 1 s
-	BackoffMaxMS  int64  // the longest such pause; default 5 min
-	Window        uint32 // most acked events above the cursor; default 10,000
-	RetryLimit    uint32 // most events in the retry list of a partition; default 10,000
-	Paused        bool   // nothing new is handed out
+	MaxAttempts   uint32 // nacks and missed deadlines before dead-lettering; default 5
+	MaxDeliveries uint32 // deliveries, however they ended, before dead-lettering; default 20
+	BackoffMS     int64  // delay after the first failure, doubled by each further one; default 1 s
+	BackoffMaxMS  int64  // maximum backoff delay; default 5 min
+	Window        uint32 // maximum number of acked events above the cursor; default 10,000
+	RetryLimit    uint32 // maximum length of the retry list per partition; default 10,000
+	Paused        bool   // no events are delivered while this is set
 
-	DeadRetentionMS int64 // how long dead letters are kept; 0: until they are purged
+	DeadRetentionMS int64 // how long dead letters are kept; 0 keeps them until they are purged
 }
 
 // Limits of a policy.
@@ -74,11 +74,11 @@ func (p Policy) WithDefaults() Policy {
 	return p
 }
 
-// Check returns an Invalid fault if a field is out of its limits.
+// Check returns a fault.Invalid error if a field is out of range.
 func (p Policy) Check() error {
 	p = p.WithDefaults()
 	if p.Mode > Ordered {
-		return fault.New(fault.Invalid, "the mode of a group is %v", p.Mode).WithRemedy("use shared or ordered")
+		return fault.New(fault.Invalid, "invalid group mode: %v", p.Mode).WithRemedy("use shared or ordered")
 	}
 	for _, f := range p.limits() {
 		if f.value < f.low || f.value > f.up {
@@ -88,14 +88,15 @@ func (p Policy) Check() error {
 	return nil
 }
 
-// limits are the fields of a policy that are numbers, with their names.
+// limits returns the numeric fields of the policy, each with its name for error messages and its
+// valid range.
 func (p *Policy) limits() []limit {
 	return []limit{
 		{"the ack deadline in ms", p.AckDeadlineMS, minAckDeadline, maxAckDeadline},
 		{"max attempts", int64(p.MaxAttempts), 1, maxAttemptsLimit},
 		{"max deliveries", int64(p.MaxDeliveries), 1, maxAttemptsLimit},
 		{"the backoff in ms", p.BackoffMS, 1, maxPauseMS},
-		{"the longest backoff in ms", p.BackoffMaxMS, p.BackoffMS, maxPauseMS},
+		{"the maximum backoff in ms", p.BackoffMaxMS, p.BackoffMS, maxPauseMS},
 		{"the window", int64(p.Window), 1, maxWindow},
 		{"the retry limit", int64(p.RetryLimit), 1, maxWindow},
 		{"the retention of dead letters in ms", p.DeadRetentionMS, 0, maxDeadRetention},
@@ -107,39 +108,42 @@ type limit struct {
 	value, low, up int64
 }
 
-// Differs returns an Invalid fault if a group has another policy than p asks for in its fields that
-// are not zero.
+// Differs compares the requested policy p with an existing group's policy, has. It returns a
+// fault.Invalid error if a non-zero field of p has a different value.
 func (p Policy) Differs(has *Policy) error {
 	if p.Mode != 0 && p.Mode != has.Mode {
-		return fault.New(fault.Invalid, "the group is %v, not %v", has.Mode, p.Mode).
-			WithRemedy("leave it out, or change the group with `almanac group alter`")
+		return fault.New(fault.Invalid, "the existing group is %v, but the request specifies %v", has.Mode, p.Mode).
+			WithRemedy("omit the mode, or change the group with `almanac group alter`")
 	}
 	theirs := has.limits()
 	for i, f := range p.limits() {
 		if f.value != 0 && f.value != theirs[i].value {
-			return fault.New(fault.Invalid, "%s of the group is %d, not %d", f.name, theirs[i].value, f.value).
-				WithRemedy("leave it out, or change the group with `almanac group alter`")
+			return fault.New(fault.Invalid, "%s of the existing group is %d, but the request specifies %d",
+				f.name, theirs[i].value, f.value).
+				WithRemedy("omit the setting, or change the group with `almanac group alter`")
 		}
 	}
 	return nil
 }
 
-// backoff returns the pause after the n-th failure of an event, in ms. It varies by a fifth, so
-// that events that failed together do not all come back together.
+// backoff returns the delay after the n-th failure of an event, in milliseconds. It is an
+// exponential backoff with ±20% jitter, so that events that failed together are not all retried
+// together.
 func (p *Policy) backoff(pos base.Position, n uint32) int64 {
 	pause := p.BackoffMS
 	for ; n > 1 && pause < p.BackoffMaxMS; n-- {
 		pause *= 2
 	}
 	pause = min(pause, p.BackoffMaxMS)
-	// A step of splitmix64 spreads neighbouring events.
+	// The jitter must be the same on every replica, so it is a splitmix64-style hash of the event's
+	// sequence number.
 	h := pos.Seq + uint64(n)*0x9e3779b97f4a7c15
 	h = (h ^ h>>30) * 0xbf58476d1ce4e5b9
 	h ^= h >> 27
 	return max(1, pause*(800+int64(h%401))/1000)
 }
 
-// AppendPolicy appends a policy, as it stands in records and messages.
+// AppendPolicy appends a policy in the encoding that records and messages share.
 func AppendPolicy(b []byte, p *Policy) []byte {
 	b = binary.AppendVarint(append(binary.AppendUvarint(b, p.Version), byte(p.Mode)), p.AckDeadlineMS)
 	b = codec.AppendNumbers(b, uint64(p.MaxAttempts), uint64(p.MaxDeliveries))

@@ -11,25 +11,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Preparation is what a transaction wants to do in partitions of a range. First ask Tried, then
-// Locked, then Refused, and then Mark.
+// Preparation is the prewrite of a transaction's items in the partitions of one range. Call
+// AlreadyApplied, Locked, Rejected and Mark, in that order.
 type Preparation struct {
 	view    storage.View
 	clock   base.Timestamp
 	policy  *base.TopicPolicy
-	items   []Item   // by partition
-	targets []target // what they are about
+	items   []Item   // sorted by partition
+	targets []target // targets[i] belongs to items[i]
 }
 
-// target is what an item is about.
+// target identifies everything that one transaction item must lock.
 type target struct {
-	event    base.Position // that exists already, pending or due; else zero
-	mutable  bool          // the event can still be cancelled, moved and replaced
-	lockKeys [][]byte      // keys of the marks of all else
+	event    base.Position // the existing event, pending or due; zero if there is none
+	mutable  bool          // the event can still be cancelled, moved or replaced
+	lockKeys [][]byte      // locks other than the event's: message IDs, ordering keys, acks
 }
 
-// Prepare looks at what items are about, which are in their order by partition. clock is the
-// range's clock. Every error is fatal.
+// Prepare looks up the targets of items, which must be sorted by partition. It writes nothing.
+// clock is the range clock. Every error is fatal.
 func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, items []Item) (*Preparation, error) {
 	t := &Preparation{view: v, clock: clock, policy: policy, items: items, targets: make([]target, len(items))}
 	var p *partition
@@ -45,7 +45,7 @@ func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, ite
 	return t, nil
 }
 
-// each calls f for each partition with its items, and with what these are about.
+// each calls f once for each partition, with that partition's items and their targets.
 func (t *Preparation) each(f func(*partition, []Item, []target) error) error {
 	for from := 0; from < len(t.items); {
 		to, id := from+1, t.items[from].Partition
@@ -60,8 +60,9 @@ func (t *Preparation) each(f func(*partition, []Item, []target) error) error {
 	return nil
 }
 
-// AlreadyApplied returns when an earlier attempt of a request took effect; 0 if none did. If one
-// was refused for an item, so are all later ones.
+// AlreadyApplied returns the commit timestamp of an earlier attempt of the request, or 0 if none
+// has committed. If an item of an earlier attempt was rejected, it returns that rejection, so that
+// all later attempts fail in the same way.
 func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err error) {
 	if id == (base.RequestID{}) {
 		return 0, nil
@@ -80,8 +81,8 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 	return at, err
 }
 
-// Locked returns a fault of kind Locked if another transaction has marked what one of the items is
-// about, or works for the same request.
+// Locked returns a fault.Locked error if another transaction has locked the target of an item, or
+// if another attempt of the same request is in progress.
 func (t *Preparation) Locked(id base.RequestID) error {
 	return t.each(func(p *partition, _ []Item, targets []target) error {
 		if err := p.locked(t.view, p.requestLockKeys(id)...); err != nil {
@@ -96,8 +97,8 @@ func (t *Preparation) Locked(id base.RequestID) error {
 	})
 }
 
-// lockedFor returns a fault of kind Locked if a transaction has marked what a plain command is
-// about. Every other error is fatal.
+// lockedFor is the lock check for non-transactional commands. It returns a fault.Locked error if a
+// transaction has locked the target of one of the items. Every other error is fatal.
 func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
 	t, err := Prepare(v, clock, nil, items)
 	if err != nil {
@@ -109,7 +110,8 @@ func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
 	return fatal(err)
 }
 
-// findTarget finds out what an item is about.
+// findTarget looks up the event that an item changes, and collects the other locks that the item
+// needs.
 func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	if it.Ack != nil {
 		if !plant.On(plant.AcksUnmarked) {
@@ -147,8 +149,8 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	return a, err
 }
 
-// ref returns the name of the event that an item is about, and the ordering key of one that it
-// publishes.
+// ref returns the reference to the event of a publish, cancel or move item. For a publish, it also
+// returns the ordering key.
 func (it *Item) ref() (ref *Ref, key []byte) {
 	switch {
 	case it.Publish != nil:
@@ -160,8 +162,9 @@ func (it *Item) ref() (ref *Ref, key []byte) {
 	}
 }
 
-// Rejected returns a fault of kind ItemRefused if an item cannot be done. A record tells later
-// attempts of the request.
+// Rejected validates the items, and returns a fault.ItemRefused error for the first one that cannot
+// be applied. It records that rejection under the request ID, so that later attempts get the same
+// result.
 func (t *Preparation) Rejected(id base.RequestID) error {
 	named := id != (base.RequestID{})
 	return t.each(func(p *partition, items []Item, targets []target) error {
@@ -181,13 +184,14 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 	})
 }
 
-// rejectDuplicateTargets refuses two items about one event, which name it differently.
+// rejectDuplicateTargets returns an error if two items refer to the same event in different ways,
+// for example by message ID and by position.
 func rejectDuplicateTargets(items []Item, targets []target) error {
 	seen := make(map[base.Position]uint32)
 	for i := range items {
 		if at := targets[i].event; at != (base.Position{}) {
 			if before, twice := seen[at]; twice {
-				return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event",
+				return fault.New(fault.Invalid, "items %d and %d of the transaction refer to the same event",
 					before, items[i].Index)
 			}
 			seen[at] = items[i].Index
@@ -196,8 +200,8 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 	return nil
 }
 
-// validatePartition says why the first item of a partition that cannot be done is refused, by the code of the
-// plain commands. It writes nothing.
+// validatePartition returns the rejection of the first item in a partition that cannot be applied,
+// or nil. It runs the validation of the non-transactional commands on a view that discards writes.
 func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
 	if err := a.open(p.id); err != nil {
@@ -246,7 +250,7 @@ func (a *publisher) validatePublish(it *Item) (*fault.Error, error) {
 	case err != nil:
 		return nil, err
 	case j.result.Rejection != nil:
-		f := it.rejection(uint8(j.result.Outcome), j.result.Rejection, "the event is not published")
+		f := it.rejection(uint8(j.result.Outcome), j.result.Rejection, "cannot publish the event")
 		f.Item.LastSeq = j.result.LastSeq
 		return f, nil
 	case j.result.Outcome == 0:
@@ -266,22 +270,24 @@ func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
 	}
 	switch c.Result {
 	case ResultNotFound:
-		return it.rejection(uint8(c.Result), nil, "there is no such event"), nil
+		return it.rejection(uint8(c.Result), nil, "the event does not exist"), nil
 	case ResultAlreadyCancelled:
-		return it.rejection(uint8(c.Result), nil, "the event was cancelled before"), nil
+		return it.rejection(uint8(c.Result), nil, "the event is already cancelled"), nil
 	case ResultDue:
-		return it.rejection(uint8(c.Result), nil, "the event is due, so it stays"), nil
+		return it.rejection(uint8(c.Result), nil,
+			"the event is already due, so a transaction cannot cancel or move it"), nil
 	}
 	if it.Move != nil {
 		moved := it.Move.apply(&ev)
 		if f := a.check(&moved, false); f != nil {
-			return it.rejection(0, f, "the event is not moved"), nil
+			return it.rejection(0, f, "cannot move the event"), nil
 		}
 	}
 	return nil, nil
 }
 
-// validateAcks judges the acks of each group at once, as a plain settle does.
+// validateAcks validates the acks among items in one batch per group, as a Settle command would. It
+// returns the first rejection, or nil. v must discard writes.
 func validateAcks(v storage.View, id base.PartitionID, clockMS int64, items []Item) (*fault.Error, error) {
 	for _, batch := range acksOf(id, items) {
 		out := make([]Outcome, batch.Len())
@@ -298,13 +304,13 @@ func validateAcks(v storage.View, id base.PartitionID, clockMS int64, items []It
 }
 
 var ackRejections = map[Outcome]string{
-	Already:  "the event was settled before",
-	NotFound: "there is no such due event, or no such group",
-	Full:     "the group's window of acks has no room",
-	Expired:  "the event was delivered again since, or the group was reset",
+	Already:  "the event was already acked or nacked",
+	NotFound: "the event does not exist or is not due, or the group does not exist",
+	Full:     "the group's window of out-of-order acks is full",
+	Expired:  "the delivery has expired: the event was redelivered or the group was reset",
 }
 
-// ackBatch is the acks of a group in a partition with their items.
+// ackBatch holds the acks of one group in one partition, and the item that each ack came from.
 type ackBatch struct {
 	SettleBatch
 	items []*Item
@@ -332,8 +338,8 @@ func acksOf(id base.PartitionID, items []Item) (list []*ackBatch) {
 	return list
 }
 
-// rejection returns the fault of an item that cannot be done. answer is that of the plain command,
-// and why may be nil.
+// rejection returns the fault.ItemRefused error for the item. result is the outcome that the
+// equivalent non-transactional command would return. cause may be nil.
 func (it *Item) rejection(result uint8, cause *fault.Error, text string) *fault.Error {
 	f := fault.New(fault.ItemRefused, "%s", text)
 	f.Item = &fault.Item{Index: it.Index, Result: result}
@@ -344,8 +350,8 @@ func (it *Item) rejection(result uint8, cause *fault.Error, text string) *fault.
 	return f
 }
 
-// Mark writes the intents of a transaction, and returns the number of their records. Every error is
-// fatal.
+// Mark writes the transaction's intents and locks, and returns the number of records written. Every
+// error is fatal.
 func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 	err = t.each(func(p *partition, items []Item, targets []target) error {
 		in := intent{by: by, items: make([]intentItem, len(items))}
@@ -359,7 +365,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
 			if !targets[i].mutable {
-				continue // a late replacement is a new event, and a late cancel does nothing
+				continue // no event to lock: a replacement publishes a new one, and a cancel is a no-op
 			}
 			in.items[i].at = at
 			if !plant.On(plant.EventsUnmarked) {

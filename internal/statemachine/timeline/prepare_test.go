@@ -7,8 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Attempts of one request keep each other out of a partition. Requests without a name have nothing
-// to do with each other.
+// Attempts of the same request lock each other out of a partition. Requests without an ID do not.
 func TestPrepareExcludesOtherAttemptsOfSameRequest(t *testing.T) {
 	named := base.RequestID{Client: 1, Number: base.RequestNumberAt(1000)}
 	for _, x := range []struct {

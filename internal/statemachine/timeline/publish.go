@@ -7,9 +7,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// ApplyPublish publishes the events of p and answers each, in order. A bad event refuses only
-// itself, or its part if that is atomic. clock is the range's clock after this command raised it;
-// stamp becomes the events' revision. Every error is fatal.
+// ApplyPublish publishes the events of p and returns one result for each, in order. An invalid
+// event is rejected on its own, or together with its Part if that is atomic. clock is the range
+// clock after this command has advanced it, and revision becomes the revision of the events. Every
+// error is fatal.
 func ApplyPublish(
 	v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, p *Publish,
 ) ([]Published, error) {
@@ -32,17 +33,17 @@ func ApplyPublish(
 	return a.results, nil
 }
 
-// publisher carries out one publish command.
+// publisher holds the state for applying one publish command. Moves and transactions use it too.
 type publisher struct {
 	editor
-	old          bool // see Publish
-	mayHaveLocks bool // see Publish
+	old          bool // see Publish.Old
+	mayHaveLocks bool // see Publish.Marked
 	revision     base.Timestamp
 	results      []Published
-	ids          []string           // message ids of the events, sorted
-	taken        map[string]takenID // those of them that are taken, by others or by this command
+	ids          []string           // sorted message IDs of the events
+	taken        map[string]takenID // those IDs that are taken, by earlier commands or by this one
 	quota        quota
-	freed        []base.Position // where events stood that were due and open, and were replaced
+	freed        []base.Position // positions of replaced events that were due but undecided
 }
 
 func (a *publisher) batch(b *Batch) error {
@@ -81,8 +82,8 @@ func (a *publisher) batch(b *Batch) error {
 	return a.close()
 }
 
-// publishOnce publishes the events of a part and records the answers, or gives the answers of an earlier
-// try.
+// publishOnce publishes the events of a part and stores their results under the request ID. If an
+// earlier attempt has stored results, it returns those instead.
 func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	if part.Request == (base.RequestID{}) {
 		_, err := a.unlessLocked(part.Atomic, events)
@@ -100,14 +101,15 @@ func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	}
 	first := len(a.results)
 	if done, err := a.unlessLocked(part.Atomic, events); !done || err != nil {
-		return err // a later try finds no record, and publishes them
+		return err // write no record, so that a retry can still publish the events
 	}
 	a.value = appendPublishResults(a.value[:0], a.results[first:])
 	return a.v.Set(a.p.requestKey(part), a.value)
 }
 
-// unlessLocked publishes events of one request, unless a transaction has marked the message id or
-// the ordering key of one. Then it refuses all, because a request's part has one record.
+// unlessLocked publishes the events of one part, unless a transaction has locked the message ID or
+// ordering key of any of them. In that case it rejects them all and done is false, because a part
+// has a single deduplication record and cannot be retried in pieces.
 func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err error) {
 	if a.mayHaveLocks {
 		items := make([]Item, len(events))
@@ -126,8 +128,8 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 	return true, a.part(atomic, events)
 }
 
-// part publishes events of one request. If they are atomic, it publishes all or none; what they
-// expect is then compared with what stood before the first.
+// part publishes the events of one part. If atomic is set, it publishes all of them or none, and
+// checks every expect_last condition against the state before the first event.
 func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
 		for i := range events {
@@ -151,27 +153,29 @@ func (a *publisher) part(atomic bool, events []NewEvent) error {
 	return nil
 }
 
-// rejectAll answers the n events of an atomic part, of which one cannot be published.
+// rejectAll appends the results for an atomic part of n events, of which the one at index bad was
+// rejected with cause.
 func (a *publisher) rejectAll(n, bad int, cause Published) {
 	for i := range n {
 		result := cause
 		if i != bad && cause.Rejection != nil {
 			result = Published{Outcome: OutcomeRejected, Rejection: fault.New(cause.Rejection.Kind,
-				"another event of the request, which is atomic, could not be published: %s", cause.Rejection.Text)}
+				"another event in the same atomic request was rejected: %s", cause.Rejection.Text)}
 		}
 		a.results = append(a.results, result)
 	}
 }
 
-// evaluation is what will become of an event.
+// evaluation is the result of validating one event, before anything is written.
 type evaluation struct {
-	result Published // unless its outcome is 0, this is the answer, and nothing is written
+	result Published // the final result of a rejected or duplicate event; Outcome is 0 otherwise
 	dueMS  int64
-	taken  takenID // the entry of the event's id; zero if the id is free
-	growth int64   // by how many bytes the event makes the partition larger, if there is a quota
+	taken  takenID // the entry of the event's message ID; zero if the ID is not taken
+	growth int64   // bytes that the event adds to the partition; set only if there is a quota
 }
 
-// evaluate says what will become of an event. It writes nothing.
+// evaluate determines whether an event will be published, rejected or treated as a duplicate. It
+// writes nothing. If expects is false, it skips the checks of the quota and of expect_last.
 func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error) {
 	if e.RetryAfterMS > 0 {
 		j.result = Published{Outcome: OutcomeRejected, Rejection: RateLimited(e.RetryAfterMS)}
@@ -189,7 +193,7 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 			return j, nil
 		}
 	}
-	if !expects { // an atomic part was judged before, as a whole
+	if !expects { // the atomic part has already passed these checks as a whole
 		return j, nil
 	}
 	if a.quota.share > 0 {
@@ -211,7 +215,7 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 	return j, nil
 }
 
-// event publishes one event, or answers why not.
+// event publishes one event, unless it is rejected or a duplicate, and appends its result.
 func (a *publisher) event(e *NewEvent, expects bool) error {
 	j, err := a.evaluate(e, expects)
 	if err != nil {
@@ -254,14 +258,14 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 	return nil
 }
 
-// removeReplaced frees a message id that is taken. If its event is pending, or open, replaced removes it
-// and returns its handle.
+// removeReplaced frees a taken message ID for a replacement. If the event with that ID is still
+// mutable, it also removes the event and returns its handle. Otherwise the handle is zero.
 func (a *publisher) removeReplaced(id string, taken *takenID) (handle base.Position, err error) {
 	if err := a.free(id); err != nil {
 		return handle, err
 	}
 	old, size, ok, err := a.read(taken.now)
-	if !ok || err != nil || !old.mutable(a.clockMS) { // it was cancelled, or is due
+	if !ok || err != nil || !old.mutable(a.clockMS) { // already cancelled or due
 		return handle, err
 	}
 	if taken.now.DueMS <= a.clockMS {

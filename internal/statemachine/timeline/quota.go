@@ -10,9 +10,9 @@ import (
 
 // quota is a partition's share of its topic's quota.
 type quota struct {
-	share    uint64 // in bytes; 0: there is none
-	dead     uint64 // bytes of the dead letters
-	reserved int64  // by which the events of a part that were judged and are not published yet make the partition larger
+	share    uint64 // the limit in bytes; 0 means no quota
+	dead     uint64 // bytes used by the dead letters of all groups
+	reserved int64  // bytes that events which are validated but not written yet will add
 }
 
 func (a *publisher) openQuota() error {
@@ -25,8 +25,8 @@ func (a *publisher) openQuota() error {
 	return err
 }
 
-// growth returns by how many bytes an event makes the partition larger. taken is the entry of its
-// id: the event that it replaces goes first.
+// growth returns the number of bytes that an event adds to the partition. taken is the entry of its
+// message ID. If the event replaces a pending one, the size of that one is subtracted.
 func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	n := int64(e.Contents())
 	if a.old || taken.replaced || taken.now.DueMS <= a.clockMS {
@@ -36,8 +36,8 @@ func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	return n - int64(len(value)), err
 }
 
-// reserve notes an event that was judged and will be published, so that those behind it are judged
-// rightly.
+// reserve accounts for an event that has passed validation but is not written yet, so that the
+// following events are checked against the right quota usage.
 func (a *publisher) reserve(e *NewEvent, j *evaluation) {
 	a.quota.reserved += j.growth
 	if j.taken.freeMS != 0 {
@@ -46,26 +46,26 @@ func (a *publisher) reserve(e *NewEvent, j *evaluation) {
 	}
 }
 
-// overQuota says why the partition has no room for an event that makes it larger by so many bytes;
-// nil if it has.
+// overQuota returns a fault.QuotaExceeded error if adding growth bytes would exceed the partition's
+// share of the quota, and nil otherwise.
 func (a *publisher) overQuota(growth int64) *fault.Error {
 	q := &a.quota
 	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
 		return nil
 	}
 	return fault.New(fault.QuotaExceeded,
-		"partition %d has %d bytes of events and dead letters, and its share of the topic's quota is %d",
+		"quota exceeded: partition %d holds %d bytes of events and dead letters, and its share of the topic's "+
+			"quota is %d",
 		a.p.id.Partition, a.meta.Bytes+q.dead, q.share).
 		WithRemedy("raise quota_bytes, set a retention, purge dead letters, or cancel events")
 }
 
-// Forecast says what a publish will change, before it is ordered. So events use up a topic's rate
-// only if it takes them, and not if it refuses them or has them already. The forecast goes by what
-// is applied by now.
+// Forecast is a dry run of a publish, which the leader makes before it proposes the command. The
+// leader uses it to charge the topic's rate limit only for events that will be accepted, and not
+// for duplicates or invalid events. It sees only the state that is already applied.
 type Forecast struct{ a publisher }
 
-// readOnly is the view of those who only want to know what a command would do. What they write is
-// lost.
+// readOnly is a storage view for dry runs. It discards all writes.
 type readOnly struct{ storage.Reader }
 
 func (readOnly) Set(_, _ []byte) error { return nil }
@@ -87,7 +87,7 @@ func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolic
 	return f, err
 }
 
-// Known says whether an earlier try of a part was applied.
+// Known reports whether an earlier attempt of the part has been applied.
 func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	if part.Request != (base.RequestID{}) {
 		_, ok, err = f.a.v.Get(f.a.p.requestKey(part))
@@ -95,9 +95,9 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	return ok, err
 }
 
-// Accepts returns how many of some events the partition will take, and their bytes. The events are
-// one, or those of an atomic part. One whose key should have another last event counts, because
-// that one may be under way.
+// Accepts returns the number and total size of the events that the partition will accept. events is
+// either a single event or an atomic part. An event whose expect_last does not match is counted
+// too, because the expected event may be in flight.
 func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
 		j, err := f.a.evaluate(&events[i], true)
@@ -111,7 +111,8 @@ func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	return n, bytes, nil
 }
 
-// Pass says that these events will be in the command, so their ids are taken for those behind them.
+// Pass records that events will be included in the command, so that later events with the same
+// message IDs are forecast as duplicates.
 func (f *Forecast) Pass(events []NewEvent) {
 	for i := range events {
 		if e := &events[i]; e.MessageID != "" {
@@ -120,10 +121,10 @@ func (f *Forecast) Pass(events []NewEvent) {
 	}
 }
 
-// RateLimited is the error of events that come faster than a topic's limit allows.
+// RateLimited returns the error for an event that exceeds its topic's rate limit.
 func RateLimited(retryAfterMS int64) *fault.Error {
-	f := fault.New(fault.RateLimited, "the topic gets more events than its limit allows").
-		WithRemedy("try again after %d ms, or raise rate_events or rate_bytes", retryAfterMS)
+	f := fault.New(fault.RateLimited, "the topic's publish rate limit is exceeded").
+		WithRemedy("retry after %d ms, or raise rate_events or rate_bytes", retryAfterMS)
 	f.RetryAfterMS = retryAfterMS
 	return f
 }

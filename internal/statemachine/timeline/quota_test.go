@@ -7,8 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// An event that replaces another needs room only for what it has more, alone and in an atomic
-// request. A partition that is too full already takes smaller ones.
+// A replacement needs quota only for the bytes by which it is larger than the old event, both alone
+// and in an atomic request. A partition that is already over its quota accepts smaller
+// replacements.
 func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 	v, limits := newView(t), base.TopicPolicy{QuotaBytes: 3000}
 	send := func(atomic bool, sizes ...int) (results []PublishOutcome) {

@@ -8,30 +8,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Sum is a number of events.
+// Sum holds the totals of a set of events.
 type Sum struct {
 	Events  uint64
-	Bytes   uint64 // of their values as encoded
-	Indexed uint64 // those that other records find, by ordering key or because they have moved
+	Bytes   uint64 // total size of their encoded values
+	Indexed uint64 // how many may have an entry in the key index or the index of moved events
 }
 
 func (s *Sum) add(t Sum) {
 	s.Events, s.Bytes, s.Indexed = s.Events+t.Events, s.Bytes+t.Bytes, s.Indexed+t.Indexed
 }
 
-// sub takes events away that are part of s.
+// sub subtracts t, which must be the Sum of a subset of the events in s.
 func (s *Sum) sub(t Sum) {
 	s.Events, s.Bytes, s.Indexed = s.Events-t.Events, s.Bytes-t.Bytes, s.Indexed-t.Indexed
 }
 
-// Stats are a partition's running numbers.
+// Stats is a partition's meta record, which holds its counters.
 type Stats struct {
-	NextSeq uint64        // sequence of the next event
-	Sum                   // of the events in the timeline, pending and due
-	Gone    Sum           // of those that retention deleted
-	Floor   base.Position // retention deleted all events up to here
-	Minute  uint64        // the last one that removed old records of requests and free message ids
-	Buckets buckets       // that may hold message ids
+	NextSeq uint64        // sequence number for the next event
+	Sum                   // totals of the events in the timeline, pending and due
+	Gone    Sum           // totals of the events that retention has deleted
+	Floor   base.Position // retention floor: all events up to here have been deleted
+	Minute  uint64        // Unix minute of the last cleanup of request records and message IDs
+	Buckets buckets       // the buckets that may hold message IDs
 }
 
 func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {
@@ -43,7 +43,8 @@ func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {
 	return s, err == nil, err
 }
 
-// firstUnder returns what follows a prefix in its first key; nil if there is no such key.
+// firstUnder returns the first key with the given prefix, without that prefix. It returns nil if
+// there is no such key.
 func firstUnder(r storage.Reader, prefix []byte) (suffix []byte, err error) {
 	prefix = bytes.Clone(prefix)
 	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
@@ -72,11 +73,13 @@ func (p *partition) readGroup(r storage.Reader, g base.GroupID) (Group, bool, er
 	return rec, err == nil, err
 }
 
-// ScanDue calls fn with the events of a partition after a position and due by clockMS,
-// in order, until fn returns false, limit events were passed, or the next would bring
-// their weight above maxBytes; the first is passed whatever its size. 0 means no
-// bound. more says whether due events are left behind the last one passed. An event's fields are
-// the callee's to keep: its byte slices share one buffer.
+// ScanDue calls fn, in order, for the events of a partition that follow after and are due at
+// clockMS. It stops when fn returns false, after limit events, or when the next event would bring
+// the total weight above maxBytes. The first event is exempt from maxBytes, and a limit of 0 means
+// no limit.
+//
+// more reports whether further due events remain. fn may retain the event, whose byte slices share
+// one buffer.
 func ScanDue(
 	r storage.Reader, p base.PartitionID, after base.Position, clockMS int64,
 	limit, maxBytes int, fn func(Event) bool,
@@ -133,8 +136,8 @@ func NextDue(r storage.Reader, p base.PartitionID, clockMS int64) (dueMS int64, 
 	return w.at.DueMS, w.ok, nil
 }
 
-// AckedAbove calls fn with a group's acked positions above its cursor, from < position
-// ≤ to, in order, until fn returns false.
+// AckedAbove calls fn, in order, for a group's ack markers with from < position ≤ to, until fn
+// returns false. Ack markers exist only above the group's cursor.
 func AckedAbove(
 	r storage.Reader, p base.PartitionID, g base.GroupID, from, to base.Position,
 	fn func(base.Position) bool,
@@ -152,7 +155,7 @@ func AckedAbove(
 	return nil
 }
 
-// closeInto closes c and keeps its error if there is none yet.
+// closeInto closes c, and stores the error of Close in *err unless *err is already set.
 func closeInto(err *error, c interface{ Close() error }) {
 	if e := c.Close(); *err == nil {
 		*err = e

@@ -9,10 +9,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// CheckRecord returns an error if a record is none that this package writes for a partition. Its
-// key is the family, the partition and the suffix.
+// CheckRecord returns an error unless a key and value form a well-formed record of partition p. The
+// key is given as its family f and the suffix that follows the partition.
 func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error {
-	bad := fault.New(fault.Corrupt, "a record of partition %v has the key %x in family %x", p, suffix, byte(f))
+	bad := fault.New(fault.Corrupt, "a record of partition %v has the invalid key %x in family %x", p, suffix, byte(f))
 	switch f {
 	case keys.FamilyGroup, keys.FamilyAcked, keys.FamilyRetry, keys.FamilyDead:
 		group, rest, err := keys.DecodeOrdered(suffix)
@@ -75,8 +75,8 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 	return bad
 }
 
-// checkOfGroup checks what a group has in a partition. rest is the suffix of the key behind the
-// group.
+// checkOfGroup checks a record that belongs to a group. rest is the part of the key after the group
+// ID, and bad is the error to return for a malformed key.
 func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value []byte, bad error) (err error) {
 	if f == keys.FamilyGroup {
 		if len(rest) > 0 {
@@ -111,7 +111,7 @@ func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value
 	return err
 }
 
-// checkRequest checks the answers to a part of a request. See partition.requestKey.
+// checkRequest checks a request deduplication record. See partition.requestKey for its key.
 func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 	_, rest, err := keys.DecodeOrdered(suffix)
 	if err != nil || len(rest) < 16 {
@@ -125,10 +125,10 @@ func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 		_, err = decodeChanges(p, events, value)
 		return err
 	}
-	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // an answer takes more than a byte
+	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // each result needs more than one byte
 		return bad
 	}
-	if events == 0 && len(value) > 1 { // a transaction's; an empty part of a publish has no answers
+	if events == 0 && len(value) > 1 { // a transaction's record; that of an empty publish has one byte
 		_, _, err = decodeEnded(p, value)
 	} else {
 		_, err = decodePublishResults(p, nil, int(events), value)

@@ -43,7 +43,7 @@ func (m *machine) checkRecords(t *rapid.T) {
 	}
 }
 
-// Records come from backups, which somebody may have changed.
+// Records are read from backups, which may have been tampered with.
 func FuzzCheckRecord(f *testing.F) {
 	p := newPartition(testPartition)
 	prefix := len(p.metaKey())
@@ -69,7 +69,8 @@ func FuzzCheckRecord(f *testing.F) {
 	})
 }
 
-// What only transactions and guards write comes back too, and so does what looks like it.
+// CheckRecord accepts the records that only transactions and guards write, and similar-looking
+// records of publishes and cancels.
 func TestCheckRecordAcceptsTransactionRecords(t *testing.T) {
 	p := newPartition(testPartition)
 	prefix := len(p.metaKey())
@@ -91,7 +92,7 @@ func TestCheckRecordAcceptsTransactionRecords(t *testing.T) {
 	}
 }
 
-// Each seed is a record as it is on disk, and none may be of another family or lack its end.
+// A valid record is rejected if it is in the wrong family or is truncated.
 func TestCheckRecordRejectsForeignAndTruncatedRecords(t *testing.T) {
 	p := newPartition(testPartition)
 	suffix, value := bytes.Clone(p.eventKey(pos(5, 9))[len(p.metaKey()):]), appendEvent(nil, fullEvent())

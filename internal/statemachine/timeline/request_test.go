@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A partition keeps the records of requests for some minutes. While it gets any, they do not pile
-// up.
+// A partition keeps request records for a few minutes. They do not accumulate while it receives
+// publishes.
 func TestOldRequestRecordsAreDeleted(t *testing.T) {
 	v := newView(t)
 	records := func() (n int) {
@@ -60,8 +60,8 @@ func (d *deletions) DeleteRange(lower, upper []byte) error {
 	return d.View.DeleteRange(lower, upper)
 }
 
-// A partition without old records deletes none: each deletion of a span slows reads down for a
-// while.
+// A partition without expired records writes no range delete, because each range tombstone slows
+// down reads for a while.
 func TestCleanupWithoutOldRecordsWritesNoRangeDelete(t *testing.T) {
 	v := &deletions{View: newView(t)}
 	for i := range int64(20) {

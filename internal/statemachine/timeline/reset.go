@@ -7,17 +7,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// ResetEffect says what a reset does to a group in a partition. It counts events that are due,
-// cancelled ones included.
+// ResetEffect describes the effect of resetting a group in one partition. The counts cover due
+// events, including cancelled ones.
 type ResetEffect struct {
 	Partition base.Partition
-	Cursor    base.Position // where the group begins anew
-	Again     uint64        // events that are settled and come again
-	Skipped   uint64        // events that are not settled and do not come any more
+	Cursor    base.Position // the group's cursor after the reset
+	Again     uint64        // settled events that will be delivered again
+	Skipped   uint64        // unsettled events that will no longer be delivered
 }
 
-// GoneMS is above 0 if the group was to begin where retention has deleted events. It is the due
-// time of the last of them.
+// GoneMS returns the due time of the last event that retention has deleted, if the requested start
+// lies among the deleted events. Otherwise it returns 0.
 func (e *ResetEffect) GoneMS(to *Start) int64 {
 	if to.Rule == StartLatest || to.Behind.Compare(e.Cursor) >= 0 {
 		return 0
@@ -25,8 +25,8 @@ func (e *ResetEffect) GoneMS(to *Start) int64 {
 	return e.Cursor.DueMS
 }
 
-// ReadReset says what a reset would do; ok is false if the partition does not have the group.
-// clockMS is the range's clock.
+// ReadReset computes the effect of a reset without applying it; ok is false if the group does not
+// exist in the partition. clockMS is the range clock.
 func ReadReset(
 	r storage.Reader, id base.PartitionID, group base.GroupID, clockMS int64, to *Start,
 ) (e ResetEffect, ok bool, err error) {
@@ -39,8 +39,9 @@ func ReadReset(
 	if e.Cursor, err = p.start(r, clockMS, to); err != nil {
 		return e, false, err
 	}
-	// What stands up to the cursor is settled, and so are the marked events above it; but not those
-	// in the retry list.
+	// Count the events between the old and the new cursor. Then correct for the two exceptions:
+	// events with an ack marker are settled although they are above the old cursor, and events in
+	// the retry list are unsettled although the cursor or a marker covers them.
 	low, high := g.Cursor, e.Cursor
 	if high.Compare(low) < 0 {
 		low, high = high, low

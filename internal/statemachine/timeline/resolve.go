@@ -12,28 +12,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ending ends what an attempt intends to do in a range.
+// Ending resolves the intents of one transaction attempt in a range, by committing or aborting
+// them.
 type Ending struct {
 	View      storage.View
-	Clock     base.Timestamp // of the range
+	Clock     base.Timestamp // the range clock
 	Policy    *base.TopicPolicy
 	Attempt   base.Attempt
-	Committed base.Timestamp // 0: the attempt was aborted
+	Committed base.Timestamp // the commit timestamp; 0 if the attempt was aborted
 }
 
-// Ended says what became of an intent, for the range's orderer.
+// Ended describes the effects of resolving one intent, for the range's leader.
 type Ended struct {
 	Partition base.PartitionID
-	Placed    []base.Position // of events that are new, or have moved
-	New       int             // events that were published
-	Bytes     int             // of these
+	Placed    []base.Position // positions of the events that were published or moved
+	New       int             // number of published events
+	Bytes     int             // total size of the published events
 	Acked     []SettleBatch   // the acks that took effect
-	Guarded   bool            // some of those that were placed may have guards
+	Guarded   bool            // some of the events in Placed may have guards
 }
 
-// In ends the intents in a span, and returns the number of records that are gone. The effects of a
-// committed attempt never fail: its preparation has judged them, and since then nobody else changed
-// what they are about. Every error is fatal.
+// In resolves the attempt's intents in span, and returns their effects and the number of intent and
+// lock records that it deleted. Applying a committed intent cannot be rejected: the prewrite
+// validated its items, and the locks have prevented changes to their targets since. Every error is
+// fatal.
 func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 	var found []*partition
 	var intents []intent
@@ -79,12 +81,12 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
 }
 
-// unlock removes an intent with its marks, and returns its acks, but for those whose group was
-// reset or deleted since. After a reset, another transaction may ack the same event, and then the
-// mark is its.
+// unlock deletes an intent and its locks. It returns the intent's acks, except those whose group
+// has been reset or deleted since the prewrite. After a reset, another transaction may have locked
+// the ack of the same event; unlock leaves such a lock in place.
 func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	var acks []Item
-	var others map[string]bool // marks of other attempts
+	var others map[string]bool // keys of the locks that other attempts have taken over
 	for i := range in.items {
 		it := &in.items[i].Item
 		if it.Ack == nil {
@@ -117,9 +119,10 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	return acksOf(p.id, acks), e.View.Delete(p.intentKey(in.by.Attempt))
 }
 
-// changes publishes, cancels and moves events, and notes which are new or have moved.
+// changes applies the publishes, cancels, moves and guard decisions of a committed intent, and
+// records the published and moved events in done.
 func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
-	old, sizes := make([]Event, len(items)), make([]int, len(items)) // the events that are taken out
+	old, sizes := make([]Event, len(items)), make([]int, len(items)) // the existing events, by item
 	var named []NewEvent
 	var due []base.Position
 	decided := false
@@ -136,7 +139,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 			return err
 		}
 		if !ok {
-			return fault.New(fault.Corrupt, "partition %v does not have the marked event at %v", a.p.id, it.at)
+			return fault.New(fault.Corrupt, "an intent in partition %v refers to a missing event at %v", a.p.id, it.at)
 		}
 		if it.Move != nil {
 			named = append(named, NewEvent{MessageID: old[i].MessageID})
@@ -152,7 +155,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		it, ev := &items[i], &old[i]
 		if it.Publish != nil {
 			if _, taken := a.taken[it.Publish.MessageID]; taken && !it.Publish.Replace {
-				continue // it was published before
+				continue // a duplicate of an event that is already published
 			}
 		}
 		if it.Decide != nil {
@@ -196,10 +199,11 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	if err := a.close(); err != nil || len(due) == 0 && !decided {
 		return err
 	}
-	return a.releaseGroups(due) // cursors may have waited for them
+	return a.releaseGroups(due) // cursors may be waiting at the removed or decided events
 }
 
-// place writes an event anew, where a transaction wants it. A delay counts from the commit.
+// place writes an event that a transaction publishes or moves. A delay is relative to the commit
+// timestamp.
 func (a *publisher) place(ev *Event, to *NewEvent) error {
 	if to.DueMS == 0 && to.DelayMS > 0 {
 		to.DueMS = min(a.revision.Millis()+min(to.DelayMS, MaxDueMS), MaxDueMS)
@@ -216,7 +220,8 @@ func (a *publisher) place(ev *Event, to *NewEvent) error {
 	return nil
 }
 
-// settlePrepared settles acks that were judged before, and returns those that had an effect.
+// settlePrepared applies acks that a prewrite has already validated, and returns those that took
+// effect.
 func settlePrepared(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch, err error) {
 	done = *b
 	done.Acks = nil
@@ -238,19 +243,19 @@ func settlePrepared(v storage.View, clockMS int64, b *SettleBatch) (done SettleB
 	return done, nil
 }
 
-// appendEnded appends the record of a request that took effect in a transaction, or was refused for
-// an item.
+// appendEnded appends the deduplication record of a transaction. It holds either the commit
+// timestamp or the rejection of an item.
 func appendEnded(b []byte, at base.Timestamp, cause *fault.Error) []byte {
 	return codec.AppendFault(codec.AppendNumbers(append(b, endedFormat), uint64(at)), cause)
 }
 
-// decodeEnded returns when the request took effect, or why it was refused.
+// decodeEnded decodes the record of appendEnded into either the commit timestamp or the rejection.
 func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, cause *fault.Error, err error) {
 	r := codec.NewReader(value)
 	r.Format(endedFormat, "the record of a transaction's request")
 	at, cause = base.Timestamp(r.Uvarint()), r.Fault()
 	if (at == 0) != (cause != nil) {
-		r.Fail("it took effect at %d, and has the fault %v", at, cause)
+		r.Fail("exactly one of the commit timestamp (%d) and the rejection (%v) must be set", at, cause)
 	}
 	if err := r.End("the record of a transaction's request"); err != nil {
 		return 0, nil, decodeError(err, "partition %v", p)

@@ -5,7 +5,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// The functions in this file find the ids inside the records of a backup. Their arguments are the
+// The functions in this file find the IDs inside the records of a backup. Their arguments are the
 // family, key suffix and value of a record that CheckRecord accepts.
 
 // GroupOf returns the group that a record belongs to, or 0 if it belongs to none. tombstone is set

@@ -9,16 +9,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Retention deletes the oldest events of a partition with one range delete, and raises the floor:
-// all events up to there are gone. It stops before the first event that a group still needs, unless
-// the topic's retention is hard. Sums of events stay exact, because milestones know them, and the
-// few events behind the last milestone are read.
+// Retention deletes the oldest events of a partition with one range delete, and raises the
+// retention floor, the position up to which all events are deleted. It stops before the first event
+// that a group still needs, unless the topic has hard retention.
+//
+// The partition's totals stay exact without a scan of all deleted events: count checkpoints supply
+// the totals up to the last checkpoint, and only the few events after it are read.
 
-// expiry says which events are too old, or too many.
+// expiry describes which events of a partition exceed the topic's retention by age or by size.
 type expiry struct {
-	beforeMS     int64  // those that fell due up to then are too old
-	surplusBytes uint64 // so many bytes are too many
-	gone         Sum    // events that went earlier
+	beforeMS     int64  // events due at or before this Unix time have expired
+	surplusBytes uint64 // bytes by which the partition exceeds its size limit
+	gone         Sum    // totals of the events that retention has already deleted
 }
 
 func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) expiry {
@@ -32,8 +34,8 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 	return x
 }
 
-// used returns the bytes that count for the limits of a partition: its events and the dead letters
-// of its groups.
+// used returns the bytes that count against the partition's size limits: its events and the dead
+// letters of its groups.
 func (m *Stats) used(groups []Group) uint64 { return m.Bytes + deadBytes(groups) }
 
 func deadBytes(groups []Group) (n uint64) {
@@ -43,13 +45,13 @@ func deadBytes(groups []Group) (n uint64) {
 	return n
 }
 
-// covers says whether the event at a position may go. before is the sum of all events that stood
-// before it.
+// covers reports whether the event at pos exceeds the retention by age or by size. before is the
+// cumulative Sum of all earlier events, including deleted ones.
 func (x *expiry) covers(pos base.Position, before Sum) bool {
 	return pos.DueMS <= x.beforeMS || before.Bytes-x.gone.Bytes < x.surplusBytes
 }
 
-// retain deletes the events that are too old or too many.
+// retain deletes the events that exceed the topic's retention by age or by size.
 func (s *sweeper) retain(groups []Group) error {
 	x := s.meta.expiry(s.policy, groups, s.clockMS)
 	if x.beforeMS <= 0 && x.surplusBytes == 0 {
@@ -86,7 +88,9 @@ func (s *sweeper) retain(groups []Group) error {
 	return s.raiseFloor(at, total)
 }
 
-// skipByCheckpoints returns the last milestone up to which all events may go without a look at each.
+// skipByCheckpoints returns the last count checkpoint, at or before limit, up to which all events
+// can be deleted without reading them. It stops before events that have index entries, because
+// those entries must be deleted one by one.
 func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
 	at, total = s.meta.Floor, s.meta.Gone
 	if limit.Compare(at) <= 0 {
@@ -113,8 +117,11 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 	return at, total, it.Error()
 }
 
-// skipByEvents goes on event by event, and deletes the records that find them.
-func (s *sweeper) skipByEvents(x *expiry, from base.Position, total Sum, limit base.Position) (base.Position, Sum, error) {
+// skipByEvents extends the span to delete event by event, starting after from, and deletes the
+// index entries of those events. It returns the new end of the span and the cumulative Sum there.
+func (s *sweeper) skipByEvents(
+	x *expiry, from base.Position, total Sum, limit base.Position,
+) (base.Position, Sum, error) {
 	w, err := s.p.events(s.v, from, limit)
 	if err != nil {
 		return from, total, err
@@ -138,7 +145,8 @@ func (s *sweeper) skipByEvents(x *expiry, from base.Position, total Sum, limit b
 	return from, total, w.Close()
 }
 
-// raiseFloor deletes all events up to a position. total is the sum of those that ever stood there.
+// raiseFloor deletes all events and count checkpoints up to the position to, and makes that the
+// retention floor. total is the cumulative Sum at that position.
 func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	for _, key := range []func(base.Position) []byte{s.p.eventKey, s.p.checkpointKey} {
 		lower := append(bytes.Clone(key(s.meta.Floor)), 0)
@@ -153,8 +161,9 @@ func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	return nil
 }
 
-// overtake moves a group behind a position. Events up to there that it has not settled are lost to
-// it. Those that its retry list has a copy of are not.
+// overtake applies hard retention to a group by advancing its cursor to at least the position to.
+// The group loses its unsettled events up to there, except those whose retry entries contain a
+// copy.
 func (s *sweeper) overtake(g *Group, to base.Position) error {
 	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
 	if g.Retrying > 0 {
@@ -179,7 +188,8 @@ func (s *sweeper) overtake(g *Group, to base.Position) error {
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// dropRetries gives up the events of the retry list between two positions.
+// dropRetries deletes the retry entries with after < position ≤ upTo, and counts their events as
+// dropped.
 func (s *settler) dropRetries(after, upTo base.Position) error {
 	w, err := newPositions(s.v, s.p.id, s.p.groupPrefix(keys.FamilyRetry, s.g.Group), after, upTo)
 	if err != nil {
@@ -195,7 +205,8 @@ func (s *settler) dropRetries(after, upTo base.Position) error {
 	return w.Close()
 }
 
-// skip moves the cursor to a position, whatever stands before it.
+// skip forces the cursor to the position to, and counts the unsettled events that it passes as
+// dropped.
 func (s *settler) skip(to base.Position) (err error) {
 	if s.events, err = s.p.events(s.v, s.g.Cursor, to); err != nil {
 		return err
@@ -223,7 +234,7 @@ func (s *settler) skip(to base.Position) (err error) {
 	return s.events.err
 }
 
-// unneeded returns the last position up to which no group needs an event any more.
+// unneeded returns the highest position up to which no group needs any event of the timeline.
 func (p *partition) unneeded(
 	r storage.Reader, meta *Stats, groups []Group, clockMS int64,
 ) (last base.Position, err error) {
@@ -236,7 +247,8 @@ func (p *partition) unneeded(
 		if g.Retrying == 0 || plant.On(plant.RetentionNoRetry) {
 			continue
 		}
-		// Entries up to the floor have a copy of their event.
+		// Retry entries at or below the floor contain a copy of their event, so they do not hold
+		// back retention.
 		w, err := newPositions(r, p.id, p.groupPrefix(keys.FamilyRetry, g.Group), meta.Floor, last)
 		if err != nil {
 			return last, err
@@ -251,7 +263,7 @@ func (p *partition) unneeded(
 	return last, nil
 }
 
-// before returns the last position before another one.
+// before returns the immediate predecessor of pos.
 func before(pos base.Position) base.Position {
 	if pos.Seq == 0 {
 		return endOf(pos.DueMS - 1)

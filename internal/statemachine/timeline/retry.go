@@ -12,18 +12,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Retry is an entry of a group's retry list: an event that the cursor may pass although nobody
-// acked it.
+// Retry is an entry in a group's retry list. The entry keeps track of an event that has not been
+// acked, so that the group's cursor can move past the event.
 type Retry struct {
 	Position    base.Position
-	Deliveries  uint32 // that the log knows of; also the number of the last one
-	Untaken     uint32 // those of them that no application took
+	Deliveries  uint32 // deliveries recorded in the log; also the last attempt number
+	Untaken     uint32 // how many of those deliveries no application took
 	Failures    uint32 // nacks and missed deadlines
-	NotBeforeMS int64  // the event is not handed out before this oracle time
-	KeyHash     uint64 // of its ordering key; 0 without one
-	Error       string // of the last failure
-	Event       string // its value, if retention has deleted it from the timeline
-	Replayed    bool   // the group had settled the event, and gets it once more
+	NotBeforeMS int64  // oracle time before which the event is not redelivered
+	KeyHash     uint64 // hash of the event's ordering key; 0 if it has none
+	Error       string // error message of the last failure
+	Event       string // the encoded event, if retention has deleted it from the timeline
+	Replayed    bool   // the group had settled the event before a redrive or replay
 }
 
 // RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
@@ -41,8 +41,9 @@ func RetriedEvent(
 	return e, err == nil, err
 }
 
-// fail records the failure of the first delivery left. entry is the event's in the retry list, if
-// it is listed. An event that has used up its attempts goes to the dead letters.
+// fail records the failure in s.pending[0]. listed reports whether the event is already in the
+// retry list, and entry is its existing or new entry. An event that has used up its attempts is
+// moved to the dead-letter queue.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	f := s.pending[0].failure
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
@@ -83,16 +84,17 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 // removeRetry removes an event from the retry list.
 func (s *settler) removeRetry(pos base.Position) error {
 	if s.g.Retrying == 0 {
-		return fault.New(fault.Corrupt, "group %d has more entries to retry in partition %v than it counts",
+		return fault.New(fault.Corrupt, "group %d has more retry entries in partition %v than its record counts",
 			s.g.Group, s.p.id)
 	}
 	s.g.Retrying--
 	return s.v.Delete(s.p.retryKey(s.g.Group, pos))
 }
 
-// add counts a failure and says why the event is dead now; 0 if it is not.
+// add updates the entry for one failure. It returns the reason to dead-letter the event, or 0 if
+// the event should be retried.
 func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
-	if f.Kind == FailureAside { // the delivery goes on
+	if f.Kind == FailureAside { // the current delivery is still in progress, so do not count it
 		e.Deliveries = max(f.Attempt, 1) - 1
 		return 0
 	}
@@ -123,10 +125,11 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 	return 0
 }
 
-// Taken returns how many deliveries count against the event.
+// Taken returns the number of deliveries that an application took. Only these count against
+// Policy.MaxDeliveries.
 func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
 
-// KeyHash returns the hash of an ordering key; 0 without one.
+// KeyHash returns a non-zero hash of an ordering key, or 0 if the key is empty.
 func KeyHash(key []byte) uint64 {
 	if len(key) == 0 {
 		return 0
@@ -170,8 +173,8 @@ func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(R
 	return nil
 }
 
-// appendRetry appends an entry of the retry list. Only one with untaken deliveries has the later
-// format, which the range's feature level allows by then.
+// appendRetry appends an entry of the retry list. It uses the newer format only for an entry with
+// untaken deliveries. Those are recorded only after the range's feature level allows that format.
 func appendRetry(b []byte, e *Retry) []byte {
 	format := byte(retryFormat)
 	if e.Untaken > 0 {
@@ -192,7 +195,7 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 	if untaken {
 		r.Byte()
 	} else {
-		r.Format(retryFormat, "an event to retry")
+		r.Format(retryFormat, "a retry entry")
 	}
 	e := Retry{
 		Position:    pos,
@@ -206,13 +209,13 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 	}
 	if untaken {
 		if e.Untaken = r.Uint32(); e.Untaken == 0 || e.Untaken > e.Deliveries {
-			r.Fail("no application took %d of %d deliveries", e.Untaken, e.Deliveries)
+			r.Fail("the count of %d untaken deliveries is invalid for %d deliveries", e.Untaken, e.Deliveries)
 		}
 	}
 	if e.NotBeforeMS < 0 {
-		r.Fail("it waits until %d ms", e.NotBeforeMS)
+		r.Fail("the retry time %d ms is negative", e.NotBeforeMS)
 	}
-	if err := r.End("an event to retry"); err != nil {
+	if err := r.End("a retry entry"); err != nil {
 		return Retry{}, decodeError(err, "retry of %v in partition %v", pos, p)
 	}
 	return e, nil

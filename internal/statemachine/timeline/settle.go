@@ -9,28 +9,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Settle says what became of deliveries to groups in partitions of one range (E7).
+// Settle is the command that records acks and failed deliveries in partitions of one range (E7).
 type Settle struct {
 	Batches []SettleBatch
-	Old     bool // the range is below Level; it is not in the command
-	Marked  bool // transactions may have marks in the range; it is not in the command
+	Old     bool // the range's feature level is below Level; not encoded
+	Marked  bool // transactions may hold locks in the range; not encoded
 }
 
-// SettleBatch settles deliveries of one partition to one group.
+// SettleBatch holds the acks and failures of one group in one partition.
 type SettleBatch struct {
 	Partition  base.PartitionID
 	Group      base.GroupID
-	Generation uint64          // of the group, as the deliveries carried it
-	Acks       []base.Position // of events that are done
-	Attempts   []uint32        // numbers of the acked deliveries, or one for all; only groups in ordered mode need them
-	Failures   []Failure
+	Generation uint64          // the group's generation, copied from the deliveries
+	Acks       []base.Position // positions of the acked events
+	// Attempts holds the attempt number of each acked delivery, or a single number for all of them.
+	// It is required only in ordered mode.
+	Attempts []uint32
+	Failures []Failure
 }
 
-// Len returns the number of answers to a batch: first those to the acks, then those to the
-// failures.
+// Len returns the number of outcomes of the batch: one for each ack, followed by one for each
+// failure.
 func (b *SettleBatch) Len() int { return len(b.Acks) + len(b.Failures) }
 
-// attempt returns the number of the i-th acked delivery; 0 if it was not told.
+// attempt returns the attempt number of the i-th ack, or 0 if the batch has no attempt numbers.
 func (b *SettleBatch) attempt(i int) uint32 {
 	if len(b.Attempts) == 0 {
 		return 0
@@ -57,54 +59,60 @@ func (b *SettleBatch) Join(o *SettleBatch) {
 	b.Acks = append(b.Acks, o.Acks...)
 }
 
-// Failure is a delivery without an ack.
+// Failure reports a delivery that was not acked.
 type Failure struct {
 	Position base.Position
 	Kind     FailureKind
-	Attempt  uint32 // number of the delivery
-	DelayMS  int64  // pause before the next delivery of a nacked event; 0: by the policy
-	Error    string // why, at most MaxFailureError bytes; may be empty
+	Attempt  uint32 // attempt number of the delivery
+	DelayMS  int64  // delay before a nacked event is redelivered; 0 uses the policy's backoff
+	Error    string // optional error message, at most MaxFailureError bytes
 }
 
-// MaxFailureError is the most bytes that a group keeps of the error of a failure.
+// MaxFailureError is the maximum length in bytes of a stored Failure.Error. Longer messages are
+// truncated.
 const MaxFailureError = 1024
 
-// FailureKind says how a delivery ended. On disk; never renumber.
+// FailureKind specifies why a delivery was not acked. The values are stored on disk; never renumber
+// them.
 type FailureKind uint8
 
 // Kinds of failure.
 const (
-	FailureNack    FailureKind = 1 // the application cannot handle the event now
-	FailureGiveUp  FailureKind = 2 // the application never can
-	FailureOverdue FailureKind = 3 // the deadline passed
-	FailureLost    FailureKind = 4 // the member went away: a delivery, but not a failed attempt
-	FailureAside   FailureKind = 5 // it still has the event, which held the cursor back
-	// the member went away before its application took the event: the delivery is over, and counts
-	// for nothing
+	FailureNack    FailureKind = 1 // the application cannot process the event now
+	FailureGiveUp  FailureKind = 2 // the application asks to dead-letter the event
+	FailureOverdue FailureKind = 3 // the ack deadline expired
+	// FailureLost means that the member disconnected. This counts as a delivery, but not as a
+	// failed attempt.
+	FailureLost FailureKind = 4
+	// FailureAside is not a real failure. The event is still being processed, but it was holding
+	// back the cursor, so it is set aside in the retry list.
+	FailureAside FailureKind = 5
+	// FailureUntaken means that the delivery ended before the member's application took the event.
+	// It uses up an attempt number, but does not count against any limit.
 	FailureUntaken FailureKind = 6
 )
 
-// Outcome is what became of an ack or a failure. On disk; never renumber.
+// Outcome is the result of an ack or a failure. The values are stored on disk; never renumber them.
 type Outcome uint8
 
 // Outcomes.
 const (
-	Done     Outcome = 1 // acked by this command
-	Already  Outcome = 2 // was settled, or the failure recorded, before: the first one won
-	NotFound Outcome = 3 // no such due event, or no such group
-	Full     Outcome = 4 // the acked window or the retry list has no room; the event stays as it was
-	// the delivery is of another generation of the group, or a later one replaced it in an ordered
-	// group
+	Done     Outcome = 1 // this command acked the event
+	Already  Outcome = 2 // the event was already settled, or the failure already recorded
+	NotFound Outcome = 3 // the event does not exist or is not due, or the group does not exist
+	Full     Outcome = 4 // the ack window or the retry list is full; nothing was changed
+	// Expired means that the delivery belongs to another generation of the group or, in ordered
+	// mode, that a later delivery has superseded it.
 	Expired  Outcome = 5
 	Retrying Outcome = 6 // the event is in the retry list
-	Dead     Outcome = 7 // the event is in the dead letters
-	Locked   Outcome = 8 // a transaction acks, cancels or moves the event; nothing was done
+	Dead     Outcome = 7 // the event is in the dead-letter queue
+	Locked   Outcome = 8 // a transaction has locked the event; nothing was changed
 )
 
-// ApplySettle settles deliveries and answers each, in the order of the batches. clock is the
-// range's clock after this command raised it: only events due by it can be settled, and pauses
-// before the next delivery begin at it. Nothing in the command refuses it as a whole; every error
-// is fatal.
+// ApplySettle applies acks and failures, and returns an outcome for each, in the order of the
+// batches. clock is the range clock after this command has advanced it. Only events that are due at
+// clock can be settled, and retry delays start at clock. The command is never rejected as a whole,
+// and every error is fatal.
 func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, error) {
 	n := 0
 	for i := range s.Batches {
@@ -143,7 +151,8 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 	return s.settle(b, out)
 }
 
-// settle settles a batch, and writes the group's record if that has changed.
+// settle applies a batch, stores its outcomes in out, and writes the group's record if it has
+// changed.
 func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	before := s.g
 	s.pending = make([]settlement, 0, len(out))
@@ -167,31 +176,33 @@ func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	return s.v.Set(s.p.groupKey(s.g.Group), appendGroup(nil, &s.g))
 }
 
-// settlement is one delivery to settle, with the place of its outcome.
+// settlement is one ack or failure to apply, with a pointer to where its outcome is stored.
 type settlement struct {
 	pos     base.Position
-	failure *Failure // nil: it is acked
-	attempt uint32   // of an ack
+	failure *Failure // nil for an ack
+	attempt uint32   // attempt number of an ack
 	out     *Outcome
 }
 
-// settler settles deliveries of one group in one partition. wanted shrinks from the
-// front as they are answered; events and marks, those above the cursor when the command
-// began, are walked alongside.
+// settler applies the acks and failures of one group in one partition. It works like a merge join
+// over three sequences in position order: the pending settlements, the events above the cursor, and
+// the ack markers that existed when the command started. Each settlement is removed from the front
+// of pending when it gets its outcome.
 type settler struct {
 	v            storage.View
 	p            *partition
 	g            Group
 	clockMS      int64
-	old          bool // see Settle
-	mayHaveLocks bool // transactions may hold events
-	prevalidated bool // the acks were judged before, by the preparation of a transaction
+	old          bool // see Settle.Old
+	mayHaveLocks bool // see Settle.Marked
+	prevalidated bool // a transaction's prewrite has already validated the acks
 	pending      []settlement
 	events       *positions
-	marks        *positions // empty if the group had none
+	marks        *positions // the group's ack markers; an empty iterator if it has none
 }
 
-// enqueue takes up a delivery, unless its event is not due yet, or a transaction has marked it.
+// enqueue adds w to s.pending. If the event is not due yet or is locked by a transaction, it sets
+// the outcome at once instead.
 func (s *settler) enqueue(w settlement) error {
 	if w.pos.DueMS > s.clockMS {
 		*w.out = NotFound
@@ -211,8 +222,8 @@ func (s *settler) enqueue(w settlement) error {
 	return nil
 }
 
-// settleBelowCursor answers the deliveries of events at or below the cursor. It brings them all into timeline
-// order before. Of equal positions the first in the command stays first: it wins.
+// settleBelowCursor sorts s.pending by position, and applies the settlements at or below the
+// cursor. The sort is stable, so if a command settles an event twice, the first settlement wins.
 func (s *settler) settleBelowCursor() error {
 	inOrder := func(a, b settlement) int { return a.pos.Compare(b.pos) }
 	if !slices.IsSortedFunc(s.pending, inOrder) {
@@ -226,7 +237,7 @@ func (s *settler) settleBelowCursor() error {
 	return nil
 }
 
-// settleAboveCursor settles the rest.
+// settleAboveCursor applies the remaining settlements, which are all above the cursor.
 func (s *settler) settleAboveCursor() error {
 	if len(s.pending) == 0 {
 		return nil
@@ -234,7 +245,8 @@ func (s *settler) settleAboveCursor() error {
 	return s.walk()
 }
 
-// walk moves the cursor as far as it can, and settles what stands above it.
+// walk advances the cursor as far as possible, and then applies the settlements that remain above
+// it.
 func (s *settler) walk() (err error) {
 	from, end := s.g.Cursor, endOf(s.clockMS)
 	if s.events, err = s.p.events(s.v, from, end); err != nil {
@@ -253,9 +265,9 @@ func (s *settler) walk() (err error) {
 	return s.markRest()
 }
 
-// advance moves the cursor over events that are settled, by this command or before, up to
-// the first that is not. Marks are deleted as the cursor passes them, and none is
-// written for an event that it passes at once.
+// advance moves the cursor over settled events, up to the first unsettled one. An event may have
+// been settled by this command or by an earlier one. Ack markers are deleted as the cursor passes
+// them, and no marker is written for an event that the cursor passes immediately.
 func (s *settler) advance() error {
 	for cancelled := 0; s.events.ok && cancelled < maxSkipped; s.events.next() {
 		pos := s.events.at
@@ -282,13 +294,13 @@ func (s *settler) advance() error {
 	return s.events.err
 }
 
-// unmark deletes the marks up to pos, where the walk stands, and says whether pos had
-// one: then the cursor passes it.
+// unmark deletes the ack markers up to and including pos. It reports whether pos had a marker, in
+// which case the cursor can pass that event.
 func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	for ; s.marks.ok && s.marks.at.Compare(pos) <= 0; s.marks.next() {
 		if s.g.Acked == 0 {
 			return false, fault.New(fault.Corrupt,
-				"group %d has more acked marks in partition %v than it counts", s.g.Group, s.p.id)
+				"group %d has more ack markers in partition %v than its record counts", s.g.Group, s.p.id)
 		}
 		if err := s.v.Delete(s.p.ackedKey(s.g.Group, s.marks.at)); err != nil {
 			return false, err
@@ -299,8 +311,8 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	return found, s.marks.err
 }
 
-// markRest answers the deliveries above the cursor: it marks those that name an event not yet
-// settled, lowest positions first, while the window has room.
+// markRest applies the settlements that the cursor could not reach, lowest position first. It
+// writes an ack marker for each event that becomes settled, until the ack window is full.
 func (s *settler) markRest() error {
 	for len(s.pending) > 0 {
 		pos := s.pending[0].pos
@@ -335,14 +347,15 @@ func (s *settler) markRest() error {
 	return nil
 }
 
-// finishFirst takes the first of the deliveries left and answers it.
+// finishFirst sets the outcome of the first pending settlement and removes it from s.pending.
 func (s *settler) finishFirst(o Outcome) {
 	*s.pending[0].out = o
 	s.pending = s.pending[1:]
 }
 
-// settleAt answers the deliveries of pos, which stand at the front of wanted. It takes and returns
-// whether the cursor may pass the event.
+// settleAt applies the settlements of the event at pos, which are at the front of s.pending. The
+// parameter settled reports whether the cursor could pass the event before, and the result reports
+// whether it can afterwards.
 func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	for len(s.pending) > 0 && s.pending[0].pos == pos {
 		switch {
@@ -367,8 +380,8 @@ func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	return settled, nil
 }
 
-// settlePassed answers the first of the deliveries left, whose event the cursor may pass already: it is
-// settled, or in the retry list.
+// settlePassed applies the first pending settlement to an event that no longer blocks the cursor,
+// because it is already settled or is in the retry list.
 func (s *settler) settlePassed() error {
 	w := s.pending[0]
 	if s.g.Retrying == 0 {
@@ -397,25 +410,27 @@ func (s *settler) settlePassed() error {
 	return nil
 }
 
-// finishMissing answers the deliveries below pos, where the walk found no event.
+// finishMissing gives the outcome NotFound to the pending settlements before pos. The iteration has
+// passed their positions without finding an event.
 func (s *settler) finishMissing(pos base.Position) {
 	for len(s.pending) > 0 && s.pending[0].pos.Compare(pos) < 0 {
 		s.finishFirst(NotFound)
 	}
 }
 
-// marked says whether pos was in the acked window when the command began.
+// marked reports whether pos had an ack marker when the command started.
 func (s *settler) marked(pos base.Position) (bool, error) {
 	s.marks.seek(pos)
 	return s.marks.ok && s.marks.at == pos, s.marks.err
 }
 
-// maxSkipped is how many cancelled events one command passes. Of the others it passes no more than
-// it settles and the window holds.
+// maxSkipped is the maximum number of cancelled events that one command moves a cursor over. Other
+// events need no such limit, because they are bounded by the size of the command plus the ack
+// window.
 const maxSkipped = 10_000
 
-// withdrawn says whether a walk over events is at one that no subscriber gets. A cursor passes
-// such an event without an ack.
+// withdrawn reports whether the iterator's current event is cancelled or skipped. Such an event is
+// not delivered, and cursors pass it without an ack.
 func (w *positions) withdrawn() (bool, error) {
 	value, err := w.value()
 	if err != nil {

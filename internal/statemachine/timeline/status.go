@@ -5,20 +5,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// GroupStatus says how far a group is in a partition.
+// GroupStatus is the progress of a group in one partition.
 type GroupStatus struct {
 	Partition base.Partition
 	Group     Group
-	Lag       uint64 // due events that are not settled, those to retry included
-	More      bool   // Lag counts only the first ones
-	OldestMS  int64  // due time of the first of them; 0 if there is none
+	Lag       uint64 // number of unsettled due events, including the retry list
+	More      bool   // the scan stopped at maxLag events, so Lag is a lower bound
+	OldestMS  int64  // due time of the oldest unsettled event; 0 if there is none
 }
 
-// maxLag is the most events behind a cursor that a status counts.
+// maxLag is the maximum number of events after the cursor that Status scans.
 const maxLag = 100_000
 
-// Status returns how far a group is; ok is false if the partition does not have it. clockMS is the
-// range's clock.
+// Status returns the progress of a group in a partition; ok is false if the group does not exist
+// there. clockMS is the range clock.
 func Status(r storage.Reader, id base.PartitionID, g base.GroupID, clockMS int64) (s GroupStatus, ok bool, err error) {
 	p := newPartition(id)
 	s.Partition = id.Partition
@@ -43,14 +43,14 @@ func Status(r storage.Reader, id base.PartitionID, g base.GroupID, clockMS int64
 	return s, true, nil
 }
 
-// DeadLetterPage is a part of a group's dead letters in one partition.
+// DeadLetterPage is one page of a group's dead-letter queue in one partition.
 type DeadLetterPage struct {
 	DeadLetters []DeadLetter
-	Next        uint64 // number to go on from; 0: there are no more
+	Next        uint64 // number of the first dead letter of the next page; 0 if this is the last page
 }
 
-// ReadDeadLetters returns a group's dead letters from a number on, as many as fit into a page, and
-// at most limit if that is above 0.
+// ReadDeadLetters returns one page of a group's dead letters, starting at number from. If limit is
+// positive, the page has at most limit entries.
 func ReadDeadLetters(
 	r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int,
 ) (page DeadLetterPage, err error) {

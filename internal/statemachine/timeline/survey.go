@@ -6,19 +6,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Survey says how many events of some partitions of a topic are pending, and how far its groups are
-// behind there.
+// Survey holds the number of pending events in some partitions of a topic, and the backlog of each
+// group in those partitions.
 type Survey struct {
 	Pending uint64
 	Groups  map[base.GroupID]Backlog
 }
 
-// Backlog is what a group still has to do.
+// Backlog measures the events that a group has not processed successfully yet.
 type Backlog struct {
-	Lag      uint64 // due events that are not settled, those to retry included
-	Retrying uint64 // events to retry
-	Dead     uint64 // dead letters
-	OldestMS int64  // due time of the first event that is not settled; 0 if there is none
+	Lag      uint64 // number of unsettled due events, including the retry list
+	Retrying uint64 // number of entries in the retry list
+	Dead     uint64 // number of dead letters
+	OldestMS int64  // due time of the oldest unsettled event; 0 if there is none
 }
 
 // Add adds the backlog of other partitions.
@@ -29,15 +29,16 @@ func (b *Backlog) Add(o Backlog) {
 	}
 }
 
-// ReadSurvey looks at the partitions in a span. It counts from milestones, so that it reads few
-// events however many there are. clockMS is the range's clock.
+// ReadSurvey returns the Survey of the partitions in span. It uses count checkpoints, so it reads
+// few events however large the partitions are. clockMS is the range clock.
 func ReadSurvey(r storage.Reader, span base.Span, clockMS int64) (s Survey, err error) {
 	s.Groups = map[base.GroupID]Backlog{}
 	err = partitions(r, span, func(id base.PartitionID) error { return s.read(r, id, clockMS) })
 	return s, err
 }
 
-// partitions calls fn with every partition in a span that has a record, until fn fails.
+// partitions calls fn for each partition in span that has a meta record. It stops at the first
+// error.
 func partitions(r storage.Reader, span base.Span, fn func(base.PartitionID) error) (err error) {
 	it, err := r.NewIter(keys.FamilySpan(keys.FamilyPartition, span))
 	if err != nil {
@@ -87,7 +88,7 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 	})
 }
 
-// backlog says how far a group is behind. due is the number of events that are due.
+// backlog returns the backlog of a group. due is the number of due events in the partition.
 func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err error) {
 	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead}
 	if b.OldestMS, err = c.p.oldest(c.r, g, c.clockMS); err != nil || b.OldestMS == 0 {
@@ -111,7 +112,7 @@ func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64,
 			return 0, err
 		}
 	}
-	// The cursor stands before an event that is not settled.
+	// The cursor is always advanced as far as possible, so the event after it is unsettled.
 	behind, err := p.events(r, g.Cursor, endOf(clockMS))
 	if err != nil {
 		return 0, err

@@ -8,34 +8,37 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Sweep removes what partitions of one range no longer need. One command does only a part of that
-// if there is much.
+// Sweep is the command that garbage-collects partitions of one range. It deletes expired request
+// records, message IDs and dead letters, and applies retention. The work of one command is bounded,
+// so a large cleanup takes several commands.
 type Sweep struct {
 	Partitions []base.PartitionID
-	Old        bool // the range is below Level; it is not in the command
+	Old        bool // the range's feature level is below Level; not encoded
 }
 
-// Swept says what a Sweep did to a partition.
+// Swept is the result of a Sweep for one partition.
 type Swept struct {
 	Partition   base.PartitionID
-	Freed       Sum            // events that retention deleted
-	DeadLetters uint64         // dead letters that were too old
-	Dropped     uint64         // events that retention deleted before a group had settled them, counted for each group
-	Overtaken   []base.GroupID // groups with such events
+	Freed       Sum            // totals of the events that retention deleted
+	DeadLetters uint64         // number of expired dead letters that were deleted
+	Dropped     uint64         // unsettled events that hard retention deleted, summed over groups
+	Overtaken   []base.GroupID // groups whose state hard retention changed
 	Floor       base.Position  // retention has deleted all events up to here
-	More        bool           // there may be more to sweep at once
+	More        bool           // the budget ran out, so another Sweep may find more work
 }
 
-// These bound the events that one Sweep reads.
+// The read budget of one Sweep, in records and in bytes.
 const (
 	maxSweepEvents = 10_000
 	maxSweepBytes  = 8 << 20
 )
 
-// ApplySweep carries out s and answers for each partition. clock is the range's clock after this
-// command raised it. Every error is fatal.
+// ApplySweep applies s and returns one result for each partition. clock is the range clock after
+// this command has advanced it. Every error is fatal.
 func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, s *Sweep) ([]Swept, error) {
-	a := sweeper{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: maxSweepEvents, bytes: maxSweepBytes}
+	a := sweeper{
+		editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: maxSweepEvents, bytes: maxSweepBytes,
+	}
 	out := make([]Swept, len(s.Partitions))
 	a.old = s.Old
 	for i, id := range s.Partitions {
@@ -48,18 +51,18 @@ func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, 
 	return out, nil
 }
 
-// sweeper carries out one Sweep.
+// sweeper holds the state for applying one Sweep.
 type sweeper struct {
 	editor
-	old           bool // see Sweep
-	events, bytes int  // that it may still read
+	old           bool // see Sweep.Old
+	events, bytes int  // the remaining read budget
 	result        *Swept
 }
 
-// budgetSpent says whether the command has read enough.
+// budgetSpent reports whether the command has used up its read budget.
 func (s *sweeper) budgetSpent() bool { return s.events <= 0 || s.bytes <= 0 }
 
-// charge counts a record that was read.
+// charge deducts one record of the given size from the read budget.
 func (s *sweeper) charge(size int) { s.events, s.bytes = s.events-1, s.bytes-size }
 
 func (s *sweeper) partition(id base.PartitionID) error {
@@ -97,7 +100,7 @@ func (s *sweeper) partition(id base.PartitionID) error {
 	return s.close()
 }
 
-// expireDeadLetters deletes the dead letters of a group that are too old.
+// expireDeadLetters deletes the dead letters of a group that are older than its DeadRetentionMS.
 func (s *sweeper) expireDeadLetters(g *Group) error {
 	if g.Policy.DeadRetentionMS == 0 || g.Dead == 0 {
 		return nil
@@ -128,8 +131,8 @@ func (s *sweeper) expireDeadLetters(g *Group) error {
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// skipWithdrawn moves the cursor of a group on, if the command that cancelled the next events left them to
-// others.
+// skipWithdrawn advances a group's cursor over cancelled events that earlier commands left behind,
+// for example because they had reached maxSkipped.
 func (s *sweeper) skipWithdrawn(g *Group) error {
 	if s.old || s.budgetSpent() {
 		return nil
@@ -145,13 +148,13 @@ func (s *sweeper) skipWithdrawn(g *Group) error {
 
 const (
 	minuteMS = 60_000
-	// keptMinutes is how long the record of a request is kept. It is longer than a request may be
-	// tried again.
+	// keptMinutes is how long a request's deduplication record is kept. It is longer than the time
+	// for which a request may be retried (K10).
 	keptMinutes = 6
 )
 
-// expireDedupRecords deletes the records of old requests and the message ids that are free again, once a
-// minute.
+// expireDedupRecords deletes expired request records and message IDs. It runs at most once per
+// minute of the range clock.
 func (e *editor) expireDedupRecords() error {
 	last, minute := e.meta.Minute, uint64(e.clockMS/minuteMS)
 	if minute <= last {
@@ -169,8 +172,8 @@ func (e *editor) expireDedupRecords() error {
 	return e.dropBuckets(int64(last)*minuteMS, int64(minute)*minuteMS)
 }
 
-// oldRequests returns when the oldest records of requests can go, in ms since 1970; 0: there are
-// none.
+// oldRequests returns when the oldest request records expire, in Unix milliseconds, or 0 if there
+// are none.
 func (p *partition) oldRequests(r storage.Reader) (atMS int64, err error) {
 	suffix, err := firstUnder(r, p.prefix(keys.FamilyRequest))
 	if suffix == nil || err != nil {

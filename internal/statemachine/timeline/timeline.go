@@ -1,6 +1,9 @@
-// Package timeline is the events half of the state machine: partitions as ordered
-// timelines on disk, groups with their cursors and acked windows. It is pure: it reads
-// and writes through the view it is given, and the range's clock comes with the call.
+// Package timeline is the part of the replicated state machine that stores events. Each partition
+// of a topic is a timeline: a sequence of events ordered by due time. Each consumer group has a
+// cursor in the timeline, a window of out-of-order acks, a retry list and a dead-letter queue.
+//
+// The package is deterministic and keeps no state between calls. It reads and writes only through
+// the storage view that it is given, and the caller passes in the range clock.
 package timeline
 
 import (
@@ -8,36 +11,38 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Level is the feature level of a range from which on commands do all that this package says (K10).
-// Below it, cancels do not reach dead letters, new groups wait for acks of cancelled events, and an
-// event that replaces another needs room for both.
+// Level is the lowest feature level (K12) at which commands behave as this package documents. Below
+// it, a cancel does not reach the copies in dead letters, a new group's cursor stops at cancelled
+// events, and a replacement needs quota for both the old and the new event.
 const Level = 3
 
-// Header is one name and value that travels with an event.
+// Header is a name-value pair attached to an event.
 type Header struct {
 	Name  string
 	Value []byte
 }
 
-// NewEvent is an event as a publisher hands it in.
+// NewEvent is an event as submitted by a publisher.
 type NewEvent struct {
 	MessageID   string // optional
 	OrderingKey []byte // optional
 	Headers     []Header
 	Payload     []byte
-	DueMS       int64 // requested due time, milliseconds since 1970; 0: none
-	DelayMS     int64 // added to the range's clock at apply; used if DueMS is 0
-	// Replace says that a pending event with this message id moves and becomes this one.
+	DueMS       int64 // requested due time in Unix milliseconds; 0 to use DelayMS
+	DelayMS     int64 // delay relative to the range clock at apply time; used if DueMS is 0
+	// Replace makes this event replace the pending event with the same message ID, instead of being
+	// dropped as a duplicate. The replacement keeps the old event's handle.
 	Replace bool
-	// Expects says that the last event of this ordering key must have the sequence LastSeq, or that
-	// there is none if LastSeq is -1.
+	// Expects makes the publish conditional (expect_last): the last event with this ordering key
+	// must have the sequence number LastSeq. If LastSeq is -1, the key must have no event.
 	Expects bool
 	LastSeq int64
-	// OnlyIf is the guard; empty: there is none. Groups get the event only if it holds when the
-	// event is due. See Guard.
+	// OnlyIf is the encoded guard, or empty if there is none. The event is delivered only if the
+	// guard holds when the event is due. See guard.go.
 	OnlyIf []byte
-	// RetryAfterMS is set by the orderer if the topic gets too many events: this one is refused,
-	// and may be tried again after so many milliseconds. The orderer drops the rest of it.
+	// RetryAfterMS is set by the leader if the event exceeds the topic's rate limit. Such an event
+	// is rejected, and the client may retry after this many milliseconds. The leader clears the
+	// event's other fields.
 	RetryAfterMS int64
 }
 
@@ -45,71 +50,76 @@ type NewEvent struct {
 type Batch struct {
 	Partition base.PartitionID
 	Events    []NewEvent
-	// Parts says which requests the events belong to, in their order; nil: to none.
+	// Parts divides Events, in order, among the requests that they came from. It is nil if the
+	// events belong to no request.
 	Parts []Part
 }
 
-// Part is the events of one request in a batch. All tries of a request have the same parts, so a
-// part is added once (K10).
+// Part is a run of events in a Batch that belong to one request. It is the unit of deduplication:
+// every attempt of a request is divided into the same parts, so each part is applied once (K10).
 type Part struct {
-	Request base.RequestID // zero: the part is tried once
-	First   uint32         // index of its first event in the request
-	Events  uint32         // how many
-	Atomic  bool           // all are published, or none
-	New     bool           // surely no try of it was applied before, so none is looked for; it is not in the command
+	Request base.RequestID // zero if the part is never retried
+	First   uint32         // index of the part's first event in the request
+	Events  uint32         // number of events in the part
+	Atomic  bool           // publish all of the events or none
+	// New is set if it is certain that no earlier attempt was applied, which saves the lookup of
+	// the deduplication record. It is not encoded in the command.
+	New bool
 }
 
-// Publish adds events to partitions of one range.
+// Publish is the command that adds events to partitions of one range.
 type Publish struct {
 	Batches []Batch
-	Old     bool // the range is below Level; it is not in the command
-	Marked  bool // transactions may have marks in the range; it is not in the command
+	Old     bool // the range's feature level is below Level; not encoded
+	Marked  bool // transactions may hold locks in the range; not encoded
 }
 
-// Published answers one NewEvent, in the order of the batches and their events.
+// Published is the result of publishing one NewEvent. A command's results are in the order of its
+// batches and their events.
 type Published struct {
 	Outcome   PublishOutcome
-	Position  base.Position // where the event stands, or the one that has its id; zero if it was not published
-	Handle    base.Position // where it stood when it was published
-	LastSeq   int64         // of the ordering key, with OutcomeConflict; -1 if it has no event
-	Rejection *fault.Error  // why it was not published, with OutcomeConflict and OutcomeRejected
+	Position  base.Position // position of the event, or of the original of a duplicate; zero if rejected
+	Handle    base.Position // position at which that event was first published
+	LastSeq   int64         // for OutcomeConflict, the key's actual last sequence number, or -1
+	Rejection *fault.Error  // the reason for OutcomeConflict or OutcomeRejected
 }
 
-// PublishOutcome is what became of a NewEvent. On disk; never renumber.
+// PublishOutcome is the outcome of publishing a NewEvent. The values are stored on disk; never
+// renumber them.
 type PublishOutcome uint8
 
 // Outcomes of a NewEvent.
 const (
-	OutcomePublished PublishOutcome = 1 // it is a new event
-	OutcomeDuplicate PublishOutcome = 2 // its message id is taken; nothing was done
-	OutcomeReplaced  PublishOutcome = 3 // it took the place of the pending event with its message id
-	OutcomeConflict  PublishOutcome = 4 // the last event of its ordering key is another than expected
-	OutcomeRejected  PublishOutcome = 5 // the topic does not take it
+	OutcomePublished PublishOutcome = 1 // the event was added
+	OutcomeDuplicate PublishOutcome = 2 // the message ID is already taken; nothing was changed
+	OutcomeReplaced  PublishOutcome = 3 // the event replaced the pending event with the same message ID
+	OutcomeConflict  PublishOutcome = 4 // the ordering key's last event does not match LastSeq
+	OutcomeRejected  PublishOutcome = 5 // the event was rejected; see Published.Rejection
 )
 
-// Event is an event as it stands in a timeline.
+// Event is an event as stored in a timeline.
 type Event struct {
 	Position    base.Position
-	Handle      base.Position  // its position when it was published; with the partition, its identity
-	Revision    base.Timestamp // stamp of the command that wrote this value
+	Handle      base.Position  // position at publish time; identifies the event within its partition
+	Revision    base.Timestamp // timestamp of the command that wrote this value
 	Flags       Flags
 	MessageID   string
 	OrderingKey []byte
 	Headers     []Header
 	Payload     []byte
-	OnlyIf      []byte         // its guard; empty: it has none
-	Decided     base.Timestamp // when the guard was evaluated; 0: not yet
+	OnlyIf      []byte         // the encoded guard; empty if there is none
+	Decided     base.Timestamp // when the guard was evaluated; 0 if it has not been
 }
 
-// Flags mark an event. On disk; never renumber.
+// Flags is a bit set of an event's flags. The values are stored on disk; never renumber them.
 type Flags uint8
 
 // Flags.
 const (
 	FlagCancelled Flags = 1 << iota
-	FlagSkipped         // its guard did not hold
-	FlagGuarded         // it has a guard
+	FlagSkipped         // the event's guard evaluated to false
+	FlagGuarded         // the event has a guard
 )
 
-// Withdrawn says that no subscriber gets the event.
+// Withdrawn reports whether the event is cancelled or skipped, and so must not be delivered.
 func (f Flags) Withdrawn() bool { return f&(FlagCancelled|FlagSkipped) != 0 }

@@ -394,7 +394,7 @@ func TestInOrderAckCost(t *testing.T) {
 	}
 }
 
-// A cursor passes events that nobody is to get (E6), though no command makes them yet.
+// A cursor passes events that are flagged as cancelled or skipped (E6).
 func TestCursorPassesWithdrawnEvents(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
@@ -414,7 +414,7 @@ func TestCursorPassesWithdrawnEvents(t *testing.T) {
 	wantCursor(t, v, ps[2], 0)
 }
 
-// An error of the view is fatal whatever its kind: half a command may be written.
+// Any error from the storage view is fatal, because the command may be partly written.
 func TestViewErrorsAreFatal(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
@@ -498,7 +498,7 @@ func TestDamagedStateIsCorrupt(t *testing.T) {
 	}
 }
 
-// A count that disagrees with the marks is noticed, and never wraps around.
+// A count that disagrees with the ack markers is detected, and never underflows.
 func TestMarksBeyondTheCountAreCorrupt(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
@@ -512,7 +512,8 @@ func TestMarksBeyondTheCountAreCorrupt(t *testing.T) {
 	}
 }
 
-// A mark whose event is gone is cleared on the way and settles nothing else.
+// An ack marker whose event no longer exists is deleted when the cursor passes it, and does not
+// settle another event.
 func TestMarkWithoutEvent(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
@@ -525,7 +526,7 @@ func TestMarkWithoutEvent(t *testing.T) {
 	wantCursor(t, v, ps[0], 0)
 }
 
-// Readers take any bounds, and what they hand out outlives the scan.
+// The read functions accept any bounds, and their results stay valid after the scan.
 func TestReadEdges(t *testing.T) {
 	v := newView(t)
 	publish(t, v, 100, NewEvent{Payload: []byte("one")}, NewEvent{Payload: []byte("two")}, NewEvent{DueMS: 300})

@@ -1,29 +1,30 @@
 package timeline
 
-// overhead is about how many bytes an event, and each of its headers, takes beside its
-// contents: in memory, and in a command or a message no more.
+// overhead is the approximate number of bytes that an event, and each of its headers, needs in
+// memory in addition to its contents. The overhead in a command or message is no larger.
 const overhead = 64
 
-// Weight returns about how many bytes an event takes that has so many headers. contents
-// are the bytes of its payload, message id, ordering key, and headers. Every bound on
-// events that are held, sent, or joined counts by it.
+// Weight estimates the memory size in bytes of an event with the given number of headers. contents
+// is the total size of its payload, message ID, ordering key and headers. All size limits on
+// buffering, sending and batching events are measured in this weight.
 func Weight(contents, headers int) int { return contents + (1+headers)*overhead }
 
-// Weight returns about how many bytes the event takes.
+// Weight estimates the event's size in memory, in bytes.
 func (e *NewEvent) Weight() int { return Weight(e.Contents(), len(e.Headers)) }
 
-// Contents returns the bytes of the event's payload, headers, message id, ordering key and guard.
+// Contents returns the total size of the event's payload, headers, message ID, ordering key and
+// guard.
 func (e *NewEvent) Contents() int {
 	return len(e.MessageID) + len(e.OrderingKey) + headerBytes(e.Headers) + len(e.Payload) + len(e.OnlyIf)
 }
 
-// Weight returns about how many bytes the event takes.
+// Weight estimates the event's size in memory, in bytes.
 func (e *Event) Weight() int {
 	return Weight(len(e.MessageID)+len(e.OrderingKey)+headerBytes(e.Headers)+len(e.Payload)+len(e.OnlyIf),
 		len(e.Headers))
 }
 
-// headerBytes returns the bytes of names and values.
+// headerBytes returns the total size of the headers' names and values.
 func headerBytes(headers []Header) int {
 	n := 0
 	for i := range headers {
