@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
-// BenchmarkExtend moves one deadline of a session with 8,000 lanes.
+// BenchmarkExtend extends one ack deadline of a session with 8,000 partitions.
 func BenchmarkExtend(b *testing.B) {
 	e, d := memengine.New(memengine.Options{}), New(Options{})
 	parts := make([]base.PartitionID, 8000)
@@ -28,7 +28,7 @@ func BenchmarkExtend(b *testing.B) {
 	}
 }
 
-// BenchmarkPump hands out nothing of one lane of 8,000 that may have something.
+// BenchmarkPump measures a Pump that delivers nothing, when only one of 8,000 partitions is busy.
 func BenchmarkPump(b *testing.B) {
 	e, d := memengine.New(memengine.Options{}), New(Options{})
 	parts := make([]base.PartitionID, 8000)

@@ -10,21 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// HandedOut says whether a due event may have been handed out by this Dispatcher, to any group.
+// HandedOut reports whether this Dispatcher may have delivered a due event to any group.
 func (d *Dispatcher) HandedOut(p base.PartitionID, pos base.Position) bool {
 	return pos.Compare(d.deliveredUpTo[p]) <= 0 ||
 		slices.ContainsFunc(d.partitions[p], func(l *partitionDispatcher) bool { return l.mayHaveDelivered(pos) })
 }
 
-// mayHaveDelivered says whether a member may have got the event. A lane hands out new events in order, but
-// for those that stand in the line of their key.
+// mayHaveDelivered reports whether a member of the group may have received the event at pos. New
+// events are delivered in position order, so this holds for every event up to l.last, except
+// tracked events that are still waiting, for example behind another event with the same ordering
+// key.
 func (l *partitionDispatcher) mayHaveDelivered(pos base.Position) bool {
 	it := l.items[pos]
 	return pos.Compare(l.last) <= 0 && (it == nil || it.delivered)
 }
 
-// saveDeliveredBound has the Dispatcher remember that any event may have been handed out up to the
-// lane's last one, because the lane forgets its items.
+// saveDeliveredBound must be called before l discards its items. It records in the Dispatcher that
+// every event up to l.last may have been delivered, which keeps HandedOut conservative.
 func (l *partitionDispatcher) saveDeliveredBound() {
 	if l.last.Compare(l.parent.deliveredUpTo[l.partition]) > 0 {
 		l.parent.deliveredUpTo[l.partition] = l.last
@@ -32,7 +34,8 @@ func (l *partitionDispatcher) saveDeliveredBound() {
 	l.last = base.Position{}
 }
 
-// Cancelled handles the applied cancel of events that were due: no group waits for them any more.
+// Cancelled is called after a cancel of due events has been applied. It stops tracking those events
+// for all groups.
 func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions []base.Position) error {
 	if len(positions) == 0 {
 		return nil
@@ -47,7 +50,7 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 	return nil
 }
 
-// withdrawn says whether nobody gets the event any more.
+// withdrawn reports whether the event is cancelled or skipped, and so must not be delivered.
 func withdrawn(ev *timeline.Event) bool {
 	return ev.Flags.Withdrawn() && !plant.On(plant.CancelledHandedOut)
 }

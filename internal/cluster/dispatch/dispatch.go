@@ -1,8 +1,10 @@
-// Package dispatch hands out the due events of a range to the sessions that subscribed to them
-// (E7). The range's orderer has one Dispatcher in each term. The Dispatcher knows which events
-// it handed out, to which session, and until when they must be acked. None of that is
-// replicated. It is a pure machine: the replica that owns it calls it. It does not know leases,
-// logs or networks.
+// Package dispatch delivers the due events of a range to subscriber sessions, at least once and
+// with credit-based flow control (E7).
+//
+// The range's leader has one Dispatcher per term. The Dispatcher tracks which events are in flight,
+// to which session, and their ack deadlines. None of this state is replicated. The Dispatcher is a
+// passive state machine that its replica drives; it knows nothing about leases, logs or the
+// network.
 package dispatch
 
 import (
@@ -36,19 +38,20 @@ type Batch struct {
 	// from 0, so the gateway sees a gap if a batch was lost on the way.
 	First      uint64
 	Deliveries []wire.Delivery
-	End        *fault.Error // why the session ended; it is the last Out of the session
+	End        *fault.Error // if set, the session has ended for this reason and this is its last Batch
 }
 
 // Options are the settings of a Dispatcher.
 type Options struct {
 	SessionTimeout time.Duration // a session ends if it is not refreshed for this time; default 6 s
-	BatchEvents    int           // most events in a batch; default 500
-	BatchBytes     int           // largest size of a batch without its last event; default 1 MiB
-	// TimerResolution is in whole milliseconds. What ends or begins at a time does so at the next
-	// multiple of it: deadlines here, due times and retries in the replica. 0: none is put off.
+	BatchEvents    int           // maximum number of events in a batch; default 500
+	BatchBytes     int           // maximum size of a batch, not counting its last event; default 1 MiB
+	// TimerResolution is the granularity of timers, in whole milliseconds. Ack deadlines are
+	// rounded up to a multiple of it, and the replica does the same for due times and retries. 0
+	// disables the rounding.
 	TimerResolution time.Duration
-	// Memory is the share of memory for events that Dispatchers remember. All of a node use the
-	// same. Nil: unbounded.
+	// Memory is the memory budget for tracked events, which all Dispatchers of a node share. If it
+	// is nil, memory is unbounded.
 	Memory *admission.Pool
 }
 
@@ -64,7 +67,7 @@ func (o *Options) setDefaults() {
 	}
 }
 
-// deadline returns when ms have passed, rounded up to the resolution of timers.
+// deadline returns the time ms milliseconds after now, rounded up to TimerResolution.
 func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
 	at := now.Add(time.Duration(ms) * time.Millisecond)
 	if r := clock.Mono(o.TimerResolution); r > 0 {
@@ -73,41 +76,46 @@ func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
 	return at
 }
 
-// Dispatcher hands out the due events of a range.
+// Dispatcher delivers the due events of one range to sessions.
 type Dispatcher struct {
-	// Marked says that transactions may keep events from groups. The owner sets it before it calls
-	// Pump.
+	// Marked is set if transactions may hold locks on events, which must then not be delivered. The
+	// owning replica sets it before it calls Pump.
 	Marked bool
 
 	opts       Options
-	sessions   []*session                                  // in order of opening
-	partitions map[base.PartitionID][]*partitionDispatcher // in order of opening
-	busy       []*partitionDispatcher                      // those that have something to hand out, or may have it
-	first      int                                         // which of them Pump serves first next time
-	expiry     expiry                                      // deadlines of the deliveries that applications have taken
-	// lanes of ordered groups: whether the log has opened them for this orderer
+	sessions   []*session                                  // in the order in which they were opened
+	partitions map[base.PartitionID][]*partitionDispatcher // one per group, in order of opening
+	busy       []*partitionDispatcher                      // those that may have an event to deliver
+	first      int                                         // round-robin offset into busy for the next Pump
+	// expiry holds the ack deadlines of the deliveries that applications have taken.
+	expiry expiry
+	// opened has an entry for each ordered group and partition for which this leader has requested
+	// a timeline.OpenGroup command. The value is true once the command has been applied.
 	opened  map[timeline.GroupPartition]bool
-	toOpen  []timeline.GroupPartition // those that it is to open
-	load    Load                      // as of the last Expire
-	reports []*item                   // whose last delivery failed, which the log is to know
-	// all events up to there may have been handed out by lanes that do not remember it
+	toOpen  []timeline.GroupPartition // the entries for the next OpenGroup command
+	load    Load                      // totals as of the last call to Expire
+	reports []*item                   // items whose delivery failure is not in the log yet
+	// deliveredUpTo holds, for each partition, the highest position that may have been delivered by
+	// a partitionDispatcher that has since discarded its items.
 	deliveredUpTo map[base.PartitionID]base.Position
 }
 
 type session struct {
-	id           SessionID
-	topic        base.TopicID
-	group        base.GroupID
-	partitions   []*partitionDispatcher
-	granted      uint64      // number of credits since the session opened
-	sent         uint64      // number of deliveries since the session opened
-	taken        uint64      // the application has taken all deliveries below this number
-	untaken      []*delivery // the others, by number; some may be settled
-	heartbeat    uint64      // the last that the gateway told
-	lastProgress clock.Mono  // when the application last showed that it works, or the first event began to wait for it
-	stalled      bool        // others got what waited for the application, and it has taken nothing since
+	id         SessionID
+	topic      base.TopicID
+	group      base.GroupID
+	partitions []*partitionDispatcher
+	granted    uint64      // number of credits since the session opened
+	sent       uint64      // number of deliveries since the session opened
+	taken      uint64      // the application has taken all deliveries below this number
+	untaken    []*delivery // deliveries not taken yet, by number; some may already be settled
+	heartbeat  uint64      // the highest Heartbeat that the gateway has reported
+	// lastProgress is when the application last showed progress, or when a delivery was last sent
+	// while no other was waiting for the application.
+	lastProgress clock.Mono
+	stalled      bool // its waiting deliveries were reassigned, and it has not progressed since
 	lastSeen     clock.Mono
-	groupDeleted bool // its group was deleted
+	groupDeleted bool // the session's group was deleted
 }
 
 func (s *session) credit() int {
@@ -128,8 +136,8 @@ func New(o Options) *Dispatcher {
 	}
 }
 
-// Idle says whether the dispatcher has nothing to remember: there is no session, and no
-// delivery of an earlier session has returned.
+// Idle reports whether the Dispatcher has no state to keep: there are no sessions, and it tracks no
+// events that earlier sessions returned.
 func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 }
 
 // Sessions returns the number of open sessions.
@@ -162,17 +170,18 @@ func (d *Dispatcher) Open(
 	return nil
 }
 
-// SessionUpdate is a gateway's report about an open session. Reports may arrive late or twice.
+// SessionUpdate is a gateway's report about an open session. Updates may be delayed or duplicated.
 type SessionUpdate struct {
 	Granted   uint64         // number of credits since the session opened
 	Taken     uint64         // the application has taken all deliveries with lower numbers
-	Heartbeat uint64         // rises while the application works, be it on events of other ranges
-	Returned  []wire.Numbers // deliveries that no application got or will get
+	Heartbeat uint64         // increases while the application makes progress on events of any range
+	Returned  []wire.Numbers // deliveries that no application has received or will receive
 	Extended  []wire.Extension
 }
 
-// Refresh keeps a session open and returns the number of its next delivery. It returns false if
-// the session is not open. The time to ack a delivery starts when the application takes it.
+// Refresh applies an update to a session, keeps it alive, and returns the number of its next
+// delivery. ok is false if the session is not open. The ack deadline of a delivery starts when an
+// update reports that the application has taken it.
 func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (next uint64, ok bool) {
 	s := d.session(id)
 	if s == nil {
@@ -189,7 +198,8 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	return s.sent, true
 }
 
-// Pause says why a session gets nothing new of some partition.
+// Pause returns the reason why a session receives no new events from at least one of its
+// partitions, or wire.NotPaused.
 func (d *Dispatcher) Pause(id SessionID) (cause wire.Pause) {
 	if s := d.session(id); s != nil {
 		for _, l := range s.partitions {
@@ -199,7 +209,8 @@ func (d *Dispatcher) Pause(id SessionID) (cause wire.Pause) {
 	return cause
 }
 
-// DeliveryStatus says how a group's members get on in a partition.
+// DeliveryStatus returns a group's number of members, number of events in flight and pause state in
+// one partition.
 func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.DeliveryStatus {
 	h := wire.DeliveryStatus{Partition: p.Partition}
 	l := d.partitionFor(p, g)
@@ -210,7 +221,8 @@ func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.Del
 	return h
 }
 
-// Flights returns the groups whose members have an event. nowMS is the oracle time at now.
+// Flights returns the in-flight deliveries of the event at pos, at most one per group. nowMS is the
+// oracle time that corresponds to now.
 func (d *Dispatcher) Flights(now clock.Mono, nowMS int64, p base.PartitionID, pos base.Position) (list []wire.Flight) {
 	for _, l := range d.partitions[p] {
 		it := l.items[pos]
@@ -226,13 +238,13 @@ func (d *Dispatcher) Flights(now clock.Mono, nowMS int64, p base.PartitionID, po
 	return list
 }
 
-// Load sums up what groups with members have under way.
+// Load holds the totals of a Dispatcher over all its groups and partitions.
 type Load struct {
-	InFlight int // events that members have and that are not settled
+	InFlight int // number of events that are delivered but not settled
 	Paused   [wire.Pauses]int
 }
 
-// Add adds the sums of another range.
+// Add adds the totals of another range.
 func (s *Load) Add(o *Load) {
 	s.InFlight += o.InFlight
 	for cause, n := range o.Paused {
@@ -240,7 +252,7 @@ func (s *Load) Add(o *Load) {
 	}
 }
 
-// Load returns the sums as of the last Expire.
+// Load returns the totals as of the last call to Expire.
 func (d *Dispatcher) Load() Load { return d.load }
 
 func (d *Dispatcher) updateLoad() {
@@ -253,7 +265,7 @@ func (d *Dispatcher) updateLoad() {
 	}
 }
 
-// extend moves the deadlines of deliveries that the session's application has taken.
+// extend sets new ack deadlines for deliveries that the session's application has taken.
 func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 	for _, e := range list {
 		l := d.partitionFor(base.PartitionID{Topic: s.topic, Partition: e.Partition}, s.group)
@@ -267,14 +279,15 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 	}
 }
 
-// Return gives deliveries back to their groups that never left this node.
+// Return gives deliveries that this node could not send back to their groups.
 func (d *Dispatcher) Return(id SessionID, numbers ...wire.Numbers) {
 	if s := d.session(id); s != nil {
 		s.giveBack(numbers)
 	}
 }
 
-// giveBack returns deliveries that no application got. They don't count as attempts.
+// giveBack makes deliveries that no application received available again. They do not count as
+// attempts.
 func (s *session) giveBack(numbers []wire.Numbers) {
 	byNumber := func(del *delivery, n uint64) int { return cmp.Compare(del.number, n) }
 	for _, n := range numbers {
@@ -293,7 +306,8 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 	}
 }
 
-// take starts the time to ack for deliveries that the application has taken.
+// take starts the ack deadlines of the deliveries with numbers less than below, which the
+// application has taken.
 func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	if below = min(below, s.sent); below > s.taken {
 		s.taken, s.lastProgress, s.stalled = below, now, false
@@ -310,8 +324,9 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	}
 }
 
-// Close ends a session. All its deliveries return to their groups at once. Those below taken count,
-// because the application had them. returned never reached the member.
+// Close ends a session, and immediately returns all its unsettled deliveries to their groups.
+// Deliveries with numbers below taken count as attempts, because the application received them.
+// returned lists the deliveries that never reached the member.
 func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) {
 	if s := d.session(id); s != nil {
 		s.giveBack(returned)
@@ -329,9 +344,10 @@ func (d *Dispatcher) drop(s *session, taken uint64) {
 	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
 }
 
-// reassignStalled gives other members what waits for an application that has shown no sign of work for as
-// long as it has to ack an event. It may still take the events, so their next deliveries have other
-// numbers, as in ordered groups.
+// reassignStalled takes the prefetched deliveries away from a session whose application has made no
+// progress for a whole ack deadline, if another member has credits for them. The stalled
+// application may still take those events later. The failures are therefore recorded in the log,
+// which gives the redeliveries new attempt numbers, as in ordered groups.
 func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 	if plant.On(plant.HungKeeps) {
 		return
@@ -353,7 +369,7 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 	})
 }
 
-// dropIfIdle drops a lane that has nothing to remember.
+// dropIfIdle discards a partitionDispatcher that has no sessions and no state that must be kept.
 func (d *Dispatcher) dropIfIdle(l *partitionDispatcher) {
 	if !l.forgettable() {
 		return
@@ -363,7 +379,8 @@ func (d *Dispatcher) dropIfIdle(l *partitionDispatcher) {
 	l.items = nil
 	same := func(m *partitionDispatcher) bool { return m == l }
 	d.busy = slices.DeleteFunc(d.busy, same)
-	if d.partitions[l.partition] = slices.DeleteFunc(d.partitions[l.partition], same); len(d.partitions[l.partition]) == 0 {
+	if d.partitions[l.partition] = slices.DeleteFunc(d.partitions[l.partition],
+		same); len(d.partitions[l.partition]) == 0 {
 		delete(d.partitions, l.partition)
 	}
 }
@@ -408,7 +425,8 @@ func (d *Dispatcher) openPartition(r storage.Reader, p base.PartitionID, g base.
 	return l, nil
 }
 
-// Changed takes note of what an applied command did to a group.
+// Changed updates the in-memory state of a group in a partition after a command has changed that
+// group.
 func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	l := d.partitionFor(c.Partition, c.Group)
 	if l == nil {
@@ -418,7 +436,8 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	if err != nil {
 		return err
 	}
-	// the group was deleted, reset or opened, so nothing under way counts
+	// The group was deleted, or its generation changed because of a reset or an OpenGroup command.
+	// All deliveries in flight are void.
 	if !ok || rec.Generation != l.group.Generation {
 		for _, it := range l.items {
 			l.end(it)
@@ -445,7 +464,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		if err != nil {
 			return err
 		}
-		if ok { // else a later command of the same turn has settled it
+		if ok { // otherwise a later command in the same batch has settled it
 			l.retry(&e)
 		}
 	}
@@ -457,9 +476,9 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	return err
 }
 
-// Released says that something is over that may have kept events of a partition from groups: a
-// transaction, or the wait for a decision about a guard. Cursors may have passed such events, and
-// what was settled behind them.
+// Released is called when a transaction or a guard decision has stopped blocking events of a
+// partition. It makes the blocked events deliverable again. It also rereads the groups, because
+// their cursors may have moved past those events and past settled events that follow them.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 	if plant.On(plant.MarkHoldsUp) {
 		return nil
@@ -481,21 +500,22 @@ func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 	return nil
 }
 
-// Raised says that events of a partition have fallen due.
+// Raised notifies the Dispatcher that events of a partition have fallen due.
 func (d *Dispatcher) Raised(p base.PartitionID) {
 	for _, l := range d.partitions[p] {
 		l.markDue()
 	}
 }
 
-// Expire ends deliveries that are overdue, and sessions that were not refreshed.
+// Expire ends the deliveries that have missed their ack deadline, and the sessions that were not
+// refreshed in time.
 func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	defer d.updateLoad()
 	if d.opts.Memory.Full() {
 		byID := func(a, b base.PartitionID) int {
 			return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 		}
-		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) { // the first ones to go may free enough
+		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) { // sorted, as dropping a few may suffice
 			for _, l := range slices.Clone(d.partitions[p]) {
 				d.dropIfIdle(l)
 			}
@@ -512,7 +532,8 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		case s.groupDeleted:
 			cause = fault.New(fault.NotFound, "the group was deleted")
 		case s.lastSeen.Add(d.opts.SessionTimeout) <= now:
-			cause = fault.New(fault.Unavailable, "the session was silent for %v", d.opts.SessionTimeout)
+			cause = fault.New(fault.Unavailable, "the session expired: it was not refreshed for %v",
+				d.opts.SessionTimeout)
 		default:
 			continue
 		}
@@ -521,8 +542,9 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	}
 }
 
-// NextReady returns the oracle time at which an event can be handed out that only waits for its
-// time, in ms since 1970; 0 if there is none, or no member with credits.
+// NextReady returns the earliest oracle time, in Unix milliseconds, at which an event that is only
+// waiting for its due time or retry time can be delivered. It returns 0 if there is no such event,
+// or if no member has credits for it.
 func (d *Dispatcher) NextReady() int64 {
 	next := int64(math.MaxInt64)
 	for _, l := range d.busy {
@@ -542,9 +564,11 @@ func (d *Dispatcher) NextReady() int64 {
 	return next
 }
 
-// Pump hands out events that are due, to sessions with credits: those that the range's clock has
-// passed, and also the oracle's time, nowMS. Before it hands out anything it calls confirm, once.
-// If confirm returns false, the orderer may have lost its lease, and Pump hands out nothing. It
+// Pump delivers due events to sessions that have credits. An event is deliverable once both the
+// range clock (clockMS) and the oracle time (nowMS) have reached its due time.
+//
+// Before the first delivery, Pump calls confirm once to check that the replica is still the leader.
+// If confirm returns false, the leader lease may have been lost, and Pump delivers nothing. Pump
 // returns true if more events are ready.
 func (d *Dispatcher) Pump(
 	now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch),
@@ -553,8 +577,8 @@ func (d *Dispatcher) Pump(
 		return false, nil
 	}
 	more, confirmed := false, false
-	// Start with another lane each time. The lanes of a session share its credits, and a long
-	// lane must not use them all forever.
+	// Rotate the starting point. The partitions of a session share its credits, and a partition
+	// with a large backlog must not starve the others.
 	d.first++
 	for i := range d.busy {
 		l := d.busy[(d.first+i)%len(d.busy)]
@@ -566,7 +590,7 @@ func (d *Dispatcher) Pump(
 			return false, err
 		}
 		if len(picked) == 0 {
-			more = more || l.ready(nowMS) // what it found has to wait for its turn
+			more = more || l.ready(nowMS) // the events read so far were blocked, but more may follow
 			continue
 		}
 		if !confirmed {
@@ -585,7 +609,7 @@ func (d *Dispatcher) Pump(
 	return more, nil
 }
 
-// deliver gives the picked events to the lane's sessions with credits, in turn.
+// deliver divides the picked events among the sessions of l that have credits, round-robin.
 func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher, picked []pick, emit func(Batch)) {
 	members := l.withCredit()
 	even := (len(picked) + members - 1) / members
@@ -619,8 +643,8 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 	}
 }
 
-// EndAll ends every session, because this replica no longer orders the range, or the range is about
-// to be split. The Dispatcher remembers only what it may have handed out.
+// EndAll ends every session, because this replica is no longer the leader or the range is about to
+// be split. The Dispatcher keeps only the state that HandedOut needs.
 func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 	for _, s := range d.sessions {
 		emit(Batch{Session: s.id, End: cause})

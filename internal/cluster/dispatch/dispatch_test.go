@@ -235,8 +235,8 @@ func TestMemberWithoutCreditIsSkipped(t *testing.T) {
 	}
 }
 
-// The partitions of a session share its credits. A backlog in one must not delay due events in
-// another until it is gone.
+// The partitions of a session share its credits. Due events in one partition must not wait until
+// another partition's backlog has drained.
 func TestPumpServesPartitionsRoundRobin(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.due(0, 1000)
@@ -317,8 +317,8 @@ func TestAckAfterTheLastMemberLeft(t *testing.T) {
 	}
 }
 
-// An ack that finds the window full settles nothing. The event stays with its session and comes
-// again after its deadline.
+// An ack that arrives while the window is full settles nothing. The event stays with its session
+// and is redelivered after its deadline.
 func TestEventIsRedeliveredAfterAckHitsFullWindow(t *testing.T) {
 	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
 	ps := f.due(0, 10_000+2)
@@ -358,7 +358,8 @@ func TestLowestUnsettledEventIsDeliveredDespiteFullWindow(t *testing.T) {
 	}
 }
 
-// The full size of the events limits a batch, for first deliveries and repeated ones.
+// The size limit of a batch counts the full weight of the events, for first deliveries and for
+// redeliveries.
 func TestWeightBoundsABatch(t *testing.T) {
 	f := newFixture(t, Options{BatchBytes: 1000}, timeline.Policy{})
 	header := func(n int) []timeline.Header { return []timeline.Header{{Name: "h", Value: make([]byte, n)}} }
@@ -379,8 +380,8 @@ func TestWeightBoundsABatch(t *testing.T) {
 	}
 }
 
-// The range's clock may pass an event before its time. The lane then waits for the oracle, and does
-// not lose sight of the event.
+// The range clock may pass an event's due time early. The dispatcher then waits for the oracle
+// time, and still delivers the event.
 func TestADueEventWaitsForTheOracle(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.nowMS = 990
@@ -395,7 +396,8 @@ func TestADueEventWaitsForTheOracle(t *testing.T) {
 	}
 }
 
-// A failed event waits for its time, by the oracle. Then the member gets it with its failures.
+// A failed event is redelivered when the oracle time reaches its retry time. The delivery carries
+// its failure count.
 func TestRetryWaitsForTheOracle(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{BackoffMS: 1000})
 	ps := f.due(0, 2)
@@ -424,7 +426,8 @@ func TestRetryWaitsForTheOracle(t *testing.T) {
 	}
 }
 
-// The next orderer finds the failed events in the log, with their attempts and pauses.
+// A new leader finds the failed events in the replicated state, with their attempt counts and retry
+// times.
 func TestRetriesSurviveLeaderChange(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{BackoffMS: 1000})
 	ps := f.due(0, 1)
@@ -445,8 +448,8 @@ func TestRetriesSurviveLeaderChange(t *testing.T) {
 	}
 }
 
-// A member that is slow with one event does not stop the partition: the event is set aside before
-// the window is full, and its ack counts as before.
+// A member that is slow with one event does not block the partition: the event is set aside before
+// the window is full, and its ack is still accepted.
 func TestSlowEventIsSetAside(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{Window: 100})
 	ps := f.due(0, 1000)
@@ -474,8 +477,8 @@ func TestSlowEventIsSetAside(t *testing.T) {
 	}
 }
 
-// An event whose members always go away ends in the dead letters. What only waited beside it does
-// not.
+// An event whose members always disconnect is dead-lettered. Events that were only prefetched
+// alongside it are not.
 func TestPoisonEventIsDeadLettered(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{MaxDeliveries: 3})
 	ps := f.due(0, 5)
@@ -494,7 +497,7 @@ func TestPoisonEventIsDeadLettered(t *testing.T) {
 	}
 }
 
-// The time to ack does not run while an event waits for the application.
+// The ack deadline does not start while an event is waiting for the application.
 func TestAckDeadlineStartsWhenApplicationTakesEvent(t *testing.T) {
 	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
 	ps := f.due(0, 3)
@@ -519,7 +522,7 @@ func TestAckDeadlineStartsWhenApplicationTakesEvent(t *testing.T) {
 	}
 }
 
-// Deadlines stand at multiples of the resolution, never earlier than the policy says.
+// Deadlines are multiples of the timer resolution, and never earlier than the policy specifies.
 func TestDeadlinesHaveAResolution(t *testing.T) {
 	o := Options{TimerResolution: time.Second}
 	for _, x := range []struct{ now, ms, want int64 }{
@@ -531,7 +534,7 @@ func TestDeadlinesHaveAResolution(t *testing.T) {
 	}
 }
 
-// A member may ask for more time, and then keeps its event past the first deadline.
+// A member can extend the ack deadline, and then keeps its event past the original deadline.
 func TestExtendedDeadline(t *testing.T) {
 	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10_000, BackoffMS: 1})
 	ps := f.due(0, 2)
@@ -551,7 +554,7 @@ func TestExtendedDeadline(t *testing.T) {
 	}
 }
 
-// A member that has an event has it since a time, and until a time once its application took it.
+// Flights reports when an event was delivered and, once the application has taken it, its deadline.
 func TestFlights(t *testing.T) {
 	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10_000})
 	ps := f.due(0, 1)
@@ -572,8 +575,8 @@ func TestFlights(t *testing.T) {
 	want()
 }
 
-// Deliveries that a member never got return to the group one by one and don't count as
-// attempts. The session continues.
+// Deliveries that a member never received are returned to the group individually and do not count
+// as attempts. The session continues.
 func TestReturnedDeliveriesDoNotCountAsAttempts(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	ps := f.due(0, 6)

@@ -9,44 +9,46 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// itemBytes is about how much memory an event takes that a lane remembers, with its delivery and
-// its deadline.
+// itemBytes is the approximate memory size of one tracked event, including its delivery and its
+// deadline.
 const itemBytes = 256
 
-// item is an event that a lane remembers: it was handed out and is not settled, or it is in the
-// group's retry list. A session has it, or it waits, or its failure is being recorded.
+// item is an event that a partitionDispatcher tracks, because it has been read and is not settled
+// yet, or because it is in the group's retry list. An item is in flight to a session, is waiting
+// for delivery, or has a failure that is being recorded in the log.
 type item struct {
 	owner      *partitionDispatcher
 	pos        base.Position
-	key        uint64 // hash of its ordering key in an ordered lane; 0: it is not ordered
-	deliveries uint32 // so far, whether the log knows of them or not; also the number of the latest
-	untaken    uint32 // those of them that count for nothing, because no application took them
-	recorded   uint32 // those that the log knows of
+	key        uint64 // hash of the ordering key; 0 if the event is not ordered
+	deliveries uint32 // all deliveries, recorded or not; also the latest attempt number
+	untaken    uint32 // deliveries that no application took, which count against no limit
+	recorded   uint32 // deliveries that are recorded in the log
 	failures   uint32
-	readyMS    int64 // oracle time before which it is not handed out
-	listed     bool  // it is in the retry list, so the cursor may pass it
-	replayed   bool  // the group had settled it before
-	delivered  bool  // a member may have got it
+	readyMS    int64 // oracle time before which the event is not delivered
+	listed     bool  // the event is in the retry list, so the cursor may pass it
+	replayed   bool  // the group had settled the event before a redrive or replay
+	delivered  bool  // a member may have received the event
 	flight     *delivery
-	// of the last delivery, which the log does not know yet; 0: there is nothing to record
+	// report is the failure of the last delivery that still has to be recorded in the log, or 0 if
+	// there is none.
 	report timeline.FailureKind
 }
 
-// outstanding says whether a member has it, or the log is to learn of its last delivery.
+// outstanding reports whether the item is in flight, or has a failure that is not recorded yet.
 func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
 
 type delivery struct {
 	item     *item
 	session  *session
-	number   uint64     // of this delivery within its session
-	deadline clock.Mono // for its ack; 0 until the application took it
-	sinceMS  int64      // oracle time when it was handed out
+	number   uint64     // sequence number of this delivery within its session
+	deadline clock.Mono // ack deadline; 0 until the application has taken the event
+	sinceMS  int64      // oracle time at which the event was sent
 }
 
-// inFlight says whether this is the current delivery of its event.
+// inFlight reports whether d is the current delivery of its event.
 func (d *delivery) inFlight() bool { return d.item.flight == d }
 
-// queue holds the items that wait, by the time when they are ready, and then by position.
+// queue holds the items that are waiting for delivery, sorted by readyMS and then by position.
 type queue []*item
 
 func (q queue) find(it *item) (int, bool) {
@@ -67,22 +69,24 @@ func (q *queue) remove(it *item) {
 	}
 }
 
-// ready says whether the first one may be handed out at an oracle time.
+// ready reports whether the first item can be delivered at the oracle time nowMS.
 func (q queue) ready(nowMS int64) bool { return len(q) > 0 && q[0].readyMS <= nowMS }
 
-// expiring is a delivery that must be acked by a time.
+// expiring is a delivery with the ack deadline that it had when it was added to expiry.
 type expiring struct {
 	at       clock.Mono
 	delivery *delivery
 }
 
-// outdated says that the deadline was moved, or that the delivery is over.
+// outdated reports whether the entry is stale, because the deadline has changed or the delivery has
+// ended.
 func (e expiring) outdated() bool { return e.delivery.deadline != e.at || !e.delivery.inFlight() }
 
-// expiry holds deadlines in their order. Most are added at the end.
+// expiry is a list of ack deadlines in time order. A sorted slice is enough, because most deadlines
+// are appended at the end. Stale entries are removed lazily.
 type expiry struct {
 	list      []expiring
-	compactAt int // length at which outdated ones are removed
+	compactAt int // the list length at which stale entries are next removed
 }
 
 func (e *expiry) add(at clock.Mono, d *delivery) {

@@ -11,35 +11,35 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// partitionDispatcher hands out the events of one partition to one group. Each due event is in exactly one
-// place: after scan (not read yet), among the items, or settled.
+// partitionDispatcher delivers the events of one partition to one group. Each due event is in
+// exactly one of three states: not read yet (after scan), tracked in items, or settled.
 type partitionDispatcher struct {
 	parent     *Dispatcher
 	partition  base.PartitionID
 	sessions   []*session
-	roundRobin int // session that gets the next event
+	roundRobin int // index of the session that received the last batch
 
-	group         timeline.Group // as last applied
-	scan          base.Position  // all events up to here are items or settled
-	last          base.Position  // the last event that it handed out since it began
-	skipMarks     bool           // there may be settled events above scan
-	more          bool           // the range's clock may have passed events above scan
-	nextMS        int64          // none of them is due before this time of the oracle
-	busy          bool           // it is in the dispatcher's list of those
-	retriesUnread bool           // memory was short, so it has yet to read the group's retry list
+	group         timeline.Group // the group's record, as last applied
+	scan          base.Position  // every event up to here is in items or is settled
+	last          base.Position  // highest position delivered since begin
+	skipMarks     bool           // some events above scan may already be settled
+	more          bool           // there may be due events above scan
+	nextMS        int64          // oracle time before which no event above scan is due
+	busy          bool           // l is in Dispatcher.busy
+	retriesUnread bool           // the retry list has not been read yet, because memory was low
 
 	items          map[base.Position]*item
-	unlisted       int // number of items that are not in the retry list, so that the cursor waits for them
-	inFlight       int // number of items that members have
+	unlisted       int // number of items not in the retry list, which hold back the cursor
+	inFlight       int // number of items that are in flight
 	waiting        queue
-	blocked        []*item             // transactions or their guards keep them from the group; some may be settled
-	keyQueues      map[uint64]keyQueue // of an ordered group, by the hash of the key; nil: the group is shared
-	ahead          []*item             // above scan, not in line yet; some may be settled
-	awaitingOpen   bool                // nothing may be handed out before the group's generation has risen
-	nextAsideCheck int                 // number of marks from which on the lane looks again for events that hold the cursor back
+	blocked        []*item             // items blocked by a lock or an undecided guard; may be stale
+	keyQueues      map[uint64]keyQueue // by hash of the ordering key; nil in shared mode
+	ahead          []*item             // items above scan, not in a keyQueue yet; may be stale
+	awaitingOpen   bool                // deliver nothing until an OpenGroup command has been applied
+	nextAsideCheck int                 // number of ack markers at which cursorBlockers next searches
 }
 
-// begin makes the lane as the log knows it.
+// begin resets l to the replicated state of the group g, and discards all in-memory delivery state.
 func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0 && !plant.On(plant.AcksForgotten)
 	l.nextMS = 0
@@ -64,7 +64,7 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	return l.readRetries(r)
 }
 
-// readRetries reads the group's retry list, once there is memory for it.
+// readRetries loads the group's retry list, unless it is already loaded or memory is low.
 func (l *partitionDispatcher) readRetries(r storage.Reader) error {
 	if !l.retriesUnread || l.parent.opts.Memory.Full() {
 		return nil
@@ -105,22 +105,24 @@ func (l *partitionDispatcher) nextSession() *session {
 	}
 }
 
-// ready says whether there may be an event to hand out, and a session that may have it.
+// ready reports whether there may be an event to deliver and a session that can receive it.
 func (l *partitionDispatcher) ready(nowMS int64) bool {
 	return (l.more && l.nextMS <= nowMS && l.hasCapacity() || l.retriesUnread && !l.parent.opts.Memory.Full() ||
 		l.waiting.ready(nowMS)) && l.canDeliver()
 }
 
-// canDeliver says whether the lane may hand out, and has a session with credits. An ordered lane must
-// know the whole retry list, because any event there may have to go first.
+// canDeliver reports whether deliveries are allowed and some session has credits. An ordered group
+// must first load its whole retry list, because any event in that list may have to be delivered
+// before a new event with the same key.
 func (l *partitionDispatcher) canDeliver() bool {
 	unknown := l.ordered() && l.retriesUnread && l.parent.opts.Memory.Full()
 	return !l.group.Policy.Paused && !l.awaitingOpen && !unknown && l.credit() > 0
 }
 
-// forgettable says whether the lane can be dropped without losing anything, including how often
-// events were handed out. What the log knows can be read again. If memory is short, a lane without
-// members forgets what only this orderer knows, as if a new one had taken over.
+// forgettable reports whether l can be discarded without losing information, such as delivery
+// counts that are not in the log. Replicated state can always be read again. When memory is low, a
+// partitionDispatcher without sessions may also discard its unreplicated state, which has the same
+// effect as a change of leader.
 func (l *partitionDispatcher) forgettable() bool {
 	short := l.parent.opts.Memory.Full()
 	if len(l.sessions) > 0 || l.unlisted > 0 && !short {
@@ -134,7 +136,7 @@ func (l *partitionDispatcher) forgettable() bool {
 	return true
 }
 
-// track remembers an event. key is the hash of its ordering key.
+// track adds an item for the event at pos. key is the hash of its ordering key.
 func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 	it := &item{owner: l, pos: pos}
 	l.parent.opts.Memory.Hold(itemBytes)
@@ -146,7 +148,7 @@ func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 	return it
 }
 
-// end ends an event's delivery.
+// end ends an item's current delivery, and clears its unrecorded failure.
 func (l *partitionDispatcher) end(it *item) {
 	if it.flight != nil {
 		l.inFlight--
@@ -154,7 +156,7 @@ func (l *partitionDispatcher) end(it *item) {
 	it.flight, it.report = nil, 0
 }
 
-// drop forgets an event.
+// drop stops tracking an item.
 func (l *partitionDispatcher) drop(it *item) {
 	l.waiting.remove(it)
 	l.parent.opts.Memory.Put(itemBytes)
@@ -168,7 +170,7 @@ func (l *partitionDispatcher) drop(it *item) {
 	}
 }
 
-// leave removes a session and returns its deliveries.
+// leave removes a session and returns its in-flight deliveries.
 func (l *partitionDispatcher) leave(s *session) (held []*delivery) {
 	i := slices.Index(l.sessions, s)
 	if i < 0 {
@@ -180,18 +182,18 @@ func (l *partitionDispatcher) leave(s *session) (held []*delivery) {
 			held = append(held, it.flight)
 		}
 	}
-	// the order of a map is random
+	// Sort, so that the result does not depend on map iteration order.
 	slices.SortFunc(held, func(a, b *delivery) int { return a.item.pos.Compare(b.item.pos) })
 	return held
 }
 
-// markDue says that there may be due events above scan.
+// markDue records that there may be due events above scan.
 func (l *partitionDispatcher) markDue() {
 	l.more = true
 	l.markBusy()
 }
 
-// markBusy puts the lane into the list of those that may have something to hand out.
+// markBusy adds l to Dispatcher.busy, so that Pump visits it.
 func (l *partitionDispatcher) markBusy() {
 	if !l.busy {
 		l.busy = true
@@ -199,13 +201,14 @@ func (l *partitionDispatcher) markBusy() {
 	}
 }
 
-// clearBusyIfIdle takes the lane from that list if it has nothing to hand out.
+// clearBusyIfIdle clears l.busy and returns true if l has nothing to deliver. The caller then
+// removes l from Dispatcher.busy.
 func (l *partitionDispatcher) clearBusyIfIdle() bool {
 	l.busy = l.more || l.retriesUnread || len(l.waiting) > 0
 	return !l.busy
 }
 
-// giveBack ends a delivery. The event waits for the next one.
+// giveBack ends an item's delivery and queues the item for redelivery.
 func (l *partitionDispatcher) giveBack(it *item) {
 	l.end(it)
 	if it.key != 0 {
@@ -214,8 +217,8 @@ func (l *partitionDispatcher) giveBack(it *item) {
 	l.wait(it)
 }
 
-// wait has an event wait for a member, unless others of its key go first, or the log is to learn
-// something of it before.
+// wait queues an item for delivery, unless another event with its ordering key must go first or its
+// last failure is not recorded in the log yet.
 func (l *partitionDispatcher) wait(it *item) {
 	if it.report == 0 && l.isKeyHead(it) {
 		l.waiting.add(it)
@@ -223,13 +226,13 @@ func (l *partitionDispatcher) wait(it *item) {
 	}
 }
 
-// settled removes settled events.
+// settled stops tracking the given settled events, and advances scan to the group's cursor.
 func (l *partitionDispatcher) settled(positions []base.Position) {
 	for _, pos := range positions {
 		if it := l.items[pos]; it != nil {
 			l.drop(it)
 		}
-		// This may be an event that an earlier orderer handed out.
+		// An event above scan can be settled if an earlier leader delivered it.
 		l.skipMarks = l.skipMarks || pos.Compare(l.scan) > 0
 	}
 	if l.group.Cursor.Compare(l.scan) > 0 {
@@ -237,8 +240,8 @@ func (l *partitionDispatcher) settled(positions []base.Position) {
 	}
 }
 
-// dropExpired forgets the events up to a position that retention deleted, but for those of which the retry
-// list has a copy.
+// dropExpired stops tracking the events up to upTo, which retention has deleted. It keeps those
+// whose retry entries contain a copy of the event.
 func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) error {
 	var gone []*item
 	for pos, it := range l.items {
@@ -246,7 +249,7 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 			gone = append(gone, it)
 		}
 	}
-	slices.SortFunc(gone, inOrder) // the order of a map is random
+	slices.SortFunc(gone, inOrder) // do not depend on map iteration order
 	for _, it := range gone {
 		kept := false
 		if it.listed {
@@ -262,12 +265,12 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 	return nil
 }
 
-// retry takes note of an entry of the retry list.
+// retry creates or updates the item for an entry of the group's retry list.
 func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	it := l.items[e.Position]
 	if it == nil {
 		it = l.track(e.Position, e.KeyHash)
-		it.delivered = true // for all that the lane knows
+		it.delivered = true // assume so, because an earlier leader may have delivered it
 		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
 	if !it.listed {
@@ -277,7 +280,7 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	l.waiting.remove(it)
 	it.recorded, it.untaken, it.failures, it.readyMS, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.NotBeforeMS,
 		e.Replayed
-	if it.flight != nil && it.deliveries > e.Deliveries { // the session still has it
+	if it.flight != nil && it.deliveries > e.Deliveries { // the delivery is still in flight
 		it.report = 0
 		return
 	}
@@ -287,7 +290,8 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 
 func (l *partitionDispatcher) hasCapacity() bool { n, _ := l.capacity(); return n > 0 }
 
-// pause says why the lane hands out nothing new although there may be more.
+// pause returns the reason why l delivers no new events although more may be due, or
+// wire.NotPaused.
 func (l *partitionDispatcher) pause() wire.Pause {
 	if l.group.Policy.Paused {
 		return wire.Paused
@@ -298,11 +302,15 @@ func (l *partitionDispatcher) pause() wire.Pause {
 	return wire.NotPaused
 }
 
-// capacity returns how many new events may be handed out, and what limits them. There must be room for
-// what becomes of them: for acks in the window, and for failures in the retry list. The lowest
-// unsettled event needs no room in the window, because its ack moves the cursor. So even a full
-// window empties again. Nor does the lowest one need room in the retry list if events there wait
-// until scan has reached them. If memory is short, the lane goes on with one event at a time.
+// capacity returns how many new events may be delivered, and which limit determines that number.
+// Each delivery must have space for either result: for an ack in the ack window, and for a failure
+// in the retry list.
+//
+// Two exceptions prevent a deadlock. The lowest unsettled event needs no space in the window,
+// because its ack advances the cursor, so even a full window drains. That event also needs no space
+// in the retry list if entries of the list are waiting for scan to reach them (l.ahead).
+//
+// When memory is low, l delivers one event at a time.
 func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
 	n, limit = int(l.group.Policy.Window)-int(l.group.Acked)-l.unlisted, wire.WindowFull
 	if l.unlisted == 0 {
@@ -324,13 +332,13 @@ func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
 	return n, limit
 }
 
-// pick is an event to hand out.
+// pick is an event that has been selected for delivery.
 type pick struct {
 	item  *item
 	event timeline.Event
 }
 
-// pick chooses events to hand out: first those that wait, then those after scan.
+// pick selects the events to deliver: first the waiting items, then new events after scan.
 func (l *partitionDispatcher) pick(r storage.Reader, clockMS, nowMS int64, o Options) ([]pick, error) {
 	if err := l.readRetries(r); err != nil {
 		return nil, err
@@ -348,7 +356,9 @@ func (l *partitionDispatcher) pick(r storage.Reader, clockMS, nowMS int64, o Opt
 	return l.pickNew(r, clockMS, nowMS, n, o.BatchBytes-bytes, picked)
 }
 
-func (l *partitionDispatcher) pickWaiting(r storage.Reader, nowMS int64, n, maxBytes int) (picked []pick, bytes int, err error) {
+func (l *partitionDispatcher) pickWaiting(
+	r storage.Reader, nowMS int64, n, maxBytes int,
+) (picked []pick, bytes int, err error) {
 	taken := 0
 	var gone []*item
 	for ; taken < len(l.waiting) && l.waiting[taken].readyMS <= nowMS && len(picked) < n; taken++ {
@@ -379,8 +389,9 @@ func (l *partitionDispatcher) pickWaiting(r storage.Reader, nowMS int64, n, maxB
 	return picked, bytes, nil
 }
 
-// blockIfHeld says whether an event is kept from the group: nobody has decided about its guard, or a
-// transaction acks, cancels or moves it, and is not over. Released lets the event go on.
+// blockIfHeld reports whether an event must be withheld from the group, and if so adds it to
+// l.blocked. An event is withheld while its guard is undecided, or while an unresolved transaction
+// acks, cancels or moves it. Dispatcher.Released unblocks it.
 func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
 	if ev.Undecided() {
 		l.blocked = append(l.blocked, it)
@@ -396,8 +407,11 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 	return held, err
 }
 
-// pickNew chooses events above scan that are due. It skips events that are settled already.
-func (l *partitionDispatcher) pickNew(r storage.Reader, clockMS, nowMS int64, n, maxBytes int, picked []pick) ([]pick, error) {
+// pickNew reads due events above scan and appends the deliverable ones to picked. It skips events
+// that are already settled.
+func (l *partitionDispatcher) pickNew(
+	r storage.Reader, clockMS, nowMS int64, n, maxBytes int, picked []pick,
+) ([]pick, error) {
 	for held := false; l.more && l.nextMS <= nowMS && !held; {
 		from, read := l.scan, 0
 		l.nextMS = 0
@@ -442,8 +456,10 @@ func (l *partitionDispatcher) pickNew(r storage.Reader, clockMS, nowMS int64, n,
 	return picked, nil
 }
 
-// unsettled removes events that the cursor may pass from events in (from, scan].
-func (l *partitionDispatcher) unsettled(r storage.Reader, from base.Position, events []timeline.Event) ([]timeline.Event, error) {
+// unsettled filters out the events that have an ack marker. All events must lie in (from, scan].
+func (l *partitionDispatcher) unsettled(
+	r storage.Reader, from base.Position, events []timeline.Event,
+) ([]timeline.Event, error) {
 	settled := make(map[base.Position]bool)
 	err := timeline.AckedAbove(r, l.partition, l.group.Group, from, l.scan, func(p base.Position) bool {
 		settled[p] = true
@@ -452,8 +468,9 @@ func (l *partitionDispatcher) unsettled(r storage.Reader, from base.Position, ev
 	return slices.DeleteFunc(events, func(ev timeline.Event) bool { return settled[ev.Position] }), err
 }
 
-// cursorBlockers returns the events that hold the cursor back, in flight or in line, if the window is half
-// full because of them. They are those below the middle one of the acked events.
+// cursorBlockers returns the events to set aside in the retry list so that the cursor can advance.
+// It returns none until out-of-order acks fill half of the ack window. It then returns the events
+// before the median ack marker that are in flight or queued behind their ordering key.
 func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, err error) {
 	marks, half := int(l.group.Acked), int(l.group.Policy.Window)/2
 	if marks < max(half, 1) {

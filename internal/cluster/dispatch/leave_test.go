@@ -18,8 +18,8 @@ func (f *fixture) late(d *wire.Delivery) timeline.Outcome {
 	}}})[0]
 }
 
-// A member of an ordered group closes its subscription while its ack is stuck. The ack may still
-// come when another member has the event, and must not let the next one of the key go out.
+// A member of an ordered group closes its subscription while its ack is delayed. If the ack arrives
+// after another member has received the event, it must not release the next event of the key.
 func TestLateAckOfAMemberThatLeft(t *testing.T) {
 	for _, taken := range []uint64{0, math.MaxUint64} {
 		f := newOrderedFixture(t, timeline.Policy{})
@@ -43,8 +43,8 @@ func TestLateAckOfAMemberThatLeft(t *testing.T) {
 	}
 }
 
-// Each member takes an event, acks it and leaves. What waits for it beside that does not age,
-// however often that happens.
+// Each member takes one event, acks it and leaves. The delivery counts of the events that were only
+// prefetched do not increase, however often this happens.
 func TestUntakenDeliveriesDoNotCountTowardsLimit(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, MaxDeliveries: 3})
@@ -69,7 +69,7 @@ func TestUntakenDeliveriesDoNotCountTowardsLimit(t *testing.T) {
 	}
 }
 
-// An event whose members always die dies too, and takes no other one along.
+// An event that always crashes its consumer is dead-lettered, and no other event is.
 func TestCrashLoopDeadLettersOnlyPoisonEvent(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, MaxDeliveries: 3})
@@ -92,8 +92,8 @@ func TestCrashLoopDeadLettersOnlyPoisonEvent(t *testing.T) {
 	}
 }
 
-// An application takes an event and hangs. Another member gets what waits for it, and then all that
-// comes, until it goes on.
+// An application takes an event and hangs. Another member receives its prefetched events, and all
+// new events until the application resumes.
 func TestStalledMemberLosesPrefetchedEvents(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, AckDeadlineMS: 1000, BackoffMS: 1})
@@ -132,8 +132,8 @@ func TestStalledMemberLosesPrefetchedEvents(t *testing.T) {
 	}
 }
 
-// An application is busy with events of other ranges, or with one that takes long. What waits for
-// it stays with it, though another member has nothing to do.
+// An application is busy with events of other ranges, or with one slow event. It keeps its
+// prefetched events, even though another member is idle.
 func TestSlowMemberKeepsPrefetchedEvents(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 1000})
 	f.due(0, 3)

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A new orderer gives nobody an event that a transaction acks. When that is over, the group gets
-// the event if it was not acked.
+// A new leader does not deliver an event whose ack a transaction has prepared. After the
+// transaction ends, the event is delivered if it was not acked.
 func TestEventWithPreparedAckIsNotDelivered(t *testing.T) {
 	for name, committed := range map[string]base.Timestamp{"committed": base.TimestampAt(2000), "aborted": 0} {
 		t.Run(name, func(t *testing.T) {
@@ -53,8 +53,8 @@ func TestEventWithPreparedAckIsNotDelivered(t *testing.T) {
 	}
 }
 
-// Cursors pass an event whose guard does not hold, and all behind it that is settled. Nobody gets
-// that again.
+// Cursors pass an event whose guard is false, and the settled events that follow it. None of those
+// is redelivered.
 func TestEventsSettledAfterSkippedGuardAreNotRedelivered(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	list := publish(t, f.e, 1000, timeline.Batch{

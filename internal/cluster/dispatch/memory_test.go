@@ -11,8 +11,8 @@ import (
 
 func (f *fixture) handOut(p int) wire.DeliveryStatus { return f.d.DeliveryStatus(modelParts[p], 1) }
 
-// Once the share of memory is used up, partitions go on with one event at a time, and say why.
-// Without a member a partition keeps no memory then.
+// When the memory budget is used up, partitions deliver one event at a time and report the reason.
+// A partition without members then releases its memory.
 func TestLowMemoryDeliversOneEventAtATime(t *testing.T) {
 	memory := admission.NewPool(3 * itemBytes)
 	f := newFixture(t, Options{Memory: memory, BatchEvents: 1}, timeline.Policy{})
@@ -48,8 +48,8 @@ func TestLowMemoryDeliversOneEventAtATime(t *testing.T) {
 	}
 }
 
-// While memory is short, a group in ordered mode waits until its whole retry list is read: any
-// event there may have to go first.
+// While memory is low, an ordered group waits until its whole retry list has been read, because any
+// event in that list may have to be delivered first.
 func TestOrderedGroupWaitsUntilRetryListIsRead(t *testing.T) {
 	memory := admission.NewPool(2 * itemBytes)
 	f := newFixture(t, Options{Memory: memory}, timeline.Policy{Mode: timeline.Ordered})

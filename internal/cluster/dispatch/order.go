@@ -7,22 +7,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A lane of an ordered group hands out one event of each ordering key at a time, in their order.
-// The others stand in line.
+// In ordered mode, at most one event per ordering key is in flight, and the events of a key are
+// delivered in position order. The others wait in the keyQueue of their key.
 
-// keyQueue holds the events of an ordering key that a lane remembers.
+// keyQueue holds the tracked events of one ordering key.
 type keyQueue struct {
-	head *item   // waits for a member, or a member has it
-	rest []*item // the others, in order
+	head *item   // the only event that may be delivered; it is waiting or in flight
+	rest []*item // the other events, in position order
 }
 
 func inOrder(a, b *item) int { return a.pos.Compare(b.pos) }
 
-// ordered says whether the group is in ordered mode.
+// ordered reports whether the group is in ordered mode.
 func (l *partitionDispatcher) ordered() bool { return l.keyQueues != nil }
 
-// addToKeyQueue gives an event its place among those of its key. Events above scan get theirs later,
-// because the lane does not know yet which ones stand before them.
+// addToKeyQueue adds an item to the queue of its ordering key. An item above scan is kept in
+// l.ahead until catchUp, because unread events with the same key may precede it.
 func (l *partitionDispatcher) addToKeyQueue(it *item, key uint64) {
 	if it.key = key; l.more && it.pos.Compare(l.scan) > 0 {
 		i, _ := slices.BinarySearchFunc(l.ahead, it, inOrder)
@@ -45,7 +45,8 @@ func (l *partitionDispatcher) enterKeyQueue(it *item) {
 	l.keyQueues[q.head.key] = q
 }
 
-// leaveKeyQueue removes an event from the line of its key. If it was its turn, it is the next one's.
+// leaveKeyQueue removes an item from the queue of its ordering key. If the item was the head, the
+// next event becomes the head and is queued for delivery.
 func (l *partitionDispatcher) leaveKeyQueue(it *item) {
 	q := l.keyQueues[it.key]
 	if q.head != it {
@@ -64,7 +65,8 @@ func (l *partitionDispatcher) leaveKeyQueue(it *item) {
 	l.wait(q.head)
 }
 
-// yield lets an earlier event of the same key go first that came back while a member had this one.
+// yield is called when the delivery of the head of a keyQueue ends without an ack. If an earlier
+// event of that key was redriven or replayed in the meantime, the earlier event becomes the head.
 func (l *partitionDispatcher) yield(it *item) {
 	if q := l.keyQueues[it.key]; q.head == it && len(q.rest) > 0 && inOrder(q.rest[0], it) < 0 {
 		l.leaveKeyQueue(it)
@@ -72,7 +74,8 @@ func (l *partitionDispatcher) yield(it *item) {
 	}
 }
 
-// isKeyHead says whether no other event of its key must go first.
+// isKeyHead reports whether the item may be delivered as far as its ordering key is concerned: it
+// is the head of its keyQueue, or it is not ordered.
 func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	if it.key == 0 {
 		return true
@@ -81,7 +84,7 @@ func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	return first == it || plant.On(plant.KeysOvertake) && first != nil && first.failures > 0
 }
 
-// catchUp lines up the events that scan has reached.
+// catchUp moves the items that scan has reached from l.ahead into their key queues.
 func (l *partitionDispatcher) catchUp() {
 	n := 0
 	for ; n < len(l.ahead) && (!l.more || l.ahead[n].pos.Compare(l.scan) <= 0); n++ {
@@ -93,9 +96,9 @@ func (l *partitionDispatcher) catchUp() {
 	l.ahead = slices.Delete(l.ahead, 0, n)
 }
 
-// Opening returns a command that must be applied before new lanes of ordered groups hand out
-// anything; nil if there are none. It ends what earlier orderers handed out. Call Opened with what
-// became of it.
+// Opening returns the command that must be applied before this leader first delivers to an ordered
+// group in a partition, or nil if no group is waiting for one. The command fences off the
+// deliveries of earlier leaders. The caller must pass its outcome to Opened.
 func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	if len(d.toOpen) == 0 {
 		return nil
@@ -105,7 +108,8 @@ func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	return o
 }
 
-// Opened says whether a command of Opening was applied. If not, Opening returns its lanes again.
+// Opened takes the outcome of a command from Opening. If the command was not applied, the next call
+// to Opening includes its partitions again.
 func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	if !applied {
 		d.toOpen = append(d.toOpen, o.Partitions...)
@@ -119,9 +123,9 @@ func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	}
 }
 
-// requireOpen keeps a new lane of an ordered group from handing out anything until the log has raised the
-// group's generation. That is needed once, because the log learns of all deliveries of this orderer
-// that are lost.
+// requireOpen blocks deliveries to an ordered group until an OpenGroup command has incremented the
+// group's generation. This is needed only once per leader, because the leader records all of its
+// own lost deliveries in the log.
 func (l *partitionDispatcher) requireOpen() {
 	id := timeline.GroupPartition{Partition: l.partition, Group: l.group.Group}
 	opened, requested := l.parent.opened[id]
@@ -131,7 +135,7 @@ func (l *partitionDispatcher) requireOpen() {
 	}
 }
 
-// keyOf returns the hash of an event's ordering key if the lane needs it.
+// keyOf returns the hash of an event's ordering key, or 0 if the group is not ordered.
 func (l *partitionDispatcher) keyOf(ev *timeline.Event) uint64 {
 	if !l.ordered() {
 		return 0

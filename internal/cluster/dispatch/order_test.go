@@ -54,8 +54,8 @@ func (f *fixture) done(ps ...base.Position) {
 	}
 }
 
-// An event that waits for an earlier one of its key was not handed out, although a later one of
-// another key was.
+// An event that is queued behind an earlier one with the same key does not count as delivered, even
+// if a later event with another key has been delivered.
 func TestHandedOutIsFalseForEventQueuedBehindItsKey(t *testing.T) {
 	f := newOrderedFixture(t, timeline.Policy{})
 	ps := f.keyed("a", "a", "b")
@@ -79,8 +79,8 @@ func TestHandedOutIsFalseForEventQueuedBehindItsKey(t *testing.T) {
 	knows(true, true, true, false)
 }
 
-// A key with many events takes the room that the other keys of its partition need. The group's
-// state says so, and a larger window and retry list make room.
+// A key with many events uses up the capacity that the other keys of its partition need. The
+// group's status reports this, and a larger window and retry list unblock the other keys.
 func TestHotKeyBlocksOtherKeys(t *testing.T) {
 	f := newOrderedFixture(t, timeline.Policy{Window: 4, RetryLimit: 4})
 	ps := f.keyed("a", "a", "a", "a", "a", "b")

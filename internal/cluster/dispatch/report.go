@@ -5,21 +5,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The log learns of failures from the orderer: of deliveries that are overdue, of events that were
-// delivered too often, and of events that are to be set aside.
+// The leader records in the log the failures that no client reports: missed ack deadlines, lost
+// deliveries, and events that are set aside. This file collects them into Settle commands.
 
-// maxReport is the most failures in one command.
+// maxReport is the maximum number of failures in one command.
 const maxReport = 1000
 
-// report says that the log is to know of an item's last delivery.
+// report queues a failure of the item's last delivery for recording in the log.
 func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
 	it.report = k
 	d.reports = append(d.reports, it)
 }
 
-// lost ends a delivery that its member does not have any more. It counts if the application had
-// taken it. The log learns of it if there must be no further one. It always does in an ordered
-// group: the next delivery has another number then, so that a late ack of this one does not count.
+// lost ends a delivery whose session has closed. The delivery counts as an attempt only if the
+// application had taken it.
+//
+// In a shared group, the loss is recorded in the log only if the event has reached MaxDeliveries.
+// In an ordered group it is always recorded, so that the next delivery gets a new attempt number
+// and a late ack of this one is rejected.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	cause := timeline.FailureLost
 	if !taken {
@@ -37,9 +40,10 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 	it.owner.giveBack(it)
 }
 
-// Reports returns failures that the log does not know yet, for one command; nil if there are none.
-// Call Reported with the answers. sparing says whether the range's log may hold
-// timeline.FailureUntaken. If not, such deliveries count.
+// Reports returns a command with failures that are not in the log yet, or nil if there are none.
+// The caller must pass the command's outcomes to Reported. untakenSupported is set if the range's
+// feature level allows timeline.FailureUntaken. Otherwise such deliveries are reported as
+// timeline.FailureLost, and count as attempts.
 func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 	s, n := &timeline.Settle{}, 0
 	var last *partitionDispatcher
@@ -59,7 +63,9 @@ func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 		}
 		b := &s.Batches[len(s.Batches)-1]
 		b.Failures = append(b.Failures,
-			timeline.Failure{Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: failureMessages[it.report]})
+			timeline.Failure{
+				Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: failureMessages[it.report],
+			})
 	}
 	if d.reports = d.reports[n:]; len(s.Batches) == 0 {
 		return nil
@@ -72,12 +78,13 @@ var failureMessages = map[timeline.FailureKind]string{
 	timeline.FailureLost:    "the member went away without an ack",
 }
 
-// reporting says that the item was not settled since its delivery failed.
+// reporting reports whether the item still has a failure to record, that is, it has not been
+// settled since the failure.
 func (it *item) reporting() bool { return it.report != 0 && it.owner.items[it.pos] == it }
 
-// Reported takes the answers to a command of Reports. Without answers the log does not know of the
-// failures, and Reports returns them again. What the command did comes through Changed, before
-// this.
+// Reported takes the outcomes of a command from Reports. If outcomes is empty, the failures were
+// not recorded, and Reports returns them again. The caller must first pass the command's effects to
+// Changed.
 func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 	n := 0
 	for i := range s.Batches {
@@ -99,7 +106,7 @@ func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 				d.reports = append(d.reports, it)
 			case it.flight != nil:
 				it.report = 0
-			default: // it had no effect, so the event is as if it had never been handed out to that member
+			default: // the report had no effect, so redeliver the event without recording the failure
 				l.giveBack(it)
 			}
 		}
