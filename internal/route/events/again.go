@@ -14,23 +14,24 @@ import (
 )
 
 const (
-	// maxRedriveBatch is the most events in one command.
+	// maxRedriveBatch is the maximum number of dead letters or replayed events in one command.
 	maxRedriveBatch = 1000
-	// retryListFullTimeout is how long a retry list may stay full.
+	// retryListFullTimeout is how long a redrive or replay waits for space in a full retry list.
 	retryListFullTimeout = 10 * time.Second
 )
 
-// deadLetterProposer has timeline.Letters ordered, piece by piece.
+// deadLetterProposer proposes timeline.DeadLetterOp commands in batches, at a limited rate.
+// Redrives, purges and replays to a group use it.
 type deadLetterProposer struct {
 	Groups
-	rate     int        // most events in a second; 0: no limit
-	began    clock.Mono // with the first piece; 0: there was none
-	done     uint64     // events so far
+	rate     int        // maximum events per second; 0 means no limit
+	began    clock.Mono // when the first batch started; 0 before that
+	done     uint64     // number of events processed so far
 	progress func(done uint64) error
 }
 
-// propose carries out l, which is either about dead letters or about replayed events. While the
-// group's retry list is full, it waits.
+// propose applies l in batches. l must have either Numbers or Replay, but not both. While the
+// group's retry list is full, propose retries with backoff for up to retryListFullTimeout.
 func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterOp) error {
 	now := o.store.Clock().Mono
 	if o.began == 0 {
@@ -65,9 +66,10 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 		case slices.ContainsFunc(res.Outcomes, processed):
 			pause, lastProgress = 0, now()
 		case now().Sub(lastProgress) > retryListFullTimeout:
-			return fault.New(fault.Busy, "the group has too many events to try again in partition %d",
+			return fault.New(fault.Busy, "the group's retry list in partition %d is full",
 				l.Partition.Partition).
-				WithRemedy("go on when its members have handled some, or raise its retry limit")
+				WithRemedy(
+					"retry after the group's members have processed some events, or raise the group's retry limit")
 		default:
 			pause = min(max(2*pause, 50*time.Millisecond), time.Second)
 		}
@@ -75,7 +77,8 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 	return nil
 }
 
-// left returns the items that found no room, and those behind them that were not ordered yet.
+// left returns the items that still have to be proposed: those whose outcome is timeline.Full, and
+// those that were not part of the last batch.
 func left[T any](items []T, outcomes []timeline.Outcome) (rest []T) {
 	for i, item := range items {
 		if i >= len(outcomes) || outcomes[i] == timeline.Full {
@@ -88,7 +91,7 @@ func left[T any](items []T, outcomes []timeline.Outcome) (rest []T) {
 func sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-ctx.Done():
-		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
+		return fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
 	case <-time.After(d):
 		return nil
 	}

@@ -16,24 +16,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Surveys say what groups still have to do in the partitions that this node leads. They remember
-// what they found in each range until the range changes. Safe for concurrent use.
+// Surveys computes the backlog of consumer groups in the partitions that this node leads. It caches
+// the result for each range until that range applies another entry. It is safe for concurrent use.
 type Surveys struct {
 	gateway *Gateway
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]surveyed
-	names  map[groupKey]groupName // of the groups that Backlogs returned last
+	names  map[groupKey]groupName // names of the groups that Backlogs last returned
 }
 
 type surveyed struct {
 	timeline.Survey
 	topic   base.TopicID
-	applied uint64 // index of the range's last entry by then, at least
+	applied uint64 // lower bound of the range's applied index at the time of the survey
 	at      clock.Mono
 }
 
-// groupKey identifies a group. Its id alone does not: a restored topic keeps the ids of its groups.
+// groupKey identifies a group. The group ID alone is not unique, because a restored topic keeps the
+// IDs of its groups.
 type groupKey struct {
 	topic base.TopicID
 	group base.GroupID
@@ -41,16 +42,16 @@ type groupKey struct {
 
 type groupName struct{ topic, group string }
 
-// Backlog is what a group still has to do.
+// Backlog is the backlog of one named group, or the sum of several groups.
 type Backlog struct {
-	Topic, Group string // empty: several groups
+	Topic, Group string // empty for the sum of several groups
 	timeline.Backlog
 }
 
-// NewSurveys returns some that know nothing yet.
+// NewSurveys returns a Surveys with an empty cache.
 func NewSurveys(g *Gateway) *Surveys { return &Surveys{gateway: g} }
 
-// Readable returns nil if a read of a range succeeds through this node, wherever it is served.
+// Readable returns nil if this node can complete a read of the range, from any replica.
 func (s *Surveys) Readable(ctx context.Context, of *base.RangeDescriptor) error {
 	_, err := s.gateway.router.Read(ctx,
 		wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(of.Span.Start)}}})
@@ -58,16 +59,16 @@ func (s *Surveys) Readable(ctx context.Context, of *base.RangeDescriptor) error 
 }
 
 const (
-	// surveyBudget is about how long one call looks at ranges. The next one goes on with those that
-	// it did not get to.
+	// surveyBudget is the approximate time that one call spends surveying ranges. The next call
+	// starts with the ranges that this one did not reach.
 	surveyBudget = time.Second
-	// nameLookupTimeout bounds how long it waits for the names of groups.
+	// nameLookupTimeout limits how long one call waits for the names of groups.
 	nameLookupTimeout = 2 * time.Second
 )
 
-// Backlogs returns the number of pending events, and the groups with the most lag, that with the
-// largest first. All groups beyond most, and those whose names cannot be had now, are summed up in
-// the last one, which has no name.
+// Backlogs returns the number of pending events, and the backlogs of up to maxGroups groups in
+// order of decreasing lag. A final entry without a name sums up the remaining groups and those
+// whose names could not be looked up.
 func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -113,7 +114,8 @@ func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, 
 	return pending, append(groups, others)
 }
 
-// survey looks at the ranges that have changed, the longest unseen first. s.mu is held.
+// survey refreshes the cache for the ranges that have changed, least recently surveyed first. The
+// caller holds s.mu.
 func (s *Surveys) survey() {
 	now := s.gateway.store.Clock().Mono
 	until := now().Add(surveyBudget)
@@ -135,7 +137,7 @@ func (s *Surveys) survey() {
 		if now() > until {
 			break
 		}
-		// A range that just went away or was split is seen the next time.
+		// A range that was just removed or split is handled by the next call.
 		if found, err := s.gateway.store.Survey(v.Descriptor.Range); err == nil {
 			led[v.Descriptor.Range] = surveyed{found, v.Descriptor.Topic, v.Applied.Index, now()}
 		}
@@ -143,7 +145,8 @@ func (s *Surveys) survey() {
 	s.ranges = led
 }
 
-// name finds the names of groups and forgets those of all others. s.mu is held.
+// name looks up the names of the wanted groups, and evicts all other names from the cache. The
+// caller holds s.mu.
 func (s *Surveys) name(ctx context.Context, wanted map[groupKey]bool) {
 	ctx, cancel := context.WithTimeout(ctx, nameLookupTimeout)
 	defer cancel()

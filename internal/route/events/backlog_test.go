@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The nodes together know how far each group is behind, and name those that are behind most.
+// Together, the nodes report the lag of each group, and name the groups with the largest lag.
 func TestBacklogs(t *testing.T) {
 	inWorld(t, 3, 11, func(t *testing.T, w *world) {
 		w.well()

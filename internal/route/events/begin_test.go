@@ -29,8 +29,8 @@ func (p *publishing) begin(timeout time.Duration, topic, id string) (o *outcome,
 	return o, ok
 }
 
-// A begun publish is answered within its own time, whatever it shares a command with, and
-// says whether it may have been done.
+// An asynchronous publish completes within its own timeout, whichever requests share its command,
+// and reports whether it may have taken effect.
 func TestBeginPublishRespondsWithinTimeout(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		lets := func(d time.Duration) {
@@ -66,7 +66,8 @@ func TestBeginPublishRespondsWithinTimeout(t *testing.T) {
 	})
 }
 
-// A begun publish joins the others, holds its place in the gate, and is told of its own.
+// An asynchronous publish shares a command with other publishes, counts against admission control,
+// and gets only its own results.
 func TestBeginPublishSharesCommand(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		p.into(2)

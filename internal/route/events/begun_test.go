@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/route/events"
 )
 
-// What is begun at a node that is cut off is answered within its own time, whatever is under
-// way already; what cannot be is not begun.
+// On a node that is partitioned from the others, an asynchronous call completes within its own
+// timeout, whatever else is in flight. A call that cannot meet its timeout is not started.
 func TestAsyncCallsRespondWithinTimeoutWhenPartitioned(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

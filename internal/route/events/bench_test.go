@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Benchmarks of the straight way on one node: the route is known, and nothing is tried again.
-// A stream's worth of calls is under way at once. What the replica allocates is counted too.
+// BenchmarkBegun measures the fast path on one node, with a cached route and no retries. As many
+// calls are in flight as one stream allows. The allocations include those of the replica.
 func BenchmarkBegun(b *testing.B) {
 	w := newWorld(b, 1, 1)
 	defer w.end()

@@ -69,8 +69,8 @@ func (m *member) read(t *testing.T, topic string) map[string]bool {
 	}
 }
 
-// A gateway that remembers a topic which was deleted and made again through another one
-// serves the new topic at the first try, whatever it is asked for first.
+// A gateway has cached a topic that is then deleted and recreated through another gateway. Its
+// first request, of any kind, succeeds on the new topic.
 func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
 	for what, req := range map[string]func(t *testing.T, m *member, now base.TopicID){
 		"publish": func(t *testing.T, m *member, _ base.TopicID) {
@@ -149,7 +149,7 @@ func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
 	}
 }
 
-// A deleted topic is gone at every gateway, at once.
+// After a topic is deleted, every gateway immediately reports that it does not exist.
 func TestDeletedTopicIsGoneEverywhere(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -185,8 +185,8 @@ func TestDeletedTopicIsGoneEverywhere(t *testing.T) {
 	})
 }
 
-// One node of three that answers nothing, or is dead, holds up no topic: whether placement
-// still believes it alive or not, and whichever range it was to lead.
+// One unresponsive or dead node out of three does not block any topic, whether or not placement
+// still considers it alive, and whichever range it was meant to lead.
 func TestUnresponsiveNodeDoesNotBlockTopics(t *testing.T) {
 	soon := 500 * time.Millisecond
 	if *protocol == base.ProtocolChain.String() {
@@ -232,8 +232,8 @@ func TestUnresponsiveNodeDoesNotBlockTopics(t *testing.T) {
 	}
 }
 
-// A topic that is asked for while the cluster forms is made as any other, and whoever asks
-// for the nodes hears of all that formed the cluster.
+// A topic that is requested during cluster bootstrap is created like any other, and the node list
+// contains all nodes that formed the cluster.
 func TestCreateTopicDuringBootstrap(t *testing.T) {
 	for _, up := range []int{3, 2} {
 		t.Run(fmt.Sprintf("%d nodes up", up), func(t *testing.T) {
@@ -277,10 +277,10 @@ func TestCreateTopicDuringBootstrap(t *testing.T) {
 	}
 }
 
-// A node without a replica of the system range, whose router knows the leader that froze, finds the
-// next one: its requests go on, and its heartbeats. The first one waits for an election, and 3 s
-// until the frozen node counts as dead. Votes may split, and each further election takes more than
-// a second.
+// A node without a replica of the system range has cached a leader that then freezes. The node
+// finds the new leader, and its requests and heartbeats continue. The first request waits for an
+// election, and for the 3 s until the frozen node is considered dead. Votes may split, and each
+// further election takes more than a second.
 func TestRouterFailsOverFromFrozenSystemLeader(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -309,8 +309,8 @@ func TestRouterFailsOverFromFrozenSystemLeader(t *testing.T) {
 	})
 }
 
-// So does a node without a replica of a range of keys whose leader froze: one write is
-// unknown, and then it asks the others.
+// A node without a replica of a key range also fails over when that range's leader freezes. One
+// write has an unknown outcome, and then the node tries the other replicas.
 func TestRouterFailsOverFromFrozenRangeLeader(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		w.well()

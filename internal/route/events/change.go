@@ -15,18 +15,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Changed says what became of an event that was to be cancelled or moved.
+// Changed is the result of cancelling or moving one event.
 type Changed struct {
 	Partition base.Partition
 	timeline.Changed
 }
 
-// maxCancelBatch is how many events one command cancels at most.
+// maxCancelBatch is the maximum number of events that one command cancels.
 const maxCancelBatch = 1000
 
-// Cancel takes back events of a topic, and answers for each, in order. After UnknownOutcome some
-// may be cancelled. A retry with the same request ID, which may be zero, returns the results of the
-// first attempt.
+// Cancel cancels events of a topic and returns one result for each, in order. After a
+// fault.UnknownOutcome error, some of the events may have been cancelled. A retry with the same
+// request ID returns the results of the first attempt. id may be zero.
 func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
 	id, err := g.changeID(ctx, id)
 	if err != nil {
@@ -47,16 +47,16 @@ func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.Request
 	ctx, cancel := g.router.Bound(ctx)
 	defer cancel()
 	err := g.router.CheckRequest(ctx, id)
-	g.router.NameRequest(&id) // the node knows the time now, unless the check failed
+	g.router.NameRequest(&id) // a successful check has fetched the oracle time that a new ID needs
 	return id, err
 }
 
 // cancelAll sends the commands of a cancel to the partitions of its events.
 func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
 	results := make([]Changed, len(refs))
-	var partial atomic.Bool // a command took effect, or may have
+	var partial atomic.Bool // set if a command has or may have taken effect
 	err := g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
-		indexes := make([]int, len(refs)) // by partition
+		indexes := make([]int, len(refs)) // indexes into refs, sorted by partition below
 		for i := range refs {
 			p, err := refs[i].partition(t)
 			if err != nil {
@@ -87,17 +87,18 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 		return cancels.Wait()
 	})
 	if partial.Load() {
-		err = fault.Partial(err, "some of the events may be cancelled", "repeat the cancel")
+		err = fault.Partial(err, "some of the events may have been cancelled", "retry the cancel")
 	}
 	return results, err
 }
 
-// Cancels is how many events a cancel by filter took back, by answer.
+// Cancels counts the events that CancelWhere cancelled, by result.
 type Cancels struct{ Cancelled, Withdrawn, HandedOut uint64 }
 
-// CancelWhere takes back the events of a topic that a filter selects, piece by piece in the order
-// of their due times. It leaves those alone that are published after it began. It calls told with
-// the numbers of each piece, and with where to go on behind it. With dry it only counts.
+// CancelWhere cancels the events of a topic that match a filter, in batches in the order of their
+// due times. It skips events that are published after it started. After each batch, it calls
+// progress with that batch's counts and the mark from which to resume. If dry is set, it only
+// counts the events.
 func (g *Gateway) CancelWhere(
 	ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, progress func(Cancels, Mark) error,
 ) error {
@@ -107,7 +108,8 @@ func (g *Gateway) CancelWhere(
 	return g.List(ctx, topic, nil, from, timeline.List{Filter: f, Bare: true},
 		func(found []timeline.Listed, next Mark) error {
 			found = slices.DeleteFunc(found, func(e timeline.Listed) bool {
-				// a later revision may also be that of a move
+				// Skip events published after the start. A moved event also has a newer revision,
+				// but it is still cancelled.
 				return e.Revision.Millis() >= from.EndMS && e.Handle == e.Position
 			})
 			if dry {
@@ -115,10 +117,10 @@ func (g *Gateway) CancelWhere(
 			}
 			refs := make([]Ref, len(found))
 			for i := range found {
-				// which still names it if it moves meanwhile
+				// Use the handle, which stays valid if the event is moved concurrently.
 				refs[i].Partition, refs[i].Position = found[i].Partition, found[i].Handle
 			}
-			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // no later event gets the same handle
+			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // handles are never reused
 			if err != nil {
 				return err
 			}
@@ -159,8 +161,8 @@ func (g *Gateway) cancel(
 	return nil
 }
 
-// Move gives a pending event of a topic the due time, and the payload, that m says. m names neither
-// event nor partition. id is as for Cancel.
+// Move gives a pending event of a topic the due time and, optionally, the payload in m. ref
+// identifies the event; m.Event and m.Partition are ignored. id is as for Cancel.
 func (g *Gateway) Move(
 	ctx context.Context, id base.RequestID, topic string, ref *Ref, m timeline.Move,
 ) (c Changed, err error) {

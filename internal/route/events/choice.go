@@ -14,8 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// PartitionOf returns the partition of an event: FNV-1a 64 of the ordering key, else of
-// the message id, modulo the number of partitions. An event with neither goes to otherwise (E4).
+// PartitionOf returns the partition of an event (E4): the FNV-1a 64 hash of its ordering key, or
+// else of its message ID, modulo the number of partitions. An event with neither goes to the
+// partition keyless.
 func PartitionOf(e *timeline.NewEvent, partitions uint32, keyless base.Partition) base.Partition {
 	switch {
 	case len(e.OrderingKey) > 0:
@@ -32,7 +33,8 @@ func hashed(b []byte, partitions uint32) base.Partition {
 	return base.Partition(h.Sum64() % uint64(partitions))
 }
 
-// choices remembers where the events without key and id of each topic go for now.
+// choices is a sticky partitioner. For each topic, it holds the partition that currently receives
+// the events without an ordering key or message ID.
 type choices struct {
 	mu     sync.Mutex
 	topics map[base.TopicID]*choice
@@ -41,7 +43,7 @@ type choices struct {
 type choice struct {
 	partition base.Partition
 	until     clock.Mono
-	bytes     int // that the partition may still get
+	bytes     int // bytes left until another partition is chosen
 }
 
 // A choice expires after this time or this many bytes.
@@ -50,8 +52,10 @@ const (
 	choiceBytes = 64 << 10
 )
 
-// keylessPartition returns the partition for the events without key and id of a request (E4): the one that
-// its client chose, or that follows from its name, because each try needs the same one.
+// keylessPartition returns the partition for a request's events that have neither an ordering key
+// nor a message ID (E4). Every attempt of a request must use the same partition. So it is the one
+// that the client chose, or else one derived from the request ID. Only if the request has neither
+// does this node choose.
 func (g *Gateway) keylessPartition(
 	t *catalogue.Topic, events []timeline.NewEvent, chosen *uint32, by base.RequestID,
 ) base.Partition {
@@ -64,15 +68,15 @@ func (g *Gateway) keylessPartition(
 	return g.chosen(t, events, g.store.Clock().Mono())
 }
 
-// chosen returns a partition that this node chooses. Requests that come together get the same one,
-// so that one command takes them. If this node orders a range of the topic, it is a partition of
-// that range, so that the command need not travel.
+// chosen returns this node's current sticky partition for a topic. Requests that arrive close
+// together get the same partition, so that they can share a command. It prefers a partition whose
+// range this node leads, which saves a network hop.
 func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clock.Mono) base.Partition {
 	g.choices.mu.Lock()
 	defer g.choices.mu.Unlock()
 	c := g.choices.topics[t.ID]
 	if c == nil {
-		if len(g.choices.topics) > 10_000 { // topics that were deleted are among them
+		if len(g.choices.topics) > 10_000 { // bound the map, which also accumulates deleted topics
 			clear(g.choices.topics)
 		}
 		c = &choice{}
@@ -87,11 +91,11 @@ func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clo
 	return c.partition
 }
 
-// chooseAmong is the number of partitions that choose looks at. It finds a local one if one in a
-// few is.
+// chooseAmong is the number of random partitions that choose samples. That is enough to find a
+// local one if this node leads one in every few partitions.
 const chooseAmong = 16
 
-// choose returns a random partition, of a range that this node orders if it finds one.
+// choose returns a random partition, preferably one whose range this node leads.
 func (g *Gateway) choose(t *catalogue.Topic) (p base.Partition) {
 	for range chooseAmong {
 		p = base.Partition(rand.N(t.Partitions))

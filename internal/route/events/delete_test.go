@@ -52,9 +52,9 @@ func needsQuorum(t *testing.T) {
 	}
 }
 
-// A range has no majority while its topic is deleted. Its nodes return, and hear from placement
-// only later. Once the deletion has succeeded, the range takes no event, also from gateways that
-// have not heard of the deletion. The deletion goes on by itself.
+// A range has no quorum while its topic is being deleted. Its nodes return, and only later get the
+// deletion from placement. Once the deletion has succeeded, the range accepts no events, even from
+// gateways that do not know of the deletion. The deletion continues without the caller.
 func TestDeletedTopicRejectsEventsWhenItsNodesReturn(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		other, away := w.withoutMajority()
@@ -94,8 +94,8 @@ func TestDeletedTopicRejectsEventsWhenItsNodesReturn(t *testing.T) {
 	})
 }
 
-// Callers that delete the same topic take turns. Those that arrive just before a turn ends must not
-// make an earlier caller wait for their turns as well.
+// Concurrent deletions of the same topic are serialized. A caller must not also have to wait for
+// callers that arrived after it.
 func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
 	needsQuorum(t)
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
@@ -120,7 +120,7 @@ func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
 	})
 }
 
-// A gateway gives up shortly before its caller does, so that the caller learns the cause.
+// A gateway times out shortly before its caller's deadline, so that the caller learns the cause.
 func TestPublishFailsBeforeCallersDeadline(t *testing.T) {
 	needsQuorum(t)
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {

@@ -42,8 +42,8 @@ func (m *member) stamp(t *testing.T) base.Timestamp {
 	return reply.At
 }
 
-// The record of a dropped range goes once its replicas are gone, not before: a node that was
-// away learns from it that its replica is to go.
+// The record of a dropped range is deleted only after its replicas are gone, because a node that
+// was offline needs the record to learn that it must remove its replica.
 func TestDroppedRangesAreForgottenOnceTheirReplicasAreGone(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

@@ -8,15 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// commitDistinct calls commit with one publish for each message ID, because a range takes only one
-// item for an event. A rejected item keeps its index in items.
+// commitDistinct calls commit without the redundant items, because a range accepts only one item
+// per event. If an item is rejected, the error reports its index in the original items.
 func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) error {
 	redundant := g.redundantItems(items)
 	if len(redundant) == 0 {
 		return commit(items)
 	}
 	var distinct []timeline.Item
-	var indexes []uint32 // of distinct, in items
+	var indexes []uint32 // for each item of distinct, its index in items
 	for i := range items {
 		if !redundant[i] {
 			distinct, indexes = append(distinct, items[i]), append(indexes, uint32(i))
@@ -32,10 +32,11 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 	return &rejection
 }
 
-// redundantItems returns the indexes of the items that have no effect. As in a plain publish, a
-// later event is a duplicate of an earlier one whose message ID is still taken, and replaces one
-// that is still pending. Where a plain publish would deliver both events, both items stay, and the
-// transaction is rejected. A second cancel if pending finds nothing to cancel.
+// redundantItems returns the indexes of the items that would have no effect. The rules match those
+// of a non-transactional publish: a later event is a duplicate of an earlier one whose message ID
+// is still taken, and replaces an earlier one that is still pending. Where a non-transactional
+// publish would deliver both events, both items are kept, and the transaction is rejected. A second
+// cancel with IfPending is redundant too, because it would find nothing to cancel.
 func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Timestamps().OracleTime() }
 	hasWindow := func(id base.TopicID) bool { return g.topics.byID(id).Limits.DedupWindowMS != base.WhilePending }
@@ -65,7 +66,8 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 			redundant[i] = true
 			continue
 		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects:
-			// an expectation must not go unchecked
+			// The replaced item is dropped only if it has no expect_last condition, which would
+			// otherwise go unchecked.
 			redundant[before] = true
 		}
 		latest[n] = i

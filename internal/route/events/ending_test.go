@@ -16,8 +16,8 @@ import (
 
 var errEndless = errors.New("it goes on with what came after it began")
 
-// Each event that comes dies at once. A redrive has the group get each dead letter once, and a
-// purge forgets those that there were.
+// Every delivered event is dead-lettered immediately. A redrive still delivers each dead letter
+// only once, and a purge deletes the dead letters that existed when it started.
 func TestRedriveAndPurgeIgnoreLaterDeadLetters(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
@@ -90,8 +90,8 @@ func TestRedriveAndPurgeIgnoreLaterDeadLetters(t *testing.T) {
 	})
 }
 
-// A cancel by filter takes back what was published before it began, and leaves alone what comes
-// meanwhile.
+// A cancel by filter cancels the events that were published before it started, and not those
+// published while it runs.
 func TestCancelWhereIgnoresLaterEvents(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()

@@ -1,7 +1,7 @@
-// Package events handles topics, publishing, groups, subscriptions and acks for the gateways.
-// It decides which partition an event goes to, lets publishes share commands, and keeps
-// hand-out sessions for subscribers. It reaches ranges through package router. It does not know
-// the APIs of the gateways.
+// Package events implements topics, publishing, consumer groups, subscriptions and acks for the
+// gateway. It assigns events to partitions, batches concurrent publishes and acks into shared
+// commands, and maintains the subscribers' delivery sessions with the range leaders. It reaches
+// ranges through package router, and is independent of the client-facing APIs.
 package events
 
 import (
@@ -20,14 +20,15 @@ type Options struct {
 	Router *router.Router
 	Store  *store.Store
 	Peers  *rpc.Peers
-	// Attempt bounds one try to open a hand-out session. Default 1 s.
+	// Attempt is the timeout of one attempt to open or refresh a delivery session. The default is 1
+	// s.
 	Attempt time.Duration
-	// Deliveries is the share of memory for events that wait for slow subscribers; nil:
-	// unbounded.
+	// Deliveries is the memory budget for events that are buffered for slow subscribers. If it is
+	// nil, the memory is unbounded.
 	Deliveries *admission.Pool
 }
 
-// Gateway serves everything about events at one node. Safe for concurrent use.
+// Gateway handles all event requests that arrive at one node. It is safe for concurrent use.
 type Gateway struct {
 	opts      Options
 	router    *router.Router

@@ -456,8 +456,8 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 	return wrong
 }
 
-// Every event is handled once, by somebody, however slow members are, whatever is lost, and
-// though memory is full; no session is opened twice.
+// Every event is processed once by some member, despite slow members, lost messages and full
+// memory. No session is opened twice.
 func TestFlow(t *testing.T) {
 	from, n := uint64(1), *flowSeeds
 	if *flowSeed != 0 {
@@ -470,7 +470,7 @@ func TestFlow(t *testing.T) {
 	}
 }
 
-// Each bug is found in a few seeds, by the check that is for it.
+// Each injected bug is detected within a few seeds, by the check that is meant for it.
 func TestPlantedFlow(t *testing.T) {
 	if !plant.Built {
 		t.Skip("needs the build tag plant")

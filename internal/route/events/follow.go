@@ -11,26 +11,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// errNotYet ends a list at an event for which the oracle's time has come, and not yet the clock of
-// its range, or whose guard is not decided.
+// errNotYet stops a listing at an event that is due by the oracle time but cannot be returned yet,
+// because the range clock has not reached it or its guard is undecided.
 var errNotYet = errors.New("the next event is about to fall due")
 
-// Follow calls found with the selected events that have fallen due since a mark, in the order of
-// their due times, and returns the mark from which the next call goes on. The zero mark is the
-// present. So one call after the other gives each event once.
+// Follow tails a topic. It calls found with the matching events that have fallen due since the mark
+// from, in the order of their due times, and returns the mark for the next call. The zero mark
+// means now. Successive calls return each event exactly once.
 //
-// One place in the order of the whole topic is enough for that, although each range has a clock of
-// its own, and publishes that are under way may be due at a time that has passed. Follow takes a
-// timestamp of the oracle, and each range first promises to write nothing at or below it any more
-// (K4). A publish with a later stamp is due later too. So what is due before the timestamp is
-// complete, and follows no more.
+// A single mark for the whole topic is enough, even though each range has its own clock and a
+// publish in flight may have a due time in the past. Follow reads at a fresh oracle timestamp, and
+// each range first raises its read watermark to that timestamp (K4). Any later publish gets a
+// higher timestamp, and so cannot be due earlier. The set of events that are due before the
+// timestamp is therefore final.
 func (g *Gateway) Follow(
 	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
 ) (Mark, error) {
 	if g.store.Level() < command.FollowLevel {
 		return from, fault.New(fault.Unavailable,
-			"not every node of the cluster is known to be able to follow a topic").
-			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
+			"cannot follow a topic until all nodes are known to support this feature").
+			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	}
 	now, err := g.router.FreshTimestamp(ctx)
 	if err != nil {
@@ -40,7 +40,7 @@ func (g *Gateway) Follow(
 	if from.Place == (timeline.Place{}) && r.FromMS == 0 {
 		from.Place = end
 	}
-	if from.Place.Compare(end) > 0 { // somebody waits for a position to come
+	if from.Place.Compare(end) > 0 { // the caller's mark is in the future; do not move it back
 		end = from.Place
 	}
 	settled := now
@@ -61,7 +61,7 @@ func (g *Gateway) Follow(
 		}); i >= 0 {
 			next.Place, events, early = events[i].Place(), events[:i], errNotYet
 		}
-		next.EndMS = 0 // it has no end
+		next.EndMS = 0 // unlike a replay, following has no end time
 		if err := found(events, next); err != nil {
 			return err
 		}

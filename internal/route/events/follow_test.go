@@ -17,16 +17,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Somebody follows a topic, now at one node and now at another, while events are published that are
-// due at once or a little later, and the topic's leader dies. Every event that was acknowledged
-// must come once, and in the order of the due times.
+// A client follows a topic through changing nodes, while events are published with little or no
+// delay and the topic's leader crashes. Every acknowledged event must arrive exactly once, in the
+// order of the due times.
 func TestFollowUnderFaults(t *testing.T) {
 	for _, wrong := range follow(t, 1) {
 		t.Error(wrong)
 	}
 }
 
-// A tail that passes what is still to be added is found in a few seeds.
+// The injected bug, in which Follow skips events that are still being published, is detected within
+// a few seeds.
 func TestPlantedFollow(t *testing.T) {
 	if !plant.Built {
 		t.Skip("needs the build tag plant")

@@ -86,7 +86,7 @@ func TestListAndFind(t *testing.T) {
 	})
 }
 
-// What is published in all partitions can be moved, counted and cancelled through any node.
+// Events in any partition can be moved, counted and cancelled through any node.
 func TestMoveCountAndCancelThroughAnyNode(t *testing.T) {
 	inWorld(t, 4, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -150,7 +150,7 @@ func TestMoveCountAndCancelThroughAnyNode(t *testing.T) {
 	})
 }
 
-// A question about events does not wait for a leader whose machine is frozen.
+// A read of events does not wait for a leader whose machine is frozen.
 func TestEventReadsDoNotWaitForFrozenLeader(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

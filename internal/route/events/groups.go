@@ -19,21 +19,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A group has a record in the catalogue and one in each partition. A change is made in the
-// catalogue first, which then is not ready until all partitions know of it. Whoever meets such a
-// record completes the change.
+// A group has one record in the catalogue and one in each partition. A change is written to the
+// catalogue first, and that record is not Ready until the change has reached all partitions. Any
+// gateway that reads a record that is not Ready completes the change.
 
-// Groups changes and describes groups, and their dead letters.
+// Groups provides the administrative operations on consumer groups and their dead-letter queues.
 type Groups struct{ *Gateway }
 
-// NewGroup says how a group begins, if it is new.
+// NewGroup holds the start position and policy for a group that has to be created.
 type NewGroup struct {
 	Start  timeline.Start
 	Policy timeline.Policy // zero fields mean the defaults
 }
 
-// EnsureGroup returns a group of a topic that has a cursor in every partition. made says that it is
-// new.
+// EnsureGroup returns a group of a topic, and creates it if it does not exist. On success, the
+// group has a cursor in every partition. made reports whether the group was created.
 func (g *Gateway) EnsureGroup(
 	ctx context.Context, t *catalogue.Topic, name string, as NewGroup,
 ) (group catalogue.Group, made bool, err error) {
@@ -56,21 +56,24 @@ func (g *Gateway) EnsureGroup(
 	if group, err = g.complete(ctx, t, *reply.Group); err == nil && g.hasDeletedID(ctx, t, group) {
 		group.Deleted = true
 		if _, err = (Groups{g}).change(ctx, t, group); err == nil {
-			return g.EnsureGroup(ctx, t, name, as) // with the next id
+			return g.EnsureGroup(ctx, t, name, as) // retry, which allocates the next ID
 		}
 	}
 	return group, true, err
 }
 
-// checkStart refuses a start that partitions would refuse, because the group could never begin, and
-// a position for several of them.
+// checkStart validates a start before the group is written to the catalogue, because a group whose
+// start the partitions reject could never become ready. It also rejects a start position if the
+// topic has several partitions.
 func checkStart(ctx context.Context, r *router.Router, t *catalogue.Topic, start *timeline.Start) error {
 	if start.Rule != timeline.StartBehind {
 		return nil
 	}
-	if start.Behind.Seq != math.MaxUint64 && t.Partitions > 1 { // a time has the highest sequence
-		return fault.New(fault.Invalid, "a position is one of a partition, and topic %q has %d", t.Name, t.Partitions).
-			WithRemedy("start at a time; `almanac group reset --partition` takes a position")
+	if start.Behind.Seq != math.MaxUint64 && t.Partitions > 1 { // a start time is encoded with the maximum Seq
+		return fault.New(fault.Invalid, "a start position requires a topic with one partition, but topic %q has %d",
+			t.Name, t.Partitions).
+			WithRemedy(
+				"start at a time instead, or set a position in one partition with `almanac group reset --partition`")
 	}
 	now, err := r.FreshTimestamp(ctx)
 	if err != nil {
@@ -79,7 +82,8 @@ func checkStart(ctx context.Context, r *router.Router, t *catalogue.Topic, start
 	return start.Check(now.Millis())
 }
 
-// group returns a group that exists.
+// group returns an existing group, after completing any unfinished change to it. It returns
+// fault.NotFound if there is no such group.
 func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (catalogue.Group, error) {
 	if err := catalogue.CheckName("group", name); err != nil {
 		return catalogue.Group{}, err
@@ -96,10 +100,11 @@ func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (c
 }
 
 func groupDeleted(name string) *fault.Error {
-	return fault.New(fault.NotFound, "group %q was deleted", name).WithRemedy("subscribe again to make a new one")
+	return fault.New(fault.NotFound, "group %q was deleted",
+		name).WithRemedy("subscribe again to create a new group with that name")
 }
 
-// complete brings a group's last change to all partitions.
+// complete applies a group's last change to all partitions, and then marks its record as Ready.
 func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalogue.Group) (catalogue.Group, error) {
 	if group.Ready {
 		return group, nil
@@ -125,9 +130,12 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 	return *reply.Group, nil
 }
 
-// eachRange has a command about a group ordered by each range of some partitions. Their clocks may
-// be ahead of the oracle. It waits until that has caught up, so that a group that begins at the
-// latest event gets all that fall due from then on (E2).
+// eachRange proposes a group command to each range that holds partitions of whole. body builds the
+// command for the partitions of one range.
+//
+// Range clocks may be ahead of the oracle (E2), so eachRange then waits until the oracle has caught
+// up. A group that starts at the latest event therefore receives every event that falls due after
+// eachRange returns.
 func (g *Gateway) eachRange(
 	ctx context.Context, t *catalogue.Topic, whole part, body func([]base.PartitionID) (command.Header, any),
 ) error {
@@ -151,7 +159,8 @@ func (g *Gateway) eachRange(
 // remedyIncomplete is the remedy for a change of a group that has not reached all partitions.
 const remedyIncomplete = "see `almanac cluster status`: the next use of the group completes the change"
 
-// change writes a change into a group's record and brings it to all partitions.
+// change writes a new version of a group's record to the catalogue, and applies it to all
+// partitions.
 func (g Groups) change(ctx context.Context, t *catalogue.Topic, group catalogue.Group) (catalogue.Group, error) {
 	group.Policy.Version++
 	group.Ready = false
@@ -164,12 +173,12 @@ func (g Groups) change(ctx context.Context, t *catalogue.Topic, group catalogue.
 		remedyIncomplete)
 }
 
-// Create makes a group. It fails with AlreadyExists if there is one.
+// Create creates a group. It fails with fault.AlreadyExists if the group exists.
 func (g Groups) Create(ctx context.Context, topic, name string, as NewGroup) (group catalogue.Group, err error) {
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		made := false
 		if group, made, err = g.EnsureGroup(ctx, t, name, as); err == nil && !made {
-			return fault.New(fault.AlreadyExists, "topic %q has a group %q",
+			return fault.New(fault.AlreadyExists, "topic %q already has a group %q",
 				topic, name).WithRemedy("change it with `almanac group alter`")
 		}
 		if made {
@@ -201,7 +210,7 @@ func (g Groups) Alter(
 	return group, err
 }
 
-// Delete deletes a group. Its members hear that it is gone.
+// Delete deletes a group. The subscriptions of its members end with an error.
 func (g Groups) Delete(ctx context.Context, topic, name string) error {
 	return g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		group, err := g.group(ctx, t, name)
@@ -214,8 +223,9 @@ func (g Groups) Delete(ctx context.Context, topic, name string) error {
 	})
 }
 
-// Reset has a group begin anew from another place, in one partition or, if only is nil, in all. It
-// returns what that does in each partition, as of a moment before. With dry it does nothing else.
+// Reset moves a group's cursor in the partition only or, if only is nil, in all partitions. It
+// returns the effect on each partition, which is computed just before the reset. If dry is set, it
+// only computes the effects.
 func (g Groups) Reset(
 	ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
 ) (effects []timeline.ResetEffect, err error) {
@@ -253,19 +263,19 @@ func (g Groups) Reset(
 		if err != nil || dry {
 			return err
 		}
-		// The range's clock may stand still, so the command brings a time to judge the new place
-		// by.
+		// The clock of an idle range does not advance, so the command carries an oracle time
+		// against which the range validates the new start.
 		h := command.Header{Kind: command.KindChangeGroup, Timed: true}
 		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
 			return h, &timeline.ChangeGroup{Group: group.ID, To: to, Partitions: partitions}
 		})
-		return fault.Partial(err, "the group may be reset in some partitions", "repeat the reset")
+		return fault.Partial(err, "the group may have been reset in only some partitions", "retry the reset")
 	})
 	slices.SortFunc(effects, func(a, b timeline.ResetEffect) int { return cmp.Compare(a.Partition, b.Partition) })
 	return effects, err
 }
 
-// List returns the groups of a topic, by name.
+// List returns the groups of a topic, sorted by name.
 func (g Groups) List(ctx context.Context, topic string) (groups []catalogue.Group, err error) {
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		groups, err = router.Records(ctx, g.router, &catalogue.GroupTable, catalogue.GroupsSpan(t.ID), false)

@@ -52,9 +52,9 @@ func refuse(b *timeline.SettleBatch, d *wire.Delivery) {
 		timeline.Failure{Position: d.Event.Position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: "no"})
 }
 
-// The life of a group, over all ranges of a topic: its events fail, die, are tried again, and come
-// anew after a reset. Acks of deliveries before that count no more. Its members hear that it was
-// deleted, and then it begins anew.
+// The lifecycle of a group over all ranges of a topic: its events fail, are dead-lettered, are
+// redriven, and are delivered again after a reset. Acks of deliveries from before the reset are
+// rejected. Its members are notified when it is deleted, and it can then be recreated.
 func TestGroupLifecycle(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()

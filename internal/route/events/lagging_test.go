@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The replicas of a node are far behind, and the cluster is well. Reads through this node go to
-// other replicas: the first ones after a moment, and all others at once. When the replicas have
-// caught up, they serve again.
+// The replicas of one node lag far behind in an otherwise healthy cluster. Reads through that node
+// go to other replicas: the first ones after a short wait, and later ones immediately. The local
+// replicas serve reads again once they have caught up.
 func TestReadsThroughANodeWhoseReplicasAreFarBehind(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

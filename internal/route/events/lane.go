@@ -14,46 +14,48 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// rangeSubscription keeps a session at the orderer of one range. Its goroutine opens, refreshes and closes the
-// session; the store calls Deliver and End.
+// rangeSubscription is the part of a Subscription that covers one range. It maintains a session
+// with the range's leader. Its goroutine opens, refreshes and closes the session, and the store
+// passes in deliveries through sessionSink.
 type rangeSubscription struct {
 	sub        *Subscription
 	partitions []base.Partition // ascending
 	wake       chan struct{}
 
-	// Of the session. Only the lane's goroutine uses them.
+	// The range and leader of the current session. Only the goroutine in run uses these fields.
 	at     base.RangeID
 	leader base.NodeID
 
 	// Guarded by sub.mu.
-	unusedCredit int         // credit that the range has not used
-	held         int         // number of deliveries in sub.queue that came through this lane
-	memory       memoryState // memory for deliveries that wait
+	unusedCredit int         // credits granted to the range and not used yet
+	held         int         // number of deliveries in sub.queue that came from this range
+	memory       memoryState // whether there is memory to buffer deliveries
 	sessionState
 }
 
-// memoryState says how much of the share of memory is left for a lane.
+// memoryState tracks whether the shared delivery memory can hold more deliveries from a range. It
+// works like a circuit breaker.
 type memoryState uint8
 
 const (
 	memoryAvailable memoryState = iota
-	memoryProbing               // none was left: the lane asks for one delivery, to try
-	memoryExhausted             // none is left: the lane gives no more credit before the next refresh
+	memoryProbing               // memory ran out earlier; request a single delivery as a probe
+	memoryExhausted             // memory ran out; grant no more credits until the next periodic refresh
 )
 
-// sessionState is the state of one session.
+// sessionState is the state of one session with a range's leader.
 type sessionState struct {
-	id              uint64           // 0: none
-	confirmed       bool             // the orderer has answered at least once
+	id              uint64           // the session ID; 0 if there is no session
+	confirmed       bool             // the leader has responded at least once
 	over            bool             // the session must be closed
-	granted         uint64           // since it opened
-	sentCredit      uint64           // the part of granted that the orderer knows
-	received        uint64           // number of the next delivery
-	passed          uint64           // the client gets all below this number
-	taken           uint64           // its application has taken all below this number
-	returned        []wire.Numbers   // go back to the group; not sent to the orderer yet
-	returnsInFlight []wire.Numbers   // the same, sent and not answered
-	extended        []wire.Extension // not sent yet
+	granted         uint64           // total credits since the session was opened
+	sentCredit      uint64           // the part of granted that has been sent to the leader
+	received        uint64           // number of the next delivery to arrive
+	passed          uint64           // deliveries below this number have been passed to the client
+	taken           uint64           // the application has taken all deliveries below this number
+	returned        []wire.Numbers   // deliveries to return to the group; not sent to the leader yet
+	returnsInFlight []wire.Numbers   // returns that were sent but not confirmed yet
+	extended        []wire.Extension // deadline extensions that have not been sent yet
 	pause           wire.Pause
 }
 
@@ -73,15 +75,15 @@ func (l *rangeSubscription) grant(n int) {
 	}
 }
 
-// giveBack returns deliveries to the group that the client did not get. Their credit serves other
-// ones. The caller holds sub.mu.
+// giveBack returns the deliveries [from, to), which the client did not receive, to the group. It
+// grants their credits again. The caller holds sub.mu.
 func (l *rangeSubscription) giveBack(from, to uint64) {
 	l.returnWithoutCredit(from, to)
 	l.granted += to - from
 }
 
-// returnWithoutCredit returns deliveries to the group for which the client has no credit. The caller holds
-// sub.mu.
+// returnWithoutCredit returns the deliveries [from, to) to the group without granting new credits
+// for them. The caller holds sub.mu.
 func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 	if n := len(l.returned); n > 0 && l.returned[n-1].To == from {
 		l.returned[n-1].To = to
@@ -91,8 +93,8 @@ func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 	l.poke()
 }
 
-// missed notes that the orderer has sent all deliveries below next: those that have not arrived
-// were lost. The caller holds sub.mu.
+// missed records that the leader has sent all deliveries below next. Any that have not arrived are
+// treated as lost and returned to the group. The caller holds sub.mu.
 func (l *rangeSubscription) missed(next uint64) {
 	if next > l.received {
 		if !plant.On(plant.LossUnseen) {
@@ -102,9 +104,10 @@ func (l *rangeSubscription) missed(next uint64) {
 	}
 }
 
-// allowed returns the part of granted that the orderer may know. Only as many deliveries may wait
-// for a slow client as fit into the lane's part of the memory, judged by the weight of the latest
-// ones; but always one, unless there was no memory for the last. The caller holds sub.mu.
+// allowed returns how many of the granted credits may be sent to the leader. It applies
+// backpressure for a slow client: the buffered deliveries must fit into this range's share of the
+// delivery memory, estimated from the average weight of recent deliveries. One delivery is always
+// allowed, unless the last one did not fit into memory. The caller holds sub.mu.
 func (l *rangeSubscription) allowed() uint64 {
 	share := l.sub.gateway.opts.Deliveries
 	if share == nil {
@@ -135,7 +138,8 @@ func (s *Subscription) weigh(deliveries []wire.Delivery) (each []int, sum int) {
 	return each, sum
 }
 
-// sessionSink takes the deliveries of one session. It may get some after the session's end.
+// sessionSink receives the deliveries of one session. Deliveries may still arrive after the session
+// has ended.
 type sessionSink struct {
 	owner *rangeSubscription
 	id    uint64
@@ -147,7 +151,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if l.id != k.id || l.over || len(deliveries) == 0 || first < l.received {
-		return // late: the lane has given it back already
+		return // a late batch, whose deliveries have already been returned to the group
 	}
 	l.missed(first)
 	each, sum := s.weigh(deliveries)
@@ -190,7 +194,7 @@ func (k *sessionSink) End(*fault.Error) {
 	}
 }
 
-// reopenDelay is the pause after a session could not be opened.
+// reopenDelay is the wait after a failed attempt to open a session.
 const reopenDelay = 100 * time.Millisecond
 
 // run keeps a session open until ctx ends or the topic is deleted.
@@ -223,8 +227,8 @@ func (l *rangeSubscription) run(ctx context.Context) {
 	}
 }
 
-// openSession opens a session at the orderer of the range that holds the lane's partitions. Each
-// try has a session of its own.
+// openSession opens a session with the leader of the range that holds l.partitions. Each attempt
+// uses a new session ID.
 func (l *rangeSubscription) openSession(ctx context.Context) error {
 	g := l.sub.gateway
 	ctx, cancel := g.router.Bound(ctx)
@@ -238,19 +242,21 @@ func (l *rangeSubscription) openSession(ctx context.Context) error {
 		})})
 }
 
-// key returns the key of the lane's i-th partition.
+// key returns the key of the i-th partition in l.partitions.
 func (l *rangeSubscription) key(i int) []byte {
 	return keys.Partition(base.PartitionID{Topic: l.sub.topic.ID, Partition: l.partitions[i]})
 }
 
-// splitOff leaves the partitions that lie beyond the lane's range, which was split, to a lane of their
-// own.
+// splitOff handles a range split. It moves the partitions that are no longer in the span own to a
+// new rangeSubscription.
 func (l *rangeSubscription) splitOff(own base.Span) {
 	for i := range l.partitions {
 		if own.ContainsKey(l.key(i)) {
 			continue
 		}
-		rest := &rangeSubscription{sub: l.sub, partitions: l.partitions[i:], wake: make(chan struct{}, 1), unusedCredit: 1}
+		rest := &rangeSubscription{
+			sub: l.sub, partitions: l.partitions[i:], wake: make(chan struct{}, 1), unusedCredit: 1,
+		}
 		l.partitions = l.partitions[:i]
 		l.sub.mu.Lock()
 		defer l.sub.mu.Unlock()
@@ -259,12 +265,13 @@ func (l *rangeSubscription) splitOff(own base.Span) {
 	}
 }
 
-// keepAlive refreshes the session until it must be opened anew.
+// keepAlive refreshes the session periodically and whenever there is something to report. It
+// returns when ctx ends or the session must be reopened.
 func (l *rangeSubscription) keepAlive(ctx context.Context) {
 	now := l.sub.gateway.store.Clock().Mono
 	refresh := time.NewTicker(sessionRefresh)
 	defer refresh.Stop()
-	var retry <-chan time.Time // when the last refresh failed
+	var retry <-chan time.Time // non-nil if the last refresh failed
 	for lastResponse := now(); ; {
 		select {
 		case <-ctx.Done():
@@ -297,15 +304,17 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 	}
 }
 
-// shouldRetryRefresh says whether a session goes on although its orderer has not answered for a while: the
-// node may be slow, or the connection was lost for a moment, and no other node orders the range.
+// shouldRetryRefresh reports whether to keep the session after a failed refresh. The leader may
+// just be slow or briefly disconnected, so the session is kept for up to refreshTimeout after the
+// last response, unless another node is known to lead the range.
 func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Duration) bool {
 	r := l.sub.gateway.router
 	rt, ok := r.Known(l.key(0))
 	return fault.KindOf(err) == fault.Unavailable && sinceResponse < refreshTimeout && ok && r.Leader(rt) == l.leader
 }
 
-// newSession begins a session, of which the orderer does not know yet.
+// newSession creates the local state of a session. The leader learns of it from the first
+// sendRefresh.
 func (l *rangeSubscription) newSession(at base.RangeID, leader base.NodeID) {
 	sink := &sessionSink{owner: l}
 	l.at, l.leader = at, leader
@@ -330,7 +339,7 @@ func (l *rangeSubscription) begin(sink *sessionSink, id uint64) {
 	l.sessionState = sessionState{id: id, granted: uint64(max(l.unusedCredit, 0))}
 }
 
-// end forgets the session, and returns what its orderer must know of it.
+// end discards the session and its queued deliveries, and returns the close message for the leader.
 func (l *rangeSubscription) end() wire.SessionClose {
 	s := l.sub
 	s.mu.Lock()
@@ -357,7 +366,7 @@ func (l *rangeSubscription) end() wire.SessionClose {
 	return m
 }
 
-// probeMemory asks for one delivery, to see whether there is memory again.
+// probeMemory allows one delivery after memory ran out, to test whether memory is available again.
 func (l *rangeSubscription) probeMemory() {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
@@ -372,8 +381,9 @@ func (l *rangeSubscription) pendingWork() (over, needsRefresh bool) {
 	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0
 }
 
-// sendRefresh opens or refreshes the session: it sends the credit granted so far, how far the
-// application has taken deliveries, and those that go back to the group. done must not block.
+// sendRefresh opens or refreshes the session. It sends the total credits granted, how many
+// deliveries the application has taken, and the deliveries to return to the group. done receives
+// the result, and must not block.
 func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error)) {
 	l.sub.mu.Lock()
 	l.sentCredit = l.allowed()
@@ -406,8 +416,8 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 	})
 }
 
-// handleOpened takes the orderer's answer: it knows the session, the number of its next delivery, and why
-// there are no more.
+// handleOpened processes the leader's response to sendRefresh. The response confirms the session,
+// and contains the number of the next delivery and the reason for any pause.
 func (l *rangeSubscription) handleOpened(session uint64, m *wire.SessionOpened) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()

@@ -14,17 +14,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// DeadLetterSelection selects dead letters of a group. All that is set must fit.
+// DeadLetterSelection selects dead letters of a group. A dead letter must match all fields that are
+// set.
 type DeadLetterSelection struct {
 	Topic, Group string
 	Partition    *base.Partition
-	Number       *uint64 // of the partition
-	BeforeMS     int64   // the group gave the event up before this time; 0: any time
-	Error        *string // the last failure said this
+	Number       *uint64 // the dead letter's number within its partition
+	BeforeMS     int64   // dead-lettered before this Unix time; 0 matches any time
+	Error        *string // the exact error message of the last failure
 }
 
-// DeadLetters calls found with one piece after another of the selected dead letters, by partition
-// and number; at most limit letters, if that is above 0.
+// DeadLetters calls found with successive batches of the selected dead letters, ordered by
+// partition and number. If limit is positive, it returns at most limit dead letters.
 func (g Groups) DeadLetters(
 	ctx context.Context, s *DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error,
 ) error {
@@ -37,9 +38,12 @@ func (g Groups) DeadLetters(
 	})
 }
 
-// boundToPresent returns what s selects of the letters that there are, so that an end is in sight however
-// fast others come. The time of a letter is that of its range's clock, which may be ahead of the
-// oracle. after is how long to wait until later letters surely have a later time.
+// boundToPresent returns a copy of s that selects only the dead letters that already exist, so that
+// an operation terminates however fast new ones arrive.
+//
+// A dead letter's time comes from its range clock, which may be ahead of the oracle, so the bound
+// lies slightly in the future. after is how long to wait until every new dead letter is certain to
+// fall outside the bound.
 func (g Groups) boundToPresent(
 	ctx context.Context, s *DeadLetterSelection,
 ) (_ *DeadLetterSelection, after time.Duration, err error) {
@@ -79,7 +83,8 @@ func (g Groups) eachLetters(
 	})
 }
 
-// lettersOf passes on the selected letters of one partition, and returns their number.
+// lettersOf calls found with the selected dead letters of one partition, and returns how many there
+// were.
 func (g Groups) lettersOf(
 	ctx context.Context, s *DeadLetterSelection, p base.PartitionID, group base.GroupID, limit int,
 	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
@@ -96,7 +101,7 @@ func (g Groups) lettersOf(
 		}
 		var letters []timeline.DeadLetter
 		for _, d := range reply.DeadLetters.DeadLetters {
-			if d.DiedMS >= s.BeforeMS { // and so are all that follow
+			if d.DiedMS >= s.BeforeMS { // all following dead letters are too new as well
 				reply.DeadLetters.Next = 0
 				break
 			}
@@ -118,15 +123,15 @@ func (g Groups) lettersOf(
 	}
 }
 
-// Redrive has a group get the events of dead letters again, at most rate in a second if that is
-// above 0. It calls progress with the number so far. Events that the group gives up again meanwhile
-// stay there.
+// Redrive delivers the events of the selected dead letters to the group again. If rate is positive,
+// it is the limit in events per second. Redrive calls progress with the number of events so far. An
+// event that is dead-lettered again during the call is not redriven a second time.
 func (g Groups) Redrive(ctx context.Context, s *DeadLetterSelection, rate int, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, true, rate, progress)
 }
 
-// Purge forgets dead letters that there are when it begins. It calls progress with the number so
-// far.
+// Purge deletes the selected dead letters that exist when it starts. It calls progress with the
+// number deleted so far.
 func (g Groups) Purge(ctx context.Context, s *DeadLetterSelection, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, false, 0, progress)
 }
@@ -151,13 +156,13 @@ func (g Groups) changeLetters(
 	})
 }
 
-// Progress says how far a group is in a partition, and how its members get on there.
+// Progress combines a group's replicated status in a partition with the leader's delivery status.
 type Progress struct {
 	timeline.GroupStatus
-	Dispatch wire.DeliveryStatus // a moment later
+	Dispatch wire.DeliveryStatus // read slightly later than GroupStatus
 }
 
-// Describe returns a group, and how far it is in each partition.
+// Describe returns a group and its progress in each partition.
 func (g Groups) Describe(ctx context.Context, topic, name string) (group catalogue.Group, parts []Progress, err error) {
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		if group, err = g.group(ctx, t, name); err != nil {

@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// While the limits of a topic change, a range that is away holds up no publishes to the others. It
-// learns the limits later, although the one who changed them has given up.
+// While the limits of a topic change, an unavailable range does not block publishes to the other
+// ranges. It gets the limits later, even though the caller that changed them has timed out.
 func TestPublishesContinueWhileLimitsChange(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

@@ -13,11 +13,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// restoreCursors creates the cursor of a complete group in each partition that lacks it, and
-// changes nothing in the others. The release with data format 9 lost the cursors in empty
-// partitions when it converted a directory of format 1. Every event in such a partition was
-// published after the group was created, so the cursor starts at the earliest event, whatever the
-// group's start rule.
+// restoreCursors creates the cursor of a Ready group in each partition that lacks it, and changes
+// nothing in the others. The release with data format 9 lost the cursors in empty partitions when
+// it converted a directory of format 1. Every event in such a partition was published after the
+// group was created, so the cursor starts at the earliest event, whatever the group's start rule.
 func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
 	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
@@ -50,7 +49,7 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Minute) {
 		topics, err := g.Topics(ctx)
 		for i := range topics {
-			if topics[i].Limits.DedupWindowMS == base.WhilePending { // the conversion sets this
+			if topics[i].Limits.DedupWindowMS == base.WhilePending { // the format conversion sets this value
 				err = errors.Join(err, g.protectFromRetention(ctx, &topics[i]))
 			}
 		}
@@ -60,8 +59,9 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	}
 }
 
-// hasDeletedID reports whether a new group got no cursor because the partitions know its id as that
-// of a deleted group. Release 2026-12-25 restored such records from other clusters.
+// hasDeletedID reports whether a new group failed to get a cursor because the partitions have a
+// tombstone with the same group ID. Release 2026-12-25 restored such tombstones from the backups of
+// other clusters.
 func (g *Gateway) hasDeletedID(ctx context.Context, t *catalogue.Topic, group catalogue.Group) bool {
 	reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: t.ID, From: 0, To: 1, Status: group.ID})
 	if err != nil || len(reply.Status) > 0 {

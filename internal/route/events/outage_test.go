@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// These changes reach the catalogue first and the ranges of the topic afterwards. With the range
-// down, they have taken effect all the same.
+// These changes are written to the catalogue first and to the topic's ranges afterwards. They have
+// therefore taken effect even if a range is down.
 func TestChangeThatMissesARangeHasUnknownOutcome(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

@@ -46,7 +46,7 @@ func TestCancelOfSomePartitionsHasUnknownOutcome(t *testing.T) {
 	}
 }
 
-// The first attempt publishes one event and meets a lock for the other. Then its retry fails.
+// The first attempt publishes one event and runs into a lock for the other. Then its retry fails.
 func TestPublishKeepsResultsOfEarlierAttempt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p, ids := newPublishing(t), idsOfBothPartitions()

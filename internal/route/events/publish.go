@@ -19,28 +19,29 @@ import (
 type Published struct {
 	Partition base.Partition
 	timeline.Published
-	Err error // why it was not published, or may not have been
+	Err error // why the event was not published, or why its outcome is unknown
 }
 
 // Batch is a client's request to publish events.
 type Batch struct {
 	Topic string
-	// Events stay in use until their command is over, even if the caller has left before: they must
-	// not be changed.
+	// Events must not be modified. They stay in use until their command completes, even if the call
+	// has already returned.
 	Events []timeline.NewEvent
-	// Request names the batch, so that its client may try it again. It may be zero.
+	// Request is the request ID, which makes the client's retries idempotent. It may be zero.
 	Request base.RequestID
-	// Rejected says for each event why it is not published, or nil. It may be empty.
+	// Rejected holds, for each event, the error with which the caller has already rejected it, or
+	// nil. The slice may be empty.
 	Rejected []*fault.Error
-	// Atomic says that all events are published, or none. They need to have one partition.
+	// Atomic publishes all of the events or none. They must all belong to the same partition.
 	Atomic bool
-	// Partition is where events without key and id go, modulo the number of partitions. If it is
-	// nil, this node chooses.
+	// Partition, modulo the number of partitions, receives the events that have neither an ordering
+	// key nor a message ID. If it is nil, this node chooses.
 	Partition *uint32
 }
 
-// Publish adds events to a topic, those of each partition in their order. The error is about the
-// whole request; each event's own is in its result.
+// Publish adds events to a topic, and preserves their order within each partition. The returned
+// error applies to the whole request. The error of an individual event is in its result.
 func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	t, err := g.topic(ctx, b.Topic)
 	if err != nil || len(b.Events) == 0 {
@@ -61,8 +62,9 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	return p.results, nil
 }
 
-// BeginPublish begins a publish. done is called once, within timeout, on a goroutine that
-// answers other publishes too. False means that nothing was begun: Publish can do it.
+// BeginPublish is the asynchronous fast path of Publish. It calls done once, within timeout, on a
+// goroutine that also completes other publishes. If it returns false, nothing was started and the
+// caller should use Publish.
 func (g *Gateway) BeginPublish(
 	ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error),
 ) bool {
@@ -90,7 +92,7 @@ func (g *Gateway) BeginPublish(
 			done(p.results, nil)
 			return
 		}
-		go func() { // the reason has to be looked up
+		go func() { // the topic may be deleted or the range split, and finding out can block
 			ctx, cancel := context.WithTimeout(ctx, until.Sub(g.store.Clock().Mono()))
 			defer cancel()
 			ctx, release := g.router.Bound(ctx)
@@ -104,20 +106,21 @@ func (g *Gateway) BeginPublish(
 
 var errNotKnown = fault.New(fault.Unavailable, "the route is not known yet")
 
-// publication is a request to publish events. Whatever becomes of its tries, each event goes to one
-// partition of a topic and belongs to one part, so that it is added once (K10).
+// publication is the state of one publish request. In every attempt, each event goes to the same
+// partition and belongs to the same timeline.Part, so that it is published only once (K10).
 type publication struct {
 	*Gateway
 	batch Batch
-	// the batch's, or one of this node; zero: it has seen no oracle time yet, so parts are tried
-	// once
+	// id is the client's request ID, or else one that this node generated. It is zero if the node
+	// has not seen an oracle time yet, in which case parts are not retried.
 	id      base.RequestID
 	results []Published
 	topic   catalogue.Topic
-	keyless base.Partition // for events without key and id
+	keyless base.Partition // for events without an ordering key or message ID
 }
 
-// newPublication returns false if CheckRequest must come first.
+// newPublication creates the state for a publish. It returns false if the caller must first
+// validate the request ID with Router.CheckRequest.
 func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, bool) {
 	p := &publication{Gateway: g, batch: b, id: b.Request}
 	if !g.router.NameRequest(&p.id) && b.Request != (base.RequestID{}) {
@@ -135,7 +138,8 @@ func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, boo
 	return p, true
 }
 
-// move goes on with the present topic of the name, if the one before was deleted.
+// move points the publication at the topic now, which differs from p.topic if the topic was deleted
+// and recreated under the same name.
 func (p *publication) move(now *catalogue.Topic) {
 	if now.ID == p.topic.ID {
 		return
@@ -173,8 +177,8 @@ func (p *publication) publish(ctx context.Context, indexes []int) error {
 	return nil
 }
 
-// republish publishes those events again that nothing was done for: to the present topic of the
-// name if theirs was deleted, and to other ranges if theirs was cut.
+// republish retries the events whose attempt certainly had no effect. It sends them to the new
+// topic if theirs was recreated, and to the new ranges if their range was split.
 func (p *publication) republish(ctx context.Context, indexes []int) {
 	var failed []int
 	for _, i := range p.all(indexes) {
@@ -191,7 +195,7 @@ func (p *publication) republish(ctx context.Context, indexes []int) {
 		now, err = p.topic, nil
 	}
 	if err == cause {
-		return // the topic stands, and each event keeps its own reason
+		return // the topic still exists, so each event keeps its own error
 	}
 	if err == nil {
 		for _, i := range failed {
@@ -207,7 +211,8 @@ func (p *publication) republish(ctx context.Context, indexes []int) {
 	}
 }
 
-// all returns the indexes, or for nil those of all events that were not refused.
+// all returns indexes or, if that is nil, the indexes of all events that Batch.Rejected does not
+// exclude.
 func (p *publication) all(indexes []int) []int {
 	if indexes == nil {
 		indexes = make([]int, 0, len(p.batch.Events))
@@ -220,16 +225,18 @@ func (p *publication) all(indexes []int) []int {
 	return indexes
 }
 
-// plan sorts events into parts. Events of a partition keep their order: a part that
-// follows another of the same range goes into a later command.
+// plan assigns events to partitions and groups them into one publishChain per range. The events of
+// a partition keep their order, because the parts of a chain go into successive commands. find
+// returns the route for a key.
 func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, error)) ([]publishChain, error) {
 	indexes = p.all(indexes)
 	for _, i := range indexes {
 		p.results[i].Partition = PartitionOf(&p.batch.Events[i], p.topic.Partitions, p.keyless)
 		if first := p.results[indexes[0]].Partition; p.batch.Atomic && p.results[i].Partition != first {
-			return nil, fault.New(fault.Invalid, "the request is atomic, and its events belong to partitions %d and %d",
+			return nil, fault.New(fault.Invalid,
+				"the events of an atomic request must belong to one partition, but belong to partitions %d and %d",
 				first, p.results[i].Partition).
-				WithRemedy("give them the same ordering key")
+				WithRemedy("give all events the same ordering key")
 		}
 	}
 	byPartition := func(a, b int) int { return cmp.Compare(p.results[a].Partition, p.results[b].Partition) }
@@ -238,7 +245,7 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 		slices.SortStableFunc(indexes, byPartition)
 	}
 	var chains []publishChain
-	at := 0 // the chain of the event before
+	at := 0 // index of the previous event's chain
 	var key []byte
 	for n, i := range indexes {
 		id := base.PartitionID{Topic: p.topic.ID, Partition: p.results[i].Partition}
@@ -261,19 +268,19 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 	return chains, nil
 }
 
-// publishChain is the parts of a publish for one range, one after another.
+// publishChain holds the parts of a publish that go to one range. They are sent sequentially.
 type publishChain struct {
 	gateway *Gateway
 	id      base.RequestID
 	atomic  bool
 	to      base.RangeID
 	parts   []*publishPart
-	bytes   int // of the timeline part that the last event belongs to
+	bytes   int // size so far of the timeline.Part that contains the last event
 }
 
-// add adds an event. Those of one partition come one after another, and are cut into timeline parts
-// by their own sizes alone. So each try of the request makes the same ones, whatever the ranges are
-// then.
+// add appends an event to the chain. The events of a partition must be added consecutively. The
+// boundaries of each timeline.Part depend only on the sizes of that partition's events, so every
+// attempt of the request produces the same parts, even if ranges were split in between.
 func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeline.NewEvent) {
 	var last *publishPart
 	if n := len(c.parts); n > 0 {

@@ -35,8 +35,8 @@ func TestPartitionOf(t *testing.T) {
 	}
 }
 
-// Commands of one range keep the order of a partition's events, and say where each
-// stood in the request.
+// The commands for one range preserve the order of each partition's events, and record each event's
+// index in the request.
 func TestPublishChain(t *testing.T) {
 	c := &publishChain{}
 	big := make([]byte, commandBytes/2)
@@ -98,8 +98,8 @@ func TestPublishOfNothing(t *testing.T) {
 	}
 }
 
-// All tries of a client's request have one partition for events without key and id, at any node:
-// the one that the request names, or one that follows from its id.
+// On any node, every attempt of a request sends its events without an ordering key or message ID to
+// the same partition: the one that the request specifies, or one derived from its request ID.
 func TestKeylessEventsKeepPartitionAcrossAttempts(t *testing.T) {
 	seen := make(map[base.Partition]bool)
 	partition := func(number uint64, named *uint32) base.Partition {

@@ -17,15 +17,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Ref names an event of a topic: by message id, and by ordering key if it has one, or by partition
-// and position.
+// Ref identifies an event of a topic, either by its message ID (with its ordering key, if it has
+// one) or by its partition and position.
 type Ref struct {
 	timeline.Ref
 	OrderingKey []byte
-	Partition   base.Partition // if there is no message id
+	Partition   base.Partition // used only if there is no message ID
 }
 
-// partition returns where the event is.
+// partition returns the partition that holds the event.
 func (r *Ref) partition(t *catalogue.Topic) (base.Partition, error) {
 	if r.MessageID != "" {
 		return PartitionOf(&timeline.NewEvent{MessageID: r.MessageID, OrderingKey: r.OrderingKey}, t.Partitions, 0), nil
@@ -37,11 +37,13 @@ func (r *Ref) partition(t *catalogue.Topic) (base.Partition, error) {
 }
 
 func noPartition(t *catalogue.Topic, p base.Partition) error {
-	return fault.New(fault.Invalid, "topic %q has no partition %d", t.Name, p).WithRemedy("its partitions are 0 to %d",
+	return fault.New(fault.Invalid, "topic %q has no partition %d",
+		t.Name, p).WithRemedy("use a partition from 0 to %d",
 		t.Partitions-1)
 }
 
-// onTopic calls f with the topic of a name, and again if another topic took the name meanwhile.
+// onTopic calls f with the named topic. If f fails because the topic was deleted and recreated,
+// onTopic calls it again with the new topic.
 func (g *Gateway) onTopic(ctx context.Context, name string, f func(*catalogue.Topic) error) error {
 	t, err := g.topic(ctx, name)
 	for err == nil {
@@ -53,14 +55,14 @@ func (g *Gateway) onTopic(ctx context.Context, name string, f func(*catalogue.To
 	return err
 }
 
-// Found is an event with what became of it in the groups of its topic.
+// Found is an event together with its delivery state in each group of its topic.
 type Found struct {
 	timeline.Found
-	Names   map[base.GroupID]string // of the groups
-	Flights []wire.Flight           // the groups whose members have it, a moment later
+	Names   map[base.GroupID]string // group names by ID
+	Flights []wire.Flight           // the event's in-flight deliveries, read slightly later
 }
 
-// Find returns the event that ref names; nil if there is none.
+// Find returns the event that ref identifies, or nil if there is none.
 func (g *Gateway) Find(ctx context.Context, topic string, ref *Ref) (found *Found, err error) {
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		p, err := ref.partition(t)
@@ -103,7 +105,7 @@ func partOf(t *catalogue.Topic, only *base.Partition) (part, error) {
 	return part{*only, *only + 1}, nil
 }
 
-// parts cuts a part of a topic into one for each range.
+// parts divides the partitions of whole into one part per range.
 func (g *Gateway) parts(ctx context.Context, t *catalogue.Topic, whole part) (parts []part, err error) {
 	ctx, cancel := g.router.Bound(ctx)
 	defer cancel()
@@ -121,8 +123,8 @@ func (g *Gateway) parts(ctx context.Context, t *catalogue.Topic, whole part) (pa
 	return parts, nil
 }
 
-// eachPart calls read for the part of each range, for some at the same time. If a range was split,
-// its part is cut anew.
+// eachPart calls read for each range's share of whole, several at a time. If a range turns out to
+// have been split, its part is divided again.
 func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, read func(part) error) error {
 	parts, err := g.parts(ctx, t, whole)
 	if err != nil {
@@ -142,7 +144,8 @@ func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, 
 	return reads.Wait()
 }
 
-// Count counts the selected events of a topic, by rising time. Of each range it counts one moment.
+// Count counts the matching events of a topic, and returns the steps in time order. Each range is
+// read from its own consistent snapshot.
 func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (steps []timeline.Step, err error) {
 	if c.Outcomes && g.store.Level() < command.OutcomesLevel {
 		c = new(*c)
@@ -164,20 +167,20 @@ func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (s
 	return timeline.Join(steps, func(ms int64) int64 { return ms }), err
 }
 
-// Mark is where a list over a topic goes on. The zero mark is its beginning.
+// Mark is the continuation token of a listing over a topic. The zero Mark starts at the beginning.
 type Mark struct {
 	Topic base.TopicID
 	Place timeline.Place
-	// EndMS is just behind the moment at which a replay or a cancel by filter began, in
-	// milliseconds since 1970. A replay ends before the events that are due then, and the cancel
-	// leaves out those that were published then.
+	// EndMS is the Unix millisecond just after a replay or a cancel by filter started. A replay
+	// covers only events that are due before EndMS, and the cancel only events published before it.
 	EndMS int64
-	// GoneMS is above 0 if retention had deleted events with which the list would have begun. It is
-	// the due time of the last of them. A list that goes on from a mark does not use it.
+	// GoneMS is non-zero if retention has deleted events at the start of the listing. It is the due
+	// time of the last deleted event. It is ignored when a listing resumes from the mark.
 	GoneMS int64
 }
 
-// begin notes in a mark when its replay or cancel began, unless that is known.
+// begin sets from.EndMS from a fresh oracle timestamp, unless it is already set because the
+// operation is being resumed.
 func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	if from.EndMS != 0 {
 		return nil
@@ -187,10 +190,12 @@ func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	return err
 }
 
-// List calls found with one piece after another of the selected events of a topic, in the order of
-// their due times; only those of one partition, if only is not nil. next is where the list goes on
-// after the piece; its place is EndOfList after the last one. Of each range, a piece shows one
-// moment. l.Events bounds the whole list; 0: no bound.
+// List calls found with successive batches of a topic's matching events, in the order of their due
+// times. If only is not nil, it lists just that partition. l.Events limits the total number of
+// events; 0 means no limit.
+//
+// next is the mark from which to resume after the batch, and its Place is timeline.EndOfList after
+// the last batch. Within a batch, the events of each range come from one snapshot of that range.
 func (g *Gateway) List(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List,
 	found func(events []timeline.Listed, next Mark) error,
@@ -198,15 +203,16 @@ func (g *Gateway) List(
 	return g.list(ctx, topic, only, from, l, 0, found)
 }
 
-// list is List. If at is not 0, nothing that is due before it is added to a range after the moment
-// that a piece shows.
+// list implements List. If at is not 0, each range first raises its read watermark to at, so that
+// no event that is due before at can be added to the range after it was read.
 func (g *Gateway) list(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, at base.Timestamp,
 	found func([]timeline.Listed, Mark) error,
 ) error {
 	return g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		if from.Topic != 0 && from.Topic != t.ID {
-			return fault.New(fault.Invalid, "the token is of another topic than %q is now",
+			return fault.New(fault.Invalid,
+				"the page token does not belong to topic %q, which may have been deleted and recreated",
 				t.Name).WithRemedy("list from the beginning, without a token")
 		}
 		whole, err := partOf(t, only)
@@ -233,7 +239,7 @@ func (g *Gateway) list(
 	})
 }
 
-// listing merges the lists of a topic's ranges.
+// listing is a k-way merge of the listings of a topic's ranges.
 type listing struct {
 	gateway *Gateway
 	topic   *catalogue.Topic
@@ -242,17 +248,17 @@ type listing struct {
 	ranges  []*rangeListing
 }
 
-// rangeListing is the list of partitions that one range holds.
+// rangeListing is the listing of the partitions in one range.
 type rangeListing struct {
 	part
-	events []timeline.Listed // that were read and not taken yet
+	events []timeline.Listed // events that have been read but not merged yet
 	next   timeline.Place    // where the next page begins
 	goneMS int64             // see Mark
 }
 
 func (l *rangeListing) empty() bool { return len(l.events) == 0 && l.next != timeline.EndOfList }
 
-// plan cuts a lane into one for each range.
+// plan divides the partitions of l into one rangeListing per range.
 func (s *listing) plan(ctx context.Context, l *rangeListing) (ranges []*rangeListing, err error) {
 	parts, err := s.gateway.parts(ctx, s.topic, l.part)
 	for _, p := range parts {
@@ -261,8 +267,8 @@ func (s *listing) plan(ctx context.Context, l *rangeListing) (ranges []*rangeLis
 	return ranges, err
 }
 
-// fill reads the next page of each lane that has no event left, until none is empty. If a range was
-// split, its lane is too.
+// fill reads the next page of each unfinished rangeListing that has no buffered events, until all
+// of them have some. If a range was split, its rangeListing is split too.
 func (s *listing) fill(ctx context.Context) error {
 	for slices.ContainsFunc(s.ranges, (*rangeListing).empty) {
 		var reads errgroup.Group
@@ -286,7 +292,7 @@ func (s *listing) fill(ctx context.Context) error {
 	return nil
 }
 
-// maxParallelReads is how many ranges one list asks at the same time.
+// maxParallelReads is the maximum number of concurrent range requests of one operation.
 const maxParallelReads = 8
 
 func (s *listing) read(ctx context.Context, l *rangeListing) error {
@@ -311,8 +317,9 @@ func (s *listing) goneMS() (ms int64) {
 	return ms
 }
 
-// take removes the first events of all lanes, up to the next one that must be read; at most limit,
-// if that is above 0, and no more than fit into a page. next is the place behind them.
+// take merges the buffered events of all ranges, until a range needs its next page. It returns at
+// most one page of events, and at most limit events if limit is positive. next is the place from
+// which the listing continues.
 func (s *listing) take(limit int) (events []timeline.Listed, next timeline.Place) {
 	for bytes := 0; ; {
 		var first *rangeListing

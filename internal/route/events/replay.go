@@ -14,18 +14,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Replay selects events that were due when it began, and says how fast they come again.
+// Replay selects the events to replay and the replay speed. Only events that are due when the
+// replay starts are included.
 type Replay struct {
 	timeline.Filter                 // States is not used
-	Partition       *base.Partition // only this one; nil: all
-	Count           int             // most events; 0: all
-	Speed           float64         // times as fast as they fell due; 0: at once
-	bare            bool            // without ordering keys, headers and payloads
+	Partition       *base.Partition // the partition to replay; nil means all
+	Count           int             // maximum number of events; 0 means no limit
+	Speed           float64         // speed relative to the original due times; 0 means no delays
+	bare            bool            // omit ordering keys, headers and payloads
 }
 
-// Replay calls found with one piece after another of the selected events, in the order of their due
-// times. next is where the replay goes on after the piece; its place is EndOfList after the last
-// one. Cancelled events do not come again.
+// Replay calls found with successive batches of the selected events, in the order of their due
+// times. Cancelled events are not replayed. next is the mark from which to resume after the batch,
+// and its Place is timeline.EndOfList after the last batch.
 func (g *Gateway) Replay(
 	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
 ) error {
@@ -43,9 +44,10 @@ func (g *Gateway) Replay(
 	return g.List(ctx, topic, r.Partition, from, l, found)
 }
 
-// Replay has a group get the selected events again, whatever became of them, and at most rate in a
-// second if that is above 0. It calls progress with the number so far, and where to go on behind
-// them. After an error, some of the events that follow may come again too.
+// Replay delivers the selected events to a group again, even if the group has settled them. If rate
+// is positive, it is the limit in events per second. Replay calls progress with the number of
+// events so far and the mark from which to resume. After an error, some events beyond the last mark
+// may also have been replayed.
 func (g Groups) Replay(
 	ctx context.Context, topic, name string, from Mark, r Replay, rate int, progress func(done uint64, next Mark) error,
 ) error {
@@ -58,7 +60,7 @@ func (g Groups) Replay(
 		}
 		from.Topic = cmp.Or(from.Topic, t.ID)
 		return g.Gateway.Replay(ctx, topic, from, r, func(found []timeline.Listed, next Mark) error {
-			for rate > 0 && len(found) > rate { // so that progress is told once a second
+			for rate > 0 && len(found) > rate { // report progress about once per second
 				behind := next
 				behind.Place = found[rate].Place()
 				if err := o.replay(ctx, next.Topic, group.ID, found[:rate]); err != nil {
@@ -77,8 +79,10 @@ func (g Groups) Replay(
 	})
 }
 
-// replay has a group get events again.
-func (o *deadLetterProposer) replay(ctx context.Context, topic base.TopicID, group base.GroupID, events []timeline.Listed) error {
+// replay puts events into a group's retry lists, one partition at a time.
+func (o *deadLetterProposer) replay(
+	ctx context.Context, topic base.TopicID, group base.GroupID, events []timeline.Listed,
+) error {
 	byPartition := make(map[base.Partition][]base.Position)
 	for i := range events {
 		p := events[i].Partition
@@ -94,13 +98,13 @@ func (o *deadLetterProposer) replay(ctx context.Context, topic base.TopicID, gro
 	return nil
 }
 
-// pace passes events on in the rhythm in which they fell due.
+// pace forwards events with the intervals between their due times, divided by speed.
 type pace struct {
 	clock   clock.Clock
-	speed   float64 // times as fast
+	speed   float64 // see Replay.Speed
 	found   func([]timeline.Listed, Mark) error
-	began   clock.Mono // when the first event was passed on; 0: none was
-	firstMS int64      // its due time
+	began   clock.Mono // when the first event was forwarded; 0 before that
+	firstMS int64      // due time of the first event
 }
 
 func (p *pace) pass(ctx context.Context, events []timeline.Listed, next Mark) error {

@@ -30,8 +30,8 @@ func (m *member) replay(t *testing.T, from events.Mark, r events.Replay) (ids []
 	return ids, at
 }
 
-// A replay gives what is due in all partitions, and neither pending nor cancelled events. It can
-// keep the rhythm in which they fell due, and go on where it ended.
+// A replay returns the due events of all partitions, but no pending or cancelled ones. It can
+// reproduce their original timing, and can resume where it stopped.
 func TestReplay(t *testing.T) {
 	inWorld(t, 4, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -95,8 +95,8 @@ func TestReplay(t *testing.T) {
 	})
 }
 
-// A group gets replayed events again as fast as its members make room. If nobody does, the replay
-// ends with an error.
+// Replayed events enter a group's retry list as fast as its members free up space. If they free
+// none, the replay fails.
 func TestReplayIntoAGroup(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()

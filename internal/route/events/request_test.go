@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A publish whose outcome is unknown is tried again, in the same parts, beside whatever else shares
+// A publish whose outcome is unknown is retried with the same parts, whichever other requests share
 // the command (K10).
 func TestPublishRetriesUnknownOutcome(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {

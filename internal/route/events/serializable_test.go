@@ -9,8 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A serializable transaction reads twice, what its compares look at and what they choose, at
-// one timestamp; etcd answers one without asking anybody, so that it works without a majority.
+// A serializable transaction reads twice at one timestamp: first the keys of its compares, then
+// those of the chosen branch. etcd serves such a transaction locally, so it must work without a
+// quorum.
 func TestSerializableTxnReadsWithoutQuorum(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

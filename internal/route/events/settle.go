@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// RangeOf returns the range that held a partition when this node last heard of it. Acks of one
-// range can share a call of Settle.
+// RangeOf returns the range that holds a partition according to this node's route cache. Acks for
+// the same range can share one call to Settle.
 func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error) {
 	ctx, cancel := g.router.Bound(ctx)
 	defer cancel()
@@ -21,9 +21,9 @@ func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID
 	return rt.Desc.Range, err
 }
 
-// Settle settles deliveries to groups, and returns the outcome of each, in order. One command takes
-// them all unless their range was split meanwhile. Acks without failures share it with those of
-// other subscribers.
+// Settle applies acks and failures, and returns the outcome of each, in order. All batches go into
+// one command, unless their range has been split. If there are no failures, the command is shared
+// with the acks of other subscribers.
 func (g *Gateway) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	span := base.PointSpan(keys.Partition(batches[0].Partition))
 	for i := range batches[1:] {
@@ -40,7 +40,7 @@ func (g *Gateway) settle(
 	ctx context.Context, span base.Span, batches []timeline.SettleBatch,
 ) ([]timeline.Outcome, error) {
 	body := &timeline.Settle{Batches: batches}
-	if h := command.Timely(body); h.Timed { // acks must not wait for the oracle
+	if h := command.Timely(body); h.Timed { // failures need an oracle time, which shared acks must not wait for
 		res, err := g.router.Propose(ctx, span, h, body)
 		if err == nil {
 			err = locked(res.Outcomes)
@@ -55,12 +55,12 @@ func (g *Gateway) settle(
 	return p.outcomes, err
 }
 
-// ackPart is the acks of one call of Settle in a command.
+// ackPart is the share of one Settle call in a command that combines the acks of several calls.
 type ackPart struct {
 	router.Request
 	gateway  *Gateway
 	batches  []timeline.SettleBatch
-	outcomes []timeline.Outcome // once the request is over without an error
+	outcomes []timeline.Outcome // valid once the request has completed without an error
 }
 
 func (p *ackPart) request() *router.Request { return &p.Request }
@@ -71,7 +71,7 @@ func (p *ackPart) Send(*router.Request) { share(&p.gateway.acks, p, proposeAcks)
 // Done implements router.Task.
 func (p *ackPart) Done(error) {}
 
-// maxAcksPerCommand is about how many events one command acks.
+// maxAcksPerCommand is the approximate maximum number of acks in one shared command.
 const maxAcksPerCommand = 20_000
 
 func (p *ackPart) weight() (n int) {
@@ -81,12 +81,13 @@ func (p *ackPart) weight() (n int) {
 	return n
 }
 
-// proposeAcks has one command with the acks of the parts ordered, and answers each part.
+// proposeAcks proposes one command with the acks of all parts, and gives each part its outcomes.
 func proposeAcks(parts []*ackPart) {
 	body, order := joinAcks(parts)
 	res, err := proposeShared(parts[0].gateway, parts, command.KindSettle, body)
 	if err == nil && len(res.Outcomes) != len(order) {
-		err = fault.New(fault.UnknownOutcome, "%d acks got %d answers", len(order), len(res.Outcomes))
+		err = fault.New(fault.UnknownOutcome, "sent %d acks, but the response has %d results",
+			len(order), len(res.Outcomes))
 	}
 	if err == nil {
 		outcomes := make([]timeline.Outcome, len(order))
@@ -108,8 +109,8 @@ func proposeAcks(parts []*ackPart) {
 	}
 }
 
-// take takes the answers of a try. Those of an earlier one count for the events that no transaction
-// had locked then.
+// take stores the outcomes of one attempt. A retry replaces only the outcomes that were
+// timeline.Locked; all others are kept from the earlier attempt.
 func (p *ackPart) take(outcomes []timeline.Outcome) {
 	if p.outcomes == nil {
 		p.outcomes = outcomes
@@ -122,27 +123,27 @@ func (p *ackPart) take(outcomes []timeline.Outcome) {
 	}
 }
 
-// locked returns a fault of kind Locked if a transaction has locked one of some events. The router
-// then tries again.
+// locked returns a fault.Locked error if any outcome is timeline.Locked, which makes the router
+// retry.
 func locked(outcomes []timeline.Outcome) error {
 	if !slices.Contains(outcomes, timeline.Locked) {
 		return nil
 	}
 	return fault.New(fault.Locked, "an event is being acked, cancelled or moved by a transaction").
-		WithRemedy("try again in a moment")
+		WithRemedy("retry shortly")
 }
 
-// ackBatchKey is a group in a partition.
+// ackBatchKey identifies the acks that can be merged into one timeline.SettleBatch.
 type ackBatchKey struct {
 	partition  base.PartitionID
 	group      base.GroupID
 	generation uint64
 }
 
-// joinAcks makes one batch of all acks of a group in a partition. The members of a group have
-// neighbouring events, so the cursor passes them together, and the group needs no marks for those
-// that others have to go before. order says for each ack of the command which one of the parts it
-// is, counted through.
+// joinAcks builds a command with one batch per group, partition and generation. The members of a
+// group usually ack adjacent events, so merging their acks lets the cursor pass the events together
+// instead of writing ack markers for out-of-order acks. order[i] is the index of the command's i-th
+// ack in the concatenation of all parts' acks.
 func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	body = &timeline.Settle{}
 	var from [][]int
@@ -169,7 +170,8 @@ func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	return body, slices.Concat(from...)
 }
 
-// settleEach settles batches whose partitions several ranges hold now.
+// settleEach settles each batch separately, because a split has put their partitions in different
+// ranges.
 func (g *Gateway) settleEach(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	var all []timeline.Outcome
 	for i := range batches {

@@ -39,9 +39,9 @@ func (p *publishing) settled(n int, outcomes ...timeline.Outcome) []timeline.Set
 	return c.Body.(*timeline.Settle).Batches
 }
 
-// Acks that come while a command is under way share the next one, which has one batch for each
-// group in a partition. Each caller gets the outcomes of its own. Failures need the oracle's time,
-// so they wait for nobody and hold up nobody.
+// Acks that arrive while a command is in flight share the next command, which has one batch per
+// group and partition. Each caller gets its own outcomes. Failures need an oracle time, so they are
+// sent separately, and neither wait for acks nor delay them.
 func TestAcksOfMembersShareCommands(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		acks := func(partition base.Partition, attempt uint32, seqs ...uint64) timeline.SettleBatch {

@@ -12,36 +12,36 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Publishes share commands: those that arrive while a command of their range is under way wait
-// for the next one. Each caller gets the answers to its own events alone, and cancelling one
-// caller does not affect the others.
+// Publishes are batched as in group commit: those that arrive while a command to their range is in
+// flight wait, and share the next command. Each caller gets only the results of its own events, and
+// cancelling one caller does not affect the others.
 
-// commandBytes is about how many bytes of events go into one command: large enough to
-// share its cost, small enough not to hold others up.
+// commandBytes is the approximate size of the events in one command. It is large enough to amortize
+// the cost of a command, and small enough not to delay other requests.
 const commandBytes = 512 << 10
 
-// sendNextAfter is how long one command may hold up the publishes behind it. It may be lost with
-// the node that it went to.
+// sendNextAfter is the longest time for which a command in flight delays the next one. The limit is
+// needed because the command may be lost with the node that it was sent to.
 const sendNextAfter = 100 * time.Millisecond
 
-// publishPart is the part of one publish for one range in one command.
+// publishPart holds the events of one publish that go to one range in one command.
 type publishPart struct {
 	router.Request
 	gateway *Gateway
 	id      base.RequestID
 	atomic  bool
 	events  []plannedEvent
-	first   [1]plannedEvent      // most publishes have one event
-	bytes   int                  // of the events, about
-	results []timeline.Published // once the request is over without an error
-	done    func(error)          // of a publish that was begun
+	first   [1]plannedEvent      // inline backing array for events; most publishes have one event
+	bytes   int                  // approximate total size of the events
+	results []timeline.Published // valid once the request has completed without an error
+	done    func(error)          // completion callback; set only by BeginPublish
 }
 
-// plannedEvent is an event with its partition and its place in its publish.
+// plannedEvent is an event with its partition and its index in the publish request.
 type plannedEvent struct {
 	id     base.PartitionID
 	index  int
-	begins bool // it is the first of a timeline part
+	begins bool // the event is the first of a timeline.Part
 	event  *timeline.NewEvent
 }
 
@@ -61,7 +61,8 @@ func (p *publishPart) Send(*router.Request) {
 // Done implements router.Task.
 func (p *publishPart) Done(err error) { p.done(err) }
 
-// storeResults gives the events of a part their results.
+// storeResults copies the results of the part's events into results. If the part failed, its events
+// without a result of their own get the error failed.
 func (p *publishPart) storeResults(results []Published, failed error) {
 	for i := range p.events {
 		to := &results[p.events[i].index]
@@ -76,8 +77,9 @@ func (p *publishPart) storeResults(results []Published, failed error) {
 	}
 }
 
-// decided reports whether event i of a part that failed has a result of its own. An attempt that
-// met a lock in one partition has published the events of the others, whatever became of its retry.
+// decided reports whether event i of a failed part has a result of its own. An attempt that ran
+// into a lock in one partition has still published the events of the other partitions, whether or
+// not its retry succeeded.
 func (p *publishPart) decided(i int, failed error) bool {
 	switch kind := fault.KindOf(failed); {
 	case p.results == nil:
@@ -85,7 +87,7 @@ func (p *publishPart) decided(i int, failed error) bool {
 	case kind == fault.Locked:
 		return true
 	case kind == fault.NotFound:
-		return false // the topic is gone with its events
+		return false // the topic was deleted, and its events with it
 	}
 	rejection := p.results[i].Rejection
 	return rejection == nil || rejection.Kind != fault.Locked
@@ -96,15 +98,16 @@ type sharer interface{ request() *router.Request }
 
 func (p *publishPart) request() *router.Request { return &p.Request }
 
-// share has a request wait for the next command of its range.
+// share queues a request for the next command to its range, and starts a sender goroutine if the
+// range has none.
 func share[P sharer](waiting *coalesce.Queue[base.RangeID, P], p P, order func([]P)) {
 	if to := p.request().Route().Desc.Range; waiting.Add(to, p) {
 		go sendShared(waiting, to, order)
 	}
 }
 
-// sendShared has the requests that wait for a range ordered, command by command. When one takes
-// long, another goroutine takes over.
+// sendShared proposes the queued requests of a range, one command at a time. If a command takes
+// longer than sendNextAfter, a new goroutine takes over the queue.
 func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.RangeID, order func([]P)) {
 	for parts := waiting.Take(to); parts != nil; parts = waiting.Take(to) {
 		late := time.AfterFunc(sendNextAfter, func() {
@@ -115,7 +118,7 @@ func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.Rang
 			}
 			sendShared(waiting, to, order)
 		})
-		// The callers of some may have left.
+		// Skip the requests whose callers have stopped waiting.
 		if left := slices.DeleteFunc(slices.Clone(parts),
 			func(p P) bool { return !p.request().Sent() }); len(left) > 0 {
 			order(left)
@@ -126,7 +129,7 @@ func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.Rang
 	}
 }
 
-// proposeShared has one command ordered for several requests, and waits for its result.
+// proposeShared proposes one command on behalf of several requests, and waits for its result.
 func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (res command.Result, err error) {
 	newest, left := parts[0].request(), time.Duration(0)
 	for _, p := range parts {
@@ -145,15 +148,17 @@ func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any)
 	return res, err
 }
 
-// proposePublishes has one command with the events of the parts ordered, and answers each part.
+// proposePublishes proposes one command with the events of all parts, and gives each part its
+// results.
 func (g *Gateway) proposePublishes(parts []*publishPart) {
 	c := compose(parts)
 	res, err := proposeShared(g, parts, command.KindPublish, &c.body)
 	if err == nil {
 		err = c.deliver(res.Published)
 	}
-	if len(parts) > 1 && (isContentRejection(err) || res.Rejection != nil && res.Rejection.Kind == fault.UnknownOutcome) {
-		for i := range parts { // the events of one must not cost the others theirs
+	if len(parts) > 1 &&
+		(isContentRejection(err) || res.Rejection != nil && res.Rejection.Kind == fault.UnknownOutcome) {
+		for i := range parts { // retry separately, so that one bad request does not fail the others
 			g.proposePublishes(parts[i : i+1])
 		}
 		return
@@ -167,8 +172,9 @@ func (g *Gateway) proposePublishes(parts []*publishPart) {
 	}
 }
 
-// locked returns the refusal of events whose message id or ordering key a transaction has locked.
-// The router then tries the part again.
+// locked returns the rejection of an event whose message ID or ordering key a transaction has
+// locked, which makes the router retry the part. It returns nil if there is no such event or the
+// part cannot be retried.
 func (p *publishPart) locked() error {
 	for i := range p.results {
 		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Repeatable {
@@ -178,7 +184,8 @@ func (p *publishPart) locked() error {
 	return nil
 }
 
-// isContentRejection says that a command had no effect because of its contents.
+// isContentRejection reports whether err means that a command was rejected because of its contents,
+// and so had no effect.
 func isContentRejection(err error) bool {
 	switch fault.KindOf(err) {
 	case fault.Invalid, fault.TooLarge, fault.NotFound:
@@ -187,17 +194,18 @@ func isContentRejection(err error) bool {
 	return false
 }
 
-// sharedCommand is one command made of parts.
+// sharedCommand is one publish command that combines several parts.
 type sharedCommand struct {
 	body  timeline.Publish
 	parts []*publishPart
-	from  [][]origin // by batch, by event
+	from  [][]origin // from[i][j] is the origin of event j in batch i of body
 }
 
-// origin tells which event of which part an event of a command is.
+// origin identifies an event by the index of its part and its index within that part.
 type origin struct{ part, event int }
 
-// compose makes one command of parts: their events by partition, in the order in which they came.
+// compose combines parts into one command, with one batch per partition and the events in arrival
+// order.
 func compose(parts []*publishPart) *sharedCommand {
 	c := &sharedCommand{parts: parts}
 	batches := make(map[base.PartitionID]int)
@@ -224,14 +232,14 @@ func compose(parts []*publishPart) *sharedCommand {
 	return c
 }
 
-// deliver gives each part the answers to its events.
+// deliver distributes the command's results to the parts that the events came from.
 func (c *sharedCommand) deliver(results []timeline.Published) error {
 	n := 0
 	for _, from := range c.from {
 		n += len(from)
 	}
 	if n != len(results) {
-		return fault.New(fault.UnknownOutcome, "%d events got %d answers", n, len(results))
+		return fault.New(fault.UnknownOutcome, "sent %d events, but the response has %d results", n, len(results))
 	}
 	for _, p := range c.parts {
 		p.results = make([]timeline.Published, len(p.events))

@@ -161,8 +161,8 @@ func bubble(t *testing.T, f func(t *testing.T, p *publishing)) {
 	synctest.Test(t, func(t *testing.T) { f(t, newPublishing(t)) })
 }
 
-// What arrives while a command is under way shares the next one, in order, and each
-// caller gets the answers to its own events.
+// Publishes that arrive while a command is in flight share the next command, in order, and each
+// caller gets the results of its own events.
 func TestPublishesShareCommands(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		ctx := t.Context()
@@ -216,7 +216,7 @@ func TestJoinedPublishesAreBounded(t *testing.T) {
 	})
 }
 
-// An event that is refused costs its own caller alone.
+// A rejected event fails only the request that it belongs to.
 func TestRejectedPublishDoesNotAffectOtherCallers(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		ctx := t.Context()
@@ -251,7 +251,8 @@ func TestUnknownOutcomeIsReportedToEachCaller(t *testing.T) {
 	})
 }
 
-// A caller that leaves learns whether its events may have been added. The others are not affected.
+// A caller that cancels learns whether its events may have been published. Other callers are not
+// affected.
 func TestCancelledCallerDoesNotAffectOthers(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		first, leaveFirst := context.WithCancel(t.Context())
@@ -281,8 +282,8 @@ func TestCancelledCallerDoesNotAffectOthers(t *testing.T) {
 	})
 }
 
-// A command that is not answered holds the next one up for a bounded time, and those who
-// wait for it until their time is over.
+// A command without a response delays the next command for a bounded time. Its own callers wait
+// until their deadlines expire.
 func TestLostCommandDelaysOthersForBoundedTime(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -306,7 +307,8 @@ func TestLostCommandDelaysOthersForBoundedTime(t *testing.T) {
 	})
 }
 
-// Events without key and id that come together go to one partition, and over time to all.
+// Events without an ordering key or message ID go to one partition if they arrive together, and
+// spread over all partitions over time.
 func TestChoiceOfPartition(t *testing.T) {
 	g, _, hand := newGateway(t)
 	topic := &catalogue.Topic{ID: 1, Partitions: 8}

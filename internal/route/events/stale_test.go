@@ -71,7 +71,7 @@ func awaits(begin func(done func(error)) bool) (error, bool) {
 	return <-ch, true
 }
 
-// A route that has become wrong costs each kind of request another try, and no error (R5).
+// For each kind of request, a stale route causes a retry but no error (R5).
 func TestStaleRouteIsRetriedWithoutError(t *testing.T) {
 	key := func(k string) base.Span { return base.PointSpan(keys.User(base.DefaultKeyspace, []byte(k))) }
 	put := &mvcc.Txn{

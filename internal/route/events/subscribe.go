@@ -14,43 +14,43 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Subscription receives a topic's due events as one member of a group. It holds a
-// hand-out session at the orderer of each of the topic's ranges and opens it anew when
-// the orderer changes. Safe for concurrent use.
+// Subscription receives a topic's due events as one member of a consumer group. It holds a delivery
+// session with the leader of each of the topic's ranges, and reopens a session when its leader
+// changes. It is safe for concurrent use.
 type Subscription struct {
 	gateway *Gateway
 	topic   catalogue.Topic
 	group   catalogue.Group
-	running context.Context // of the lanes
+	running context.Context // context of the rangeSubscription goroutines
 	cancel  context.CancelFunc
-	done    sync.WaitGroup // for the lanes to end
+	done    sync.WaitGroup // waits for those goroutines to exit
 
 	mu          sync.Mutex
-	ranges      []*rangeSubscription // more when a range is split
-	credit      int                  // deliveries that the client has asked for and not got
-	owed        []*rangeSubscription // which get the next credits: as many as the client has used
-	starved     int                  // the first of them had to turn an event away
-	queue       []queued             // arrived here, not yet passed to the client
+	ranges      []*rangeSubscription // one per range; grows when a range is split
+	credit      int                  // deliveries that the client has requested but not received
+	owed        []*rangeSubscription // one entry per used credit: the range that gets it back first
+	starved     int                  // leading entries of owed whose range had an event returned for lack of credit
+	queue       []queued             // received from a leader, not yet passed to the client
 	passed      []run                // passed to the client, not yet taken by its application
-	sending     int                  // bytes that Next returned last, held until it is called again
-	average     int                  // bytes of a delivery, about, as of late
-	err         error                // the subscription is over
-	pause       wire.Pause           // as Next has told
-	assumeTaken bool                 // the client does not tell what its application takes
-	heartbeat   uint64               // rises when the application takes an event, or asks for more time
-	changed     chan struct{}        // capacity 1: something to look at
+	sending     int                  // memory of the last result of Next, held until the next call
+	average     int                  // moving average of the size of a delivery, in bytes
+	err         error                // set once the subscription has ended
+	pause       wire.Pause           // the pause state that Next last reported
+	assumeTaken bool                 // the client does not report which events its application takes
+	heartbeat   uint64               // increases when the application takes an event or extends a deadline
+	changed     chan struct{}        // wakes up Next; capacity 1
 }
 
-// queued is a delivery of its lane's present session.
+// queued is a buffered delivery from the current session of its range.
 type queued struct {
 	from     *rangeSubscription
 	number   uint64
 	delivery wire.Delivery
-	bytes    int // held for it
+	bytes    int // memory reserved for the delivery
 	at       clock.Mono
 }
 
-// run is a series of deliveries of one session.
+// run is a sequence of consecutively numbered deliveries of one session.
 type run struct {
 	from    *rangeSubscription
 	session uint64
@@ -59,20 +59,21 @@ type run struct {
 
 const (
 	sessionRefresh = time.Second
-	// prefetchHold limits how long an event waits here for a client without credit. Then it goes
-	// back to its group, where another member may have nothing to do.
+	// prefetchHold is how long a delivery is buffered for a client that has no credit. It is then
+	// returned to its group, where another member may be idle.
 	prefetchHold = 20 * time.Millisecond
-	// refreshTimeout limits how long a session goes on while its orderer does not answer. It is well
-	// below the time after which the orderer ends the session.
+	// refreshTimeout is how long a session is kept while its leader does not respond. It is well
+	// below the timeout after which the leader ends the session.
 	refreshTimeout = 3 * time.Second
 	// firstAverage is the assumed weight of a delivery before the first one.
 	firstAverage = 4 << 10
-	// queuedOverhead is about the memory that a delivery in the queue needs beside its event.
+	// queuedOverhead is the approximate memory size of a queued delivery in bytes, excluding its
+	// event.
 	queuedOverhead = 192
 )
 
-// Subscribe joins a group of a topic. It creates the group if there is none. One that exists must
-// have the policy that as asks for.
+// Subscribe joins a consumer group of a topic, and creates the group from as if it does not exist.
+// The policy of an existing group must match the non-zero fields of as.Policy.
 func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGroup) (*Subscription, error) {
 	t, err := g.topic(ctx, topic)
 	if err != nil {
@@ -106,7 +107,8 @@ func (g *Gateway) subscribeTo(
 	return g.subscribe(t, joined, ranges), nil
 }
 
-// subscribe opens a lane to each range of a topic, given by its partitions.
+// subscribe starts a rangeSubscription for each range of a topic. ranges lists the partitions of
+// each range.
 func (g *Gateway) subscribe(t catalogue.Topic, group catalogue.Group, ranges [][]base.Partition) *Subscription {
 	s := &Subscription{gateway: g, topic: t, group: group, average: firstAverage, changed: make(chan struct{}, 1)}
 	s.running, s.cancel = context.WithCancel(context.Background())
@@ -118,7 +120,7 @@ func (g *Gateway) subscribe(t catalogue.Topic, group catalogue.Group, ranges [][
 	return s
 }
 
-// startRange adds a lane. The caller holds mu.
+// startRange adds a rangeSubscription and starts its goroutine. The caller holds mu.
 func (s *Subscription) startRange(l *rangeSubscription) {
 	s.ranges = append(s.ranges, l)
 	s.done.Go(func() { l.run(s.running) })
@@ -136,7 +138,7 @@ func (s *Subscription) Grant(n int) {
 	defer s.mu.Unlock()
 	s.credit += n
 	starved := s.starved > 0
-	// First replace the credit that each lane has used. The lanes share the rest evenly.
+	// First replace the credits that each range has used, and then divide the rest evenly.
 	for n > 0 && len(s.owed) > 0 {
 		s.owed[0].grant(1)
 		s.owed = s.owed[1:]
@@ -152,7 +154,7 @@ func (s *Subscription) Grant(n int) {
 	}
 	if !starved {
 		s.offer()
-	} else { // a range whose event was turned away goes first, or nearer ones would always be quicker
+	} else { // give the starved range a head start, or lower-latency ranges would always win
 		time.AfterFunc(prefetchHold, func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
@@ -162,9 +164,9 @@ func (s *Subscription) Grant(n int) {
 	s.poke()
 }
 
-// SetDemand allows Next to return n deliveries in all, whatever was granted before. With 0, what
-// comes meanwhile goes back to the group. It is for clients that ask anew each time, in place of
-// Grant.
+// SetDemand sets the number of deliveries that Next may return to n, replacing any earlier credits.
+// If n is 0, deliveries that arrive are returned to the group. Pull-style clients, which state
+// their demand with each request, use it instead of Grant.
 func (s *Subscription) SetDemand(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -179,12 +181,12 @@ func (s *Subscription) SetDemand(n int) {
 	s.poke()
 }
 
-// offer lets every lane hand out one event, so that a client with few credits hears of every
-// partition. What comes when the client has used them waits for a moment, and is turned away. The
-// caller holds mu.
+// offer ensures that every range has at least one credit, so that a client with few credits still
+// receives events from every partition. This overcommits the client's credits: a surplus delivery
+// is buffered for prefetchHold and then returned to the group. The caller holds mu.
 func (s *Subscription) offer() {
 	if s.credit <= len(s.queue) {
-		return // others can use the events
+		return // the client has no spare credit, so leave the events to other members
 	}
 	for _, l := range s.ranges {
 		l.grant(1 - l.unusedCredit - l.held)
@@ -198,8 +200,8 @@ func (s *Subscription) poke() {
 	}
 }
 
-// Next waits for at least one delivery and returns as many as the credits allow. It returns none
-// when Pause has changed.
+// Next waits for at least one delivery, and returns as many as the credits allow. It returns no
+// deliveries if the result of Pause has changed.
 func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	for {
 		out, err := s.take()
@@ -208,13 +210,14 @@ func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 		}
 		select {
 		case <-ctx.Done():
-			return nil, fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
+			return nil, fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
 		case <-s.changed:
 		}
 	}
 }
 
-// Pause says why the group gets nothing new of some partition.
+// Pause returns the reason why the group receives no new events from at least one partition, or
+// wire.NotPaused.
 func (s *Subscription) Pause() wire.Pause {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -259,7 +262,7 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 	return out, nil
 }
 
-// pass notes that the client gets a delivery. The caller holds mu.
+// pass records in s.passed that a delivery is being passed to the client. The caller holds mu.
 func (s *Subscription) pass(q *queued) {
 	if n := len(s.passed); n > 0 {
 		last := &s.passed[n-1]
@@ -271,16 +274,16 @@ func (s *Subscription) pass(q *queued) {
 	s.passed = append(s.passed, run{q.from, q.from.id, wire.Numbers{From: q.number, To: q.number + 1}})
 }
 
-// AssumeTaken says that the client does not tell what its application takes. So the time to ack
-// runs as soon as Next returns a delivery.
+// AssumeTaken declares that the client does not report which events its application takes. The ack
+// deadline of a delivery then starts as soon as Next returns it.
 func (s *Subscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.assumeTaken = true
 }
 
-// Taken says that the client's application has taken the next n deliveries that Next returned.
-// From then on the time to ack them runs.
+// Taken records that the client's application has taken the next n of the deliveries that Next
+// returned, which starts their ack deadlines.
 func (s *Subscription) Taken(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -299,7 +302,7 @@ func (s *Subscription) Taken(n int) {
 	}
 }
 
-// Extend asks the orderer for more time to ack deliveries of a partition.
+// Extend asks the leader to extend the ack deadlines of deliveries from a partition.
 func (s *Subscription) Extend(p base.Partition, positions []base.Position, by time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -321,8 +324,8 @@ func (s *Subscription) release() {
 	s.sending = 0
 }
 
-// giveBack returns deliveries to the group that have waited too long for credit. Their ranges get
-// the next credits.
+// giveBack returns the deliveries that have waited longer than prefetchHold for a credit to the
+// group. Their ranges are the first to get new credits.
 func (s *Subscription) giveBack() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -357,8 +360,8 @@ func (s *Subscription) fail(err error) {
 	s.poke()
 }
 
-// Close returns all unacked deliveries to the group at once. Those that the application has not
-// taken don't count.
+// Close ends the subscription and immediately returns all unacked deliveries to the group.
+// Deliveries that the application has not taken do not count as attempts.
 func (s *Subscription) Close() {
 	s.fail(fault.New(fault.Cancelled, "the subscription was closed"))
 	s.cancel()

@@ -101,7 +101,7 @@ func told(l *rangeSubscription, next uint64) (granted uint64, returned []wire.Nu
 	return l.sentCredit, returned
 }
 
-// What was lost on the way goes back by name, and other deliveries come for its credit.
+// Deliveries that were lost in transit are returned by number, and their credits are granted again.
 func TestLostDeliveriesAreReturnedToGroup(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 1)
@@ -125,7 +125,8 @@ func TestLostDeliveriesAreReturnedToGroup(t *testing.T) {
 	}
 }
 
-// A session that ends gives back what the client has not got, as such.
+// When a session ends, the deliveries that the client has not received are returned as never
+// received.
 func TestEndedSessionReturnsQueuedDeliveries(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 1)
@@ -177,8 +178,8 @@ func TestDeliveryWithoutCreditIsReturnedAfterHold(t *testing.T) {
 	}
 }
 
-// A client that has no credit attracts no more events, so that others get them. When it has some,
-// the range goes first whose event it had to turn away.
+// No more events are prefetched for a client without credit, so that other members get them. When
+// it has credit again, the range whose event had to be returned is served first.
 func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 	g, _, hand := newGateway(t)
 	s, sinks := subscription(g, 2)
@@ -205,8 +206,8 @@ func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 	}
 }
 
-// The application takes deliveries in the order in which Next returned them, each of its
-// own lane.
+// The application takes deliveries in the order in which Next returned them, and each is attributed
+// to its own range.
 func TestTaken(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 2)
@@ -226,8 +227,8 @@ func TestTaken(t *testing.T) {
 	}
 }
 
-// Every range hears that the application works, be it on events of others. Nodes of a released
-// version would refuse that.
+// Every range is notified that the application is making progress, even on events of other ranges.
+// The heartbeat waits for its feature level, because nodes of a released version would reject it.
 func TestHeartbeatReachesEveryRange(t *testing.T) {
 	g, tap, _ := newGateway(t)
 	s, sinks := subscription(g, 2)
@@ -254,8 +255,8 @@ func TestHeartbeatReachesEveryRange(t *testing.T) {
 	}
 }
 
-// A lane that finds no room asks for nothing before its next refresh, then for one
-// delivery; what came goes back.
+// A rangeSubscription that runs out of memory returns the deliveries that do not fit. It requests
+// nothing until its next refresh, and then requests one delivery.
 func TestSubscriptionBacksOffWhenMemoryIsFull(t *testing.T) {
 	g, _, _ := newGateway(t)
 	g.opts.Deliveries = admission.NewPool(1000)

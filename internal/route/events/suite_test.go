@@ -159,8 +159,9 @@ const (
 	slowest = 6500 * time.Millisecond
 )
 
-// The history of each topic's name must be linearizable while nodes freeze, die and come back. A
-// gateway that cannot look a name up must say so, and not that there is no such topic.
+// The history of each topic name must be linearizable while nodes freeze, crash and restart. A
+// gateway that cannot look up a name must report that failure, and not that the topic does not
+// exist.
 func TestCatalogueUnderFaults(t *testing.T) {
 	list := []uint64{*seedFlag}
 	if *seedFlag == 0 {
@@ -630,7 +631,7 @@ func longest(info porcupine.LinearizationInfo, ops []porcupine.Operation) string
 	return b.String()
 }
 
-// Bugs that the product had, or could have, are found by the suite when they are planted.
+// The suite detects injected bugs that the product has had or could have.
 func TestPlantedInTheCatalogue(t *testing.T) {
 	if !plant.Built {
 		t.Skip(`needs a build with -tags plant`)

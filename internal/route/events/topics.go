@@ -16,10 +16,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// topicCache remembers topics by name for a while. A topic's partitions never change. If a topic
-// was deleted, its ranges are gone, and renew looks for the new one. Ids rise and are never used
-// again, so of two topics of one name the one with the higher id is newer, whatever the order in
-// which this node hears of them.
+// topicCache caches topics by name for topicCacheTTL. This is safe because a topic's partitions
+// never change. If a cached topic has been deleted, requests to its ranges fail, and renew looks
+// the name up again. Topic IDs increase and are never reused, so of two topics with the same name
+// the one with the higher ID is newer, regardless of the order in which this node learns of them.
 type topicCache struct {
 	mu     sync.Mutex
 	byName map[string]cachedTopic
@@ -27,7 +27,7 @@ type topicCache struct {
 
 type cachedTopic struct {
 	topic catalogue.Topic
-	gone  bool // deleted; a late answer to a lookup must not bring it back
+	gone  bool // tombstone, so that a late lookup response cannot restore the topic
 	until clock.Mono
 }
 
@@ -40,7 +40,7 @@ func (c *topicCache) get(name string, now clock.Mono) (catalogue.Topic, bool) {
 	return t.topic, ok && !t.gone && now < t.until
 }
 
-// byID returns a topic that is remembered, else zero.
+// byID returns the cached topic with the given ID, or the zero Topic.
 func (c *topicCache) byID(id base.TopicID) catalogue.Topic {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -52,10 +52,10 @@ func (c *topicCache) byID(id base.TopicID) catalogue.Topic {
 	return catalogue.Topic{}
 }
 
-// put remembers a topic.
+// put adds a topic to the cache.
 func (c *topicCache) put(t catalogue.Topic, now clock.Mono) { c.set(cachedTopic{topic: t}, now) }
 
-// drop forgets a deleted topic.
+// drop replaces a deleted topic with a tombstone.
 func (c *topicCache) drop(t catalogue.Topic, now clock.Mono) {
 	c.set(cachedTopic{topic: t, gone: true}, now)
 }
@@ -73,11 +73,11 @@ func (c *topicCache) set(t cachedTopic, now clock.Mono) {
 	c.byName[t.topic.Name] = t
 }
 
-// KnownTopic returns a topic by id, for its name. It is zero if this node does not remember the
-// topic.
+// KnownTopic returns the cached topic with the given ID, so that the caller can get its name. It
+// returns the zero Topic if the topic is not in this node's cache.
 func (g *Gateway) KnownTopic(id base.TopicID) catalogue.Topic { return g.topics.byID(id) }
 
-// Topic returns the present topic of a name. It fails with NotFound if there is none.
+// Topic reads the named topic from the catalogue. It fails with fault.NotFound if there is none.
 func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, error) {
 	known, cached := g.topics.get(name, g.store.Clock().Mono())
 	if cached && plant.On(plant.TopicsFromMemory) {
@@ -87,26 +87,26 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 	if err != nil {
 		return t, err
 	}
-	if cached && known.ID != t.ID { // the cache is older than the answer
+	if cached && known.ID != t.ID { // the cached topic has been deleted
 		g.forget(known)
 	}
 	if !ok {
 		return t, catalogue.UnknownTopic(name)
 	}
 	g.topics.put(t, g.store.Clock().Mono())
-	if t.Known == catalogue.LimitsOutdated { // the node that changed them may have died
+	if t.Known == catalogue.LimitsOutdated { // the node that changed the limits may have crashed
 		behind := t
 		go func() {
 			ctx, cancel := g.router.Bound(context.WithoutCancel(ctx))
 			defer cancel()
-			_ = g.spreadLimits(ctx, &behind) // else whoever reads the record next does it
+			_ = g.spreadLimits(ctx, &behind) // on failure, the next reader of the record retries
 		}()
 	}
 	return t, nil
 }
 
-// topic returns a topic by name from the cache. It may be deleted: then its ranges say so, and
-// renew finds the present one.
+// topic returns the named topic, from the cache if possible. A cached topic may have been deleted.
+// Requests to its ranges then fail, and the caller uses renew to find the current topic.
 func (g *Gateway) topic(ctx context.Context, name string) (catalogue.Topic, error) {
 	if t, ok := g.topics.get(name, g.store.Clock().Mono()); ok {
 		return t, nil
@@ -120,8 +120,9 @@ func (g *Gateway) forget(t catalogue.Topic) {
 	g.router.Forget(keys.PartitionSpan(t.ID, 0, base.Partition(t.Partitions)))
 }
 
-// renew is for a request to topic t that failed. If t was deleted, renew returns the present topic
-// of the same name, or UnknownTopic if there is none. If t still exists, it returns why.
+// renew checks whether a request to topic t failed with cause because t was deleted. If so, it
+// returns the current topic with the same name, or catalogue.UnknownTopic if there is none. If t
+// still exists, it returns cause as the error.
 func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (catalogue.Topic, error) {
 	if !perhapsGone(cause) {
 		return *t, cause
@@ -134,7 +135,7 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (c
 	case fault.KindOf(err) == fault.NotFound:
 		g.forget(*t)
 		return now, catalogue.UnknownTopic(t.Name)
-	case err != nil && fault.KindOf(cause) == fault.NotFound: // t is gone, but is there another?
+	case err != nil && fault.KindOf(cause) == fault.NotFound: // t is deleted, and the lookup of a successor failed
 		return *t, err
 	case err != nil || now.ID <= t.ID:
 		return *t, cause
@@ -143,7 +144,8 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (c
 	return now, nil
 }
 
-// perhapsGone says that a request had no effect, perhaps because its topic was deleted.
+// perhapsGone reports whether err means that a request had no effect, possibly because its topic
+// was deleted.
 func perhapsGone(err error) bool {
 	switch fault.KindOf(err) {
 	case fault.NotFound, fault.RangeNotFound, fault.WrongRange, fault.Deadline:
@@ -158,17 +160,17 @@ func (g *Gateway) topicGone(ctx context.Context, t *catalogue.Topic, err error) 
 	if err != nil {
 		return err
 	}
-	return fault.New(fault.NotFound, "topic %q was deleted; the one that bears its name now is another", now.Name).
-		WithRemedy("subscribe again, as a group of the new one")
+	return fault.New(fault.NotFound, "topic %q was deleted, and a new topic was created with the same name", now.Name).
+		WithRemedy("subscribe again to join a group of the new topic")
 }
 
-// Topics returns all topics, by name.
+// Topics returns all topics, sorted by name.
 func (g *Gateway) Topics(ctx context.Context) ([]catalogue.Topic, error) {
 	return router.Records(ctx, g.router, &catalogue.TopicTable, catalogue.TopicsSpan(), false)
 }
 
-// CreateTopic makes a topic. The reply says whether it is new, and names work that is still
-// pending.
+// CreateTopic creates a topic. The reply reports whether the topic is new, and describes any work
+// that is still pending.
 func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error) {
 	if plant.On(plant.TopicsFromMemory) && req.IfNotExists {
 		if t, err := g.topic(ctx, req.Name); err == nil {
@@ -177,14 +179,14 @@ func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.
 	}
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateTopic: &req})
 	if err == nil && reply.Pending == "" {
-		if err := g.spreadLimits(ctx, reply.Topic); err != nil { // the first publish does it
+		if err := g.spreadLimits(ctx, reply.Topic); err != nil { // the first publish retries this
 			reply.Pending = "its ranges do not know its limits yet"
 		}
 	}
 	return reply, err
 }
 
-// AlterTopic changes the policy of a topic. Replicas follow later.
+// AlterTopic changes the policy of a topic. Placement adjusts the topic's replicas asynchronously.
 func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogue.Topic, error) {
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{AlterTopic: &req})
 	if err != nil {
@@ -196,8 +198,9 @@ func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogu
 		"see `almanac cluster status`: the ranges get the limits when they are available again")
 }
 
-// spreadLimits tells the ranges of a topic its limits, if some may not know them yet. Nobody
-// publishes to a new topic before that is done. If limits were changed, publishes go on meanwhile.
+// spreadLimits propagates a topic's limits to its ranges, unless the catalogue records that all of
+// them have the limits. Publishes to a new topic wait until this is done. After a change of the
+// limits, publishes continue in the meantime.
 func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 	if t.Known == catalogue.LimitsKnown {
 		return nil
@@ -229,12 +232,12 @@ func (g *Gateway) DeleteTopic(ctx context.Context, name string) error {
 	return nil
 }
 
-// byRange sorts partitions of a topic by the ranges that hold them.
+// byRange groups the partitions of a topic by the range that holds them.
 func (g *Gateway) byRange(ctx context.Context, t *catalogue.Topic) ([][]base.Partition, error) {
 	ctx, cancel := g.router.Bound(ctx)
 	defer cancel()
 	var list [][]base.Partition
-	var last base.Span // of the range before
+	var last base.Span // span of the previous partition's range
 	for p := base.Partition(0); p < base.Partition(t.Partitions); p++ {
 		key := keys.Partition(base.PartitionID{Topic: t.ID, Partition: p})
 		if n := len(list); n > 0 && last.ContainsKey(key) {

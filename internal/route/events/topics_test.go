@@ -26,8 +26,8 @@ func TestTopicCacheForgets(t *testing.T) {
 	}
 }
 
-// A look-up that began before a topic was deleted, or made again, may end after it: what it
-// found does not come back.
+// A lookup that started before a topic was deleted or recreated may complete afterwards. Its stale
+// result must not enter the cache.
 func TestLateLookupDoesNotRestoreDeletedTopic(t *testing.T) {
 	_, _, hand := newGateway(t)
 	c := topicCache{byName: make(map[string]cachedTopic)}

@@ -12,22 +12,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Op is what a transaction does to events of one topic. One of Publish, Cancel, Move and Ack is
-// set.
+// Op is one operation of a transaction on the events of one topic. Exactly one of Publish, Cancel,
+// Move and Ack is set.
 type Op struct {
 	Topic     string
 	Publish   []timeline.NewEvent
-	Partition *uint32 // see Batch
+	Partition *uint32 // see Batch.Partition
 	Cancel    []Ref
-	IfPending bool // of Cancel; see timeline.Item
+	IfPending bool // applies to Cancel; see timeline.Item
 	Move      *Ref
-	To        timeline.Move // where Move goes; it names neither event nor partition
-	Group     string        // of Ack
-	GroupID   base.GroupID  // that Group must have; 0 accepts any
+	To        timeline.Move // new due time and payload for Move; Event and Partition are ignored
+	Group     string        // name of the group that Ack applies to
+	GroupID   base.GroupID  // the ID that Group must have; 0 accepts any
 	Ack       []Acked
 }
 
-// Len returns how many events it is about.
+// Len returns the number of events that the operation affects.
 func (a *Op) Len() int {
 	n := len(a.Publish) + len(a.Cancel) + len(a.Ack)
 	if a.Move != nil {
@@ -36,14 +36,15 @@ func (a *Op) Len() int {
 	return n
 }
 
-// Acked is a delivery to a group that a transaction acks. Its group is that of the act.
+// Acked is a delivery that a transaction acks. Its group is taken from Op.Group.
 type Acked struct {
 	Partition base.Partition
 	timeline.Ack
 }
 
-// WithTxnItems calls commit with what some acts are to partitions, in their order, and again if
-// another topic took the name of one meanwhile. by names the transaction.
+// WithTxnItems translates ops into per-partition items, preserving their order, and calls commit
+// with them. If a topic turns out to have been deleted and recreated, it translates ops again and
+// calls commit again. by is the transaction's request ID.
 func (g *Gateway) WithTxnItems(
 	ctx context.Context, by base.RequestID, ops []Op, commit func([]timeline.Item) error,
 ) error {
@@ -81,7 +82,7 @@ func (g *Gateway) WithTxnItems(
 	}
 }
 
-// items returns what acts are to partitions.
+// items translates ops into per-partition items.
 func (g *Gateway) items(
 	ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, ops []Op,
 ) (items []timeline.Item, err error) {
@@ -125,7 +126,8 @@ func (g *Gateway) items(
 				items = append(items, timeline.Item{Partition: in(ack.Partition), Ack: &ack.Ack})
 			}
 		default:
-			// Older replicas cannot decode the flag. Without it a cancel does the same or fails.
+			// Older replicas cannot decode the flag. Without the flag, a cancel either has the same
+			// effect or fails.
 			ifPending := a.IfPending && g.store.Level() >= command.CancelIfPendingLevel
 			for i := range a.Cancel {
 				ref := &a.Cancel[i]
@@ -140,8 +142,9 @@ func (g *Gateway) items(
 	return items, nil
 }
 
-// explainQuota changes a rejection by a quota to TooLarge if the transaction publishes more to the
-// partition than its whole share. Waiting for free space would not help the caller.
+// explainQuota changes the reason of a quota rejection to fault.TooLarge if the transaction
+// publishes more bytes to the partition than its whole share of the quota. Waiting for free space
+// would not help the caller.
 func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	var f *fault.Error
 	if !errors.As(err, &f) || f.Item == nil || f.Item.Reason != fault.QuotaExceeded || int(f.Item.Index) >= len(items) {
@@ -162,7 +165,8 @@ func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	rejection, item := *f, *f.Item
 	item.Reason, rejection.Item = fault.TooLarge, &item
 	rejection.Text = fmt.Sprintf(
-		"the transaction publishes %d bytes to partition %d of topic %q, whose share of the quota is %d",
+		"the transaction publishes %d bytes to partition %d of topic %q, which exceeds the partition's whole "+
+			"quota of %d",
 		bytes, partition.Partition, topic.Name, share)
 	rejection.Remedy = "publish less in one transaction, or raise quota_bytes"
 	return &rejection

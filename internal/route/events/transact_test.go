@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A transaction names the partitions that the plain calls name, each try the same ones, also after
-// its topic made room for another.
+// A transaction uses the same partitions as the non-transactional calls, in every attempt, and also
+// after its topic was deleted and recreated.
 func TestTransact(t *testing.T) {
 	inWorld(t, 2, 1, func(t *testing.T, w *world) {
 		w.well()

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A request that its client tries again through other nodes publishes once, and each try gets the
-// first one's answer (K10).
+// A request that its client retries through other nodes is published once, and every attempt gets
+// the result of the first (K10).
 func TestRetriesThroughOtherNodesPublishOnce(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()

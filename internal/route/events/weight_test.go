@@ -29,8 +29,9 @@ func receive(t *testing.T, sub *events.Subscription, want int, within time.Durat
 	return got
 }
 
-// Events are sent between nodes by all that they hold, not by their payload: what a member
-// gave back reaches the next one, wherever it is, however large its headers are.
+// Messages between nodes are sized by the full weight of their events, not only by the payloads. An
+// event that one member returns reaches the next member, on any node, however large its headers
+// are.
 func TestHeavyHeadersReachTheNextMember(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
