@@ -128,7 +128,7 @@ func TestListIsBounded(t *testing.T) {
 
 // When one partition holds most of the range's events, it determines the end of every page. The
 // later events of the other partitions must not be scanned again for each page.
-func TestPagesReadNoPartitionAgain(t *testing.T) {
+func TestListDoesNotRescanPartitionsForEachPage(t *testing.T) {
 	v := newView(t)
 	events := 0
 	for partition, n := range map[base.Partition]int{0: 900, 1: 900, 2: 900, 99: 10_000} {

@@ -193,7 +193,7 @@ func TestDueTime(t *testing.T) {
 	}
 }
 
-func TestRefusedEventsRefuseOnlyThemselves(t *testing.T) {
+func TestPublishRejectsOnlyInvalidEvents(t *testing.T) {
 	tests := []struct {
 		name string
 		e    NewEvent
@@ -227,7 +227,7 @@ func TestRefusedEventsRefuseOnlyThemselves(t *testing.T) {
 	}
 }
 
-func TestRefusedCreateGroupWritesNothing(t *testing.T) {
+func TestRejectedCreateGroupWritesNothing(t *testing.T) {
 	for _, c := range []CreateGroup{
 		{Group: 0, Start: Start{Rule: StartEarliest}}, {Group: 1, Start: Start{}}, {Group: 1, Start: Start{Rule: 4}},
 		{Group: 1, Start: Start{Rule: StartBehind, Behind: pos(2, 0)}},
@@ -455,7 +455,7 @@ type discard struct{ storage.View }
 func (discard) Set(key, value []byte) error { return nil }
 func (discard) Delete(key []byte) error     { return nil }
 
-func TestDamagedStateIsCorrupt(t *testing.T) {
+func TestMalformedStateIsReportedAsCorrupt(t *testing.T) {
 	p := newPartition(testPartition)
 	tests := map[string]struct{ key, value []byte }{
 		"meta":     {bytes.Clone(p.metaKey()), []byte{9}},
@@ -499,7 +499,7 @@ func TestDamagedStateIsCorrupt(t *testing.T) {
 }
 
 // A count that disagrees with the ack markers is detected, and never underflows.
-func TestMarksBeyondTheCountAreCorrupt(t *testing.T) {
+func TestAckMarkersBeyondCountAreCorrupt(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
 	ps := positionsOf(publish(t, v, 100, make([]NewEvent, 3)...))
@@ -514,7 +514,7 @@ func TestMarksBeyondTheCountAreCorrupt(t *testing.T) {
 
 // An ack marker whose event no longer exists is deleted when the cursor passes it, and does not
 // settle another event.
-func TestMarkWithoutEvent(t *testing.T) {
+func TestAckMarkerWithoutEventIsRemoved(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
 	ps := positionsOf(publish(t, v, 100, make([]NewEvent, 4)...))
@@ -574,7 +574,7 @@ func TestReadEdges(t *testing.T) {
 }
 
 // Neighbours in key order must not see each other's events, ids or groups.
-func TestPartitionsAreApart(t *testing.T) {
+func TestPartitionsAreIsolated(t *testing.T) {
 	v := newView(t)
 	ids := []base.PartitionID{
 		{Topic: 1}, {Topic: 1, Partition: 1}, {Topic: 1, Partition: 256}, {Topic: 256}, {Topic: 256, Partition: 1},
