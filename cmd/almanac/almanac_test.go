@@ -26,8 +26,9 @@ type shell struct {
 	t      *testing.T
 	server *clienttest.Server
 
-	terminal bool              // treat stdin and stderr as a terminal
-	dial     []grpc.DialOption // for all connections
+	terminal    bool              // treat stdin and stderr as a terminal
+	terminalOut bool              // treat stdout as a terminal
+	dial        []grpc.DialOption // for all connections
 }
 
 func newShell(t *testing.T) *shell {
@@ -50,7 +51,7 @@ func (s *shell) input(in string, args ...string) result {
 }
 
 func (s *shell) app(in string, out, errOut io.Writer) *cli.App {
-	a := &cli.App{In: strings.NewReader(in), Out: out, Err: errOut, Terminal: s.terminal}
+	a := &cli.App{In: strings.NewReader(in), Out: out, Err: errOut, Terminal: s.terminal, TerminalOut: s.terminalOut}
 	a.Dial = func(ctx context.Context, o client.Options) (*client.Client, error) {
 		o.RetryFor = 50 * time.Millisecond
 		o.DialOptions = append([]grpc.DialOption{clienttest.Network{"a:1": s.server}.DialOption()}, s.dial...)

@@ -39,7 +39,7 @@ certificate for any node or user.`,
 				if err := d.NewAuthority(); err != nil {
 					return err
 				}
-				return showCerts(a, filepath.Join(d.Path, "ca.crt"))
+				return showNewCert(a, filepath.Join(d.Path, "ca.crt"))
 			},
 		},
 		&cobra.Command{
@@ -55,7 +55,7 @@ command.`,
 				if err := d.NewNode(to, hosts...); err != nil {
 					return err
 				}
-				return showCerts(a, filepath.Join(to, "tls.crt"))
+				return showNewCert(a, filepath.Join(to, "tls.crt"))
 			},
 		},
 		&cobra.Command{
@@ -72,7 +72,7 @@ with --certs.`,
 				if err := d.NewUser(to, args[0]); err != nil {
 					return err
 				}
-				return showCerts(a, filepath.Join(to, "tls.crt"))
+				return showNewCert(a, filepath.Join(to, "tls.crt"))
 			},
 		},
 		&cobra.Command{
@@ -97,11 +97,29 @@ func atLeastOneArg(name string) cobra.PositionalArgs {
 }
 
 func showCerts(a *cli.App, files ...string) error {
+	records, err := certRecords(files...)
+	if err != nil {
+		return err
+	}
+	return a.List(records)
+}
+
+// showNewCert prints the result of creating the certificate in file.
+func showNewCert(a *cli.App, file string) error {
+	records, err := certRecords(file)
+	if err != nil {
+		return err
+	}
+	return a.Changed(records, "created certificate %s", file)
+}
+
+// certRecords returns one output record for each certificate in the files.
+func certRecords(files ...string) ([]*cli.Record, error) {
 	var records []*cli.Record
 	for _, file := range files {
 		list, err := certs.Read(file)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		for _, c := range list {
 			ends := c.NotAfter.UnixMilli()
@@ -110,7 +128,7 @@ func showCerts(a *cli.App, files ...string) error {
 				As("ends", cli.ClockText(ends, time.Local)))
 		}
 	}
-	return a.List(records)
+	return records, nil
 }
 
 // subjectAltNames returns the host names and IP addresses for which a certificate is valid.

@@ -59,7 +59,7 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				warnPending(a, r.GetPending())
-				return a.List([]*cli.Record{userRecord(r.GetUser())})
+				return a.Changed([]*cli.Record{userRecord(r.GetUser())}, "created user %s", args[0])
 			})
 		},
 	}
@@ -98,7 +98,7 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				warnPending(a, now.GetPending())
-				return a.List([]*cli.Record{userRecord(now.GetUser())})
+				return a.Changed([]*cli.Record{userRecord(now.GetUser())}, "updated user %s", args[0])
 			})
 		},
 	}
@@ -184,7 +184,7 @@ func newRoleAddCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				warnPending(a, r.GetPending())
-				return a.List([]*cli.Record{roleRecord(r.GetRole())})
+				return a.Changed([]*cli.Record{roleRecord(r.GetRole())}, "created role %s", args[0])
 			})
 		},
 	}
@@ -207,7 +207,7 @@ func newRoleAlterCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				warnPending(a, now.GetPending())
-				return a.List([]*cli.Record{roleRecord(now.GetRole())})
+				return a.Changed([]*cli.Record{roleRecord(now.GetRole())}, "updated role %s", args[0])
 			})
 		},
 	}

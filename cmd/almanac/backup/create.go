@@ -95,7 +95,8 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 		Num("pause_ms", s.pause)
 	r.Num("bytes", int64(s.bytes)).As("size", cli.ByteCount(s.bytes)).Num("sent_bytes", int64(into.Sent())).
 		As("sent", cli.ByteCount(into.Sent()))
-	return a.List([]*cli.Record{r})
+	return a.Changed([]*cli.Record{r}, "created backup %s: %s, of which %s had to be sent",
+		s.manifest.Name, cli.ByteCount(s.bytes), cli.ByteCount(into.Sent()))
 }
 
 // warn prints warnings about conditions that could surprise the user in a later restore from this

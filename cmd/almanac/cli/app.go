@@ -37,6 +37,8 @@ type App struct {
 
 	// Terminal makes the commands treat stdin and stderr as a terminal. Only tests set it.
 	Terminal bool
+	// TerminalOut makes Changed treat stdout as a terminal. Only tests set it.
+	TerminalOut bool
 	// Dial opens a client. Tests replace it.
 	Dial func(ctx context.Context, o client.Options) (*client.Client, error)
 }

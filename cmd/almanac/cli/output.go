@@ -243,6 +243,17 @@ func (a *App) List(records []*Record) error {
 	return err
 }
 
+// Changed writes the result of a command that created or altered something. On a terminal it prints
+// a one-line confirmation, made from format and args. For a pipe or in JSON mode it writes the
+// records as List does, because scripts parse them.
+func (a *App) Changed(records []*Record, format string, args ...any) error {
+	if a.JSON() || !a.TerminalOut && !IsTerminal(a.Out) {
+		return a.List(records)
+	}
+	_, err := fmt.Fprintln(a.Out, Printable(fmt.Appendf(nil, format, args...)))
+	return err
+}
+
 // Details writes a single result: as a line of JSON, or as text with one name and value per line.
 func (a *App) Details(r *Record) error {
 	var b bytes.Buffer

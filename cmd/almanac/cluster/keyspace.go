@@ -125,7 +125,11 @@ replicates and moves data.`,
 					fmt.Fprintf(a.Err, "keyspace %s exists, but %s; requests to it may be delayed until then\n",
 						args[0], made.GetPending())
 				}
-				return a.List([]*cli.Record{keyspaceRecord(made.GetKeyspace())})
+				records := []*cli.Record{keyspaceRecord(made.GetKeyspace())}
+				if request.IfNotExists && !made.GetCreated() {
+					return a.Changed(records, "keyspace %s already exists", args[0])
+				}
+				return a.Changed(records, "created keyspace %s", args[0])
 			})
 		},
 	}
@@ -178,7 +182,7 @@ With --protocol, the command waits until all ranges have switched protocol. --no
 							return at(k), err
 						})
 				}
-				return a.List([]*cli.Record{keyspaceRecord(k)})
+				return a.Changed([]*cli.Record{keyspaceRecord(k)}, "updated keyspace %s", args[0])
 			})
 		},
 	}

@@ -163,7 +163,7 @@ A group is also created automatically when its first member subscribes.`,
 				if err != nil {
 					return err
 				}
-				return a.List([]*cli.Record{groupRecord(args[0], g)})
+				return a.Changed([]*cli.Record{groupRecord(args[0], g)}, "created group %s of topic %s", name, args[0])
 			})
 		},
 	}
@@ -217,7 +217,7 @@ changed.`,
 				return cli.Usagef(
 					"nothing to change: pass at least one policy flag, such as --max-attempts or --retry-backoff")
 			}
-			return alterGroup(cmd, a, args[0], name, p)
+			return alterGroup(cmd, a, args[0], name, "updated", p)
 		},
 	}
 	groupFlag(cmd, &name)
@@ -226,13 +226,15 @@ changed.`,
 	return cmd
 }
 
-func alterGroup(cmd *cobra.Command, a *cli.App, topic, name string, p *almanacv1.GroupPolicy) error {
+// alterGroup applies the fields that are set in p. done is the verb for the confirmation, such as
+// "paused".
+func alterGroup(cmd *cobra.Command, a *cli.App, topic, name, done string, p *almanacv1.GroupPolicy) error {
 	return a.With(cmd.Context(), func(c *client.Client) error {
 		g, err := c.Groups.Alter(cmd.Context(), &almanacv1.GroupsAlterRequest{Topic: topic, Group: name, Policy: p})
 		if err != nil {
 			return err
 		}
-		return a.List([]*cli.Record{groupRecord(topic, g)})
+		return a.Changed([]*cli.Record{groupRecord(topic, g)}, "%s group %s of topic %s", done, name, topic)
 	})
 }
 
@@ -248,7 +250,7 @@ func newGroupPauseCommand(a *cli.App, pause bool) *cobra.Command {
 		Example: "almanac group " + use + " reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return alterGroup(cmd, a, args[0], name, &almanacv1.GroupPolicy{Paused: &pause})
+			return alterGroup(cmd, a, args[0], name, use+"d", &almanacv1.GroupPolicy{Paused: &pause})
 		},
 	}
 	groupFlag(cmd, &name)

@@ -63,7 +63,11 @@ cluster replicates and moves data.`,
 					fmt.Fprintf(a.Err, "topic %s exists, but %s; requests to it may be delayed until then\n",
 						t.Name, t.Pending)
 				}
-				return a.List([]*cli.Record{topicRecord(t)})
+				records := []*cli.Record{topicRecord(t)}
+				if o.IfNotExists { // the client does not report whether the topic is new
+					return a.Changed(records, "topic %s exists (partitions: %d)", t.Name, t.Partitions)
+				}
+				return a.Changed(records, "created topic %s (partitions: %d)", t.Name, t.Partitions)
 			})
 		},
 	}
@@ -205,7 +209,7 @@ almanac topic alter reminders --dedup-window 1d`,
 							return at(t), err
 						})
 				}
-				return a.List([]*cli.Record{topicRecord(t)})
+				return a.Changed([]*cli.Record{topicRecord(t)}, "updated topic %s", t.Name)
 			})
 		},
 	}

@@ -1,0 +1,76 @@
+package main
+
+import (
+	"context"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// stubAdminCalls fakes the services that the in-memory server lacks: access control, keyspaces and
+// backups. Each call succeeds with a minimal response.
+func stubAdminCalls(
+	ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+	options ...grpc.CallOption,
+) error {
+	if r, ok := response.(*almanacv1.BackupsBeginResponse); ok {
+		r.Revision = 1
+	}
+	for _, service := range []string{"Access", "Keyspaces", "Backups"} {
+		if strings.HasPrefix(method, "/almanac.v1."+service+"/") {
+			return nil
+		}
+	}
+	return invoke(ctx, method, request, response, conn, options...)
+}
+
+// Commands that create or alter something confirm in one line if stdout is a terminal. For a pipe
+// they print a table, even if stderr is a terminal, and JSON output is the same everywhere.
+func TestChangesAreConfirmedInOneLineOnTerminal(t *testing.T) {
+	for _, mode := range []string{"terminal", "pipe", "json"} {
+		s, dir := newShell(t), t.TempDir()
+		s.terminal, s.terminalOut = true, mode != "pipe"
+		s.dial = []grpc.DialOption{grpc.WithChainUnaryInterceptor(stubAdminCalls)}
+		for _, x := range []struct{ line, confirmation, firstField string }{
+			{"topic create t", "created topic t (partitions: 8)\n", "topic"},
+			{"topic create t --if-not-exists", "topic t exists (partitions: 8)\n", "topic"},
+			{"topic alter t --retention 1h", "updated topic t\n", "topic"},
+			{"group create t --group g", "created group g of topic t\n", "topic"},
+			{"group alter t --group g --max-attempts 3", "updated group g of topic t\n", "topic"},
+			{"group pause t --group g", "paused group g of topic t\n", "topic"},
+			{"group resume t --group g", "resumed group g of topic t\n", "topic"},
+			{"keyspace create k", "created keyspace k\n", "keyspace"},
+			{"keyspace create k --if-not-exists", "keyspace k already exists\n", "keyspace"},
+			{"keyspace alter k --replicas 3", "updated keyspace k\n", "keyspace"},
+			{"user add ann", "created user ann\n", "user"},
+			{"user add a\x1bb", `"created user a\x1bb"` + "\n", "user"},
+			{"user alter ann view", "updated user ann\n", "user"},
+			{"role add staff", "created role staff\n", "role"},
+			{"role alter staff view", "updated role staff\n", "role"},
+			{"backup create DIR", "created backup ", "backup"},
+			{"cert ca --certs DIR", "created certificate " + filepath.Join(dir, "ca.crt") + "\n", "file"},
+		} {
+			args := strings.Fields(x.line)
+			if last := &args[len(args)-1]; *last == "DIR" {
+				*last = dir
+				if args[0] == "backup" {
+					*last = t.TempDir()
+				}
+			}
+			prefix, lines := x.confirmation, 1
+			switch mode {
+			case "pipe":
+				prefix, lines = strings.ToUpper(x.firstField)+" ", 2
+			case "json":
+				prefix, args = `{"`+x.firstField+`":`, append(args, "-o", "json")
+			}
+			if out := s.ok(args...); !strings.HasPrefix(out, prefix) || strings.Count(out, "\n") != lines {
+				t.Errorf("%s, %q: got %q, want %d lines that start with %q", mode, x.line, out, lines, prefix)
+			}
+		}
+	}
+}
