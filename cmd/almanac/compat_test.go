@@ -9,10 +9,12 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/almanacdb/almanac/client"
@@ -33,7 +35,13 @@ func TestPromises(t *testing.T) {
 	}
 	program := compat.Program(func(ctx context.Context, args ...string) (string, string, int) {
 		var out, errOut bytes.Buffer
-		exit := run(ctx, &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open}, args)
+		a := &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open}
+		var exit int
+		if slices.Contains(args, "--help") {
+			exit = a.Run(ctx, withAllFlagsShown(newRootCommand(a)), args)
+		} else {
+			exit = run(ctx, a, args)
+		}
 		return out.String(), errOut.String(), exit
 	})
 	if *store != "" {
@@ -63,9 +71,35 @@ func TestPromises(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, missing := range now.Lacks(before) {
+	for _, missing := range now.Lacks(withBenchDefaultsResolved(before)) {
 		t.Errorf("the last release had %s", missing)
 	}
+}
+
+// withAllFlagsShown unhides all flags below root. Package compat learns the flags from the help, and a hidden flag satisfies the compatibility guarantee as long as it is accepted.
+func withAllFlagsShown(root *cobra.Command) *cobra.Command {
+	walk(root, func(cmd *cobra.Command) {
+		cmd.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = false })
+	})
+	return root
+}
+
+// withBenchDefaultsResolved returns the stored list with two defaults of the bench commands restated per command. In the stored release these commands share their flag descriptions, so package compat recorded the defaults of `bench timer` for all of them: "1; timer: 100" for --batch, and 10000 for --count, which the other commands never had.
+func withBenchDefaultsResolved(stored compat.List) (resolved compat.List) {
+	const batch, count = "--batch=int(1;timer:100)", "--count=int(10000)"
+	byCommand := map[string]*strings.Replacer{
+		"almanac bench kv":    strings.NewReplacer(batch, "--batch=int(1)", count, "--count=int()"),
+		"almanac bench event": strings.NewReplacer(batch, "--batch=int(1)", count, "--count=int()"),
+		"almanac bench txn":   strings.NewReplacer(batch, "--batch=int()", count, "--count=int()"), // depends on --shape
+		"almanac bench timer": strings.NewReplacer(batch, "--batch=int(100)"),
+	}
+	for _, line := range stored {
+		if name, _, _ := strings.Cut(line, "\t"); byCommand[name] != nil && strings.Contains(line, batch) {
+			line = byCommand[name].Replace(line)
+		}
+		resolved = append(resolved, line)
+	}
+	return resolved
 }
 
 // TestNodeSettingsStayCompatible checks that every flag of `almanac start` in the last release can still be set in the environment and in the configuration file.

@@ -43,9 +43,8 @@ type benchFlags struct {
 	durationSet bool // --duration was given
 }
 
-const benchHelp = `Generate load and measure throughput and latency. Results go to stdout, progress to stderr.
-
-Each of the --clients sends a request, waits for the response, and then sends the next. With
+// loadHelp explains how all benchmarks except `bench chain` generate load and report results.
+const loadHelp = `Each of the --clients sends a request, waits for the response, and then sends the next. With
 --rate, requests are instead sent on a fixed schedule, regardless of earlier responses, as long
 as at most --clients are outstanding. Latency is then measured from the scheduled time. --batch
 puts several operations into one request: a transaction of keys, or a batch of events. The same
@@ -55,15 +54,32 @@ In the results, "operations" counts operations, while latencies are per request.
 counts operations that an overloaded server rejected until the client stopped retrying, and
 "errors" counts all other failures.`
 
+// workHelp describes each benchmark, by the name of its subcommand.
+var workHelp = map[string]string{
+	"kv": `The benchmark writes to the keyspace, so do not use one that holds important data. Before it
+measures reads, it writes any missing keys, --batch per request. A scan counts each key that it
+reads as one operation.`,
+	"txn": `The benchmark writes to the keyspace, so do not use one that holds important data. --shape
+selects the transaction:
+  transfer  reads and writes two keys that are far apart, so they may be in different ranges
+  hot       reads and writes the same key as all other transactions, which causes conflicts
+  consume   acks --batch events, and for each of them writes a key and publishes an event`,
+	"event": `The benchmark creates its own topic, and deletes it afterwards.`,
+	"timer": `The benchmark publishes --count events whose due times are spread over --over, and receives
+them. The reported latencies are the delays between due time and delivery. It creates its own
+topic and, except with --pending, deletes it afterwards.`,
+}
+
 // NewCommand returns almanac bench.
 func NewCommand(a *cli.App) *cobra.Command {
 	bench := &cobra.Command{
 		Use:     "bench",
 		Example: "almanac bench kv",
 		Short:   "Generate load and measure throughput and latency",
-		Long:    benchHelp,
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Long: "Generate load and measure throughput and latency. Results go to stdout, progress to stderr.\n\n" +
+			loadHelp,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	bench.AddCommand(
 		newWorkCommand(a, "kv", "Benchmark reads and writes of random keys", benchKV),
@@ -85,6 +101,7 @@ func newWorkCommand(
 		Use:     work,
 		Example: "almanac bench " + work + " --clients 64",
 		Short:   short,
+		Long:    short + ".\n\n" + workHelp[work] + "\n\n" + loadHelp,
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.countSet = cmd.Flags().Changed("count")
@@ -100,51 +117,73 @@ func newWorkCommand(
 			return a.Details(r)
 		},
 	}
-	f.register(cmd.Flags())
-	if work == "txn" {
-		cmd.Flags().StringVar(&f.op, "shape", "transfer", "kind of transaction: transfer (updates two distant keys), "+
-			"hot (all update the same key), or consume (acks --batch events, and writes a key and publishes an event "+
-			"for each)")
-	} else {
-		cmd.Flags().StringVar(&f.op, "op", "put",
-			"put, get or mixed (half of each); kv: also scan, which reads all keys")
-	}
+	f.register(cmd.Flags(), work)
 	if work == "kv" || work == "txn" {
 		cli.KeyspaceVar(cmd.Flags(), &a.Keyspace)
-	}
-	if work == "kv" {
-		cmd.Flags().StringVar(&f.consistency, "consistency", "linearizable", keys.Consistencies)
-		cmd.Flags().IntVar(&f.hot, "hot", 0, "use only this many of the keys, to create a hot spot; 0 means all")
 	}
 	return cmd
 }
 
-func (f *benchFlags) register(flags *pflag.FlagSet) {
-	flags.StringVar(&f.api, "api", "almanac", "almanac, or etcd: any server that speaks etcd's API")
-	flags.StringVar(&f.target, "target", "auto", "auto: the client chooses a node for each request; all: each "+
-		"endpoint serves an equal share; leader: only the node that leads the range; kv: also the id of a node, "+
-		"whose replicas serve the reads")
-	flags.IntVar(&f.clients, "clients", 16, "clients at the same time")
-	flags.IntVar(&f.batch, "batch", 0, "operations in one request (default 1; timer: 100)")
-	flags.IntVar(&f.size, "size", 256, "bytes of a value or payload")
-	flags.BoolVar(&f.ids, "ids", false, "event, timer: each event has a message id of 16 bytes")
-	flags.IntVar(&f.groups, "groups", 1, "event, timer: groups that receive the events; each gets all")
-	flags.IntVar(&f.members, "members", 1, "event, timer: members of each group")
-	flags.IntVar(&f.nacked, "nack-percent", 0,
-		"event, timer: percent of the events that groups nack whenever they come")
+// hiddenFlags lists, for each benchmark, the shared flags that do not apply to it. They are hidden
+// from its help but still accepted, because existing scripts may pass them.
+var hiddenFlags = map[string][]string{
+	"kv":    {"ids", "groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
+	"txn":   {"groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
+	"event": {"api", "over", "pending", "due-in"},
+	"timer": {"api", "op", "duration"},
+}
+
+// register adds the flags of the benchmark named work.
+func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
+	flags.StringVar(&f.api, "api", "almanac",
+		"API to use: almanac, or etcd for any server that implements the etcd v3 API")
+	flags.StringVar(&f.target, "target", "auto", "where to send requests: auto (the client chooses), all (evenly to "+
+		"all endpoints), or leader (only to the range's leader)")
+	flags.IntVar(&f.clients, "clients", 16, "number of concurrent clients")
+	flags.IntVar(&f.batch, "batch", 0, "number of operations per request (default 1)")
+	flags.IntVar(&f.size, "size", 256, "size of each value or payload, in bytes")
+	flags.BoolVar(&f.ids, "ids", false, "give each event a 16-byte message ID")
+	flags.IntVar(&f.groups, "groups", 1, "number of consumer groups, each of which receives all events")
+	flags.IntVar(&f.members, "members", 1, "number of members in each consumer group")
+	flags.IntVar(&f.nacked, "nack-percent", 0, "percentage of events that the groups reject (nack) on every delivery")
 	flags.IntVar(&f.held, "hold", 0,
-		"event, timer: the first member of each group acks its first events, so many, only after 30 s")
-	flags.IntVar(&f.keys, "keys", 10_000, "number of different keys; event, timer: of ordering keys (default: none)")
-	flags.BoolVar(&f.ordered, "ordered", false,
-		"event, timer: groups get the events of each ordering key one after the other")
-	cli.SpanVar(flags, &f.duration, "duration", 10*time.Second, "how long")
-	flags.Int64Var(&f.count, "count", 0, "stop after this many operations; timer: number of events (default 10000)")
-	flags.Float64Var(&f.rate, "rate", 0, "operations a second in all, on a schedule; 0 means as many as possible")
-	cli.SpanVar(flags, &f.over, "over", 5*time.Second, "timer: spread the due times over this long")
+		"delay the acks of this many initial events by 30s in the first member of each group")
+	flags.IntVar(&f.keys, "keys", 10_000, "number of distinct keys")
+	flags.BoolVar(&f.ordered, "ordered", false, "deliver events with the same ordering key one at a time, in order")
+	cli.SpanVar(flags, &f.duration, "duration", 10*time.Second,
+		"how long to run; with --count, it applies only if you pass it")
+	flags.Int64Var(&f.count, "count", 0, "stop after this many operations")
+	flags.Float64Var(&f.rate, "rate", 0,
+		"total operations per second, sent on a fixed schedule; 0 means as fast as possible")
+	cli.SpanVar(flags, &f.over, "over", 5*time.Second, "spread the due times over this period")
 	flags.Int64Var(&f.pending, "pending", 0,
-		"timer: publish this many events that stay pending, and report rate and memory")
-	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "timer: when the pending events fall due")
-	flags.Uint64Var(&f.seed, "seed", 1, "of all random choices")
+		"instead of measuring delivery, publish this many far-future events and report rate and memory use")
+	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "how far in the future the events of --pending are due")
+	flags.Uint64Var(&f.seed, "seed", 1, "seed for all random choices")
+
+	const orderingKeys = "number of distinct ordering keys; events have keys only if you pass this flag or --ordered"
+	switch work {
+	case "kv":
+		flags.StringVar(&f.op, "op", "put", "operation: put, get, mixed (half of each), or scan (read all keys)")
+		flags.StringVar(&f.consistency, "consistency", "linearizable", keys.Consistencies)
+		flags.IntVar(&f.hot, "hot", 0, "use only this many of the keys, to create a hot spot; 0 means all")
+		flags.Lookup("target").Usage += "; a node ID sends all reads to that node"
+	case "txn":
+		flags.StringVar(&f.op, "shape", "transfer", "kind of transaction: transfer, hot or consume")
+		flags.Lookup("batch").Usage = "with --shape consume: number of events per transaction (default: 100)"
+		flags.Lookup("ids").Usage = "with --shape consume: give each consumed event a 16-byte message ID"
+	case "event":
+		flags.StringVar(&f.op, "op", "put", "operation: put (publish), get (receive), or mixed (both at once)")
+		flags.Lookup("keys").Usage = orderingKeys
+	case "timer":
+		flags.StringVar(&f.op, "op", "put", "has no effect")
+		flags.Lookup("keys").Usage = orderingKeys
+		flags.Lookup("batch").Usage = "number of events per publish request (default 100)"
+		flags.Lookup("count").Usage = "number of events (default 10000)"
+	}
+	for _, name := range hiddenFlags[work] {
+		flags.Lookup(name).Hidden = true
+	}
 }
 
 // node returns the node ID in --target, or 0 if --target is not a node ID.

@@ -1,0 +1,50 @@
+package main
+
+import (
+	"encoding/json"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// ownFlagsInHelp returns the names of the flags that a help page lists, other than the global ones.
+func ownFlagsInHelp(help string) (names []string) {
+	_, own, _ := strings.Cut(help, "\nFlags:\n")
+	own, _, _ = strings.Cut(own, "\nGlobal Flags:\n")
+	for _, m := range regexp.MustCompile(`(?m)^ +(?:-\w, )?--([a-z-]+)`).FindAllStringSubmatch(own, -1) {
+		names = append(names, m[1])
+	}
+	return names
+}
+
+func TestBenchHelpShowsOnlyOwnFlags(t *testing.T) {
+	s := newShell(t)
+	const common = "batch clients count help keys rate seed size target "
+	for work, own := range map[string]string{
+		"kv":    "api consistency duration hot keyspace op",
+		"txn":   "api duration ids keyspace shape",
+		"event": "duration groups hold ids members nack-percent op ordered",
+		"timer": "due-in groups hold ids members nack-percent ordered over pending",
+	} {
+		want := slices.Sorted(strings.FieldsSeq(common + own))
+		if got := ownFlagsInHelp(s.ok("bench", work, "--help")); !slices.Equal(got, want) {
+			t.Errorf("bench %s shows %v, want %v", work, got, want)
+		}
+	}
+}
+
+// Every benchmark runs with the flags that its help hides, and has the default batch size that its
+// help states.
+func TestBenchAcceptsHiddenFlags(t *testing.T) {
+	s := newShell(t)
+	const shared = " --count 20 --keys 10 --clients 2 --api almanac --ids --groups 1 --members 1 --nack-percent 0" +
+		" --hold 0 --ordered=false --duration 10s --over 50ms --pending 0 --due-in 1h -o json"
+	for line, batch := range map[string]int{"kv --op put": 1, "txn": 1, "event --op put": 1, "timer --op put": 100} {
+		var got struct{ Ops, Batch int }
+		out := s.ok(strings.Fields("bench " + line + shared)...)
+		if err := json.Unmarshal([]byte(out), &got); err != nil || got.Ops != 20 || got.Batch != batch {
+			t.Errorf("bench %s: %s (%v)", line, out, err)
+		}
+	}
+}
