@@ -28,6 +28,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -224,7 +225,7 @@ type faces struct {
 	w *flowWorld
 }
 
-func (f faces) Subscribe(context.Context, string, string, events.NewGroup) (grpcapi.Subscription, error) {
+func (f faces) Subscribe(context.Context, string, string, events.NewGroup) (subscriber.Subscription, error) {
 	return f.w.events.Join(flowTopic, theGroup, f.w.ranges, flowPartitions), nil
 }
 
