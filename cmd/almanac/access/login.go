@@ -20,11 +20,11 @@ func NewLoginCommand(a *cli.App) *cobra.Command {
 		Long: `Log in with a password and print a temporary token. The command prompts for the password, unless
 you pass --password-file. Save the token in a file, and pass that file to other commands with
 --token-file.`,
-		Example: "almanac login ann\nalmanac login ann --password-file password --for 8h",
+		Example: "almanac login ann\nalmanac login ann --password-file password --ttl 8h",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if ttl != 0 && ttl < time.Second { // a login's expiry is in whole seconds
-				return cli.Usage(errors.New("--for must be at least 1s"), "use a lifetime from 1s to 8h")
+				return cli.Usage(errors.New("--ttl must be at least 1s"), "use a lifetime from 1s to 8h")
 			}
 			password, err := a.ReadPassword(cmd.Context(), file, "password for "+args[0])
 			if err != nil {
@@ -41,6 +41,7 @@ you pass --password-file. Save the token in a file, and pass that file to other 
 		},
 	}
 	cmd.Flags().StringVar(&file, "password-file", "", "read the password from this file, or from stdin if it is -")
-	cli.SpanVar(cmd.Flags(), &ttl, "for", time.Hour, "how long the token is valid, at most 8h")
+	cli.SpanVar(cmd.Flags(), &ttl, "ttl", time.Hour, "how long the token is valid, at most 8h")
+	cli.Alias(cmd.Flags(), "ttl", "for")
 	return cmd
 }

@@ -252,12 +252,12 @@ is printed only once and cannot be retrieved later. Pass it to commands with --t
 over HTTP in the header "Authorization: Bearer SECRET".
 
 The token has the permissions of USER. If you list grants, it is further restricted to those.` + grantsHelp,
-		Example: "almanac token add billing ann --for 90d >billing.token",
+		Example: "almanac token add billing ann --ttl 90d >billing.token",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			t := &almanacv1.Token{Name: args[0], User: args[1], Grants: args[2:]}
 			if ttl < 0 {
-				return cli.Usage(errors.New("--for must not be negative"),
+				return cli.Usage(errors.New("--ttl must not be negative"),
 					"omit it for a token that never expires")
 			}
 			if ttl > 0 {
@@ -273,7 +273,8 @@ The token has the permissions of USER. If you list grants, it is further restric
 			})
 		},
 	}
-	cli.SpanVar(cmd.Flags(), &ttl, "for", 0, "how long the token is valid (default: until it is deleted)")
+	cli.SpanVar(cmd.Flags(), &ttl, "ttl", 0, "how long the token is valid (default: until it is deleted)")
+	cli.Alias(cmd.Flags(), "ttl", "for")
 	return cmd
 }
 

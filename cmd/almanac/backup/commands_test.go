@@ -93,7 +93,11 @@ func TestThrottlingOfBackupAndRestore(t *testing.T) {
 	for _, test := range []struct {
 		flag          string
 		hurried, most int
-	}{{"--hurry=false", 0, throttledConcurrency}, {"--hurry", chunks, maxConcurrency}} {
+	}{
+		{"--no-throttle=false", 0, throttledConcurrency},
+		{"--no-throttle", chunks, maxConcurrency},
+		{"--hurry", chunks, maxConcurrency},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			var c cluster
 			dir := t.TempDir()

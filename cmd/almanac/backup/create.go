@@ -47,13 +47,13 @@ none that started after it finished, as if all nodes had lost power at the same 
 
 Writes pause for a few milliseconds while the snapshot is taken. Backups are incremental: data
 that the previous backup in TO already contains is not sent again. They are also throttled to
-protect client traffic, so they are slow on busy machines unless you pass --hurry.
+protect client traffic, so they are slow on busy machines unless you pass --no-throttle.
 
 If a range (a shard of the data) has lost the majority of its replicas, no consistent snapshot
-is possible. Use --without to omit the affected keyspace or topic and back up the rest.`,
+is possible. Use --exclude to omit the affected keyspace or topic and back up the rest.`,
 		Example: `almanac backup create /mnt/backups
 almanac backup create s3://company-backups/almanac
-almanac backup create /mnt/backups --without carts`,
+almanac backup create /mnt/backups --exclude carts`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			to, err := archive.Open(args[0])
@@ -63,10 +63,12 @@ almanac backup create /mnt/backups --without carts`,
 			return a.With(cmd.Context(), func(c *client.Client) error { return s.create(cmd.Context(), a, c, to) })
 		},
 	}
-	cmd.Flags().StringArrayVar(&s.exclude, "without", nil,
+	cmd.Flags().StringArrayVar(&s.exclude, "exclude", nil,
 		"omit the keyspace or topic (or both) with this name; may be repeated")
-	cmd.Flags().BoolVar(&s.noThrottle, "hurry", false,
+	cli.Alias(cmd.Flags(), "exclude", "without")
+	cmd.Flags().BoolVar(&s.noThrottle, "no-throttle", false,
 		"read as fast as the nodes can, even if that slows down their clients")
+	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
 	return cmd
 }
 

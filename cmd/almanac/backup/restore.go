@@ -80,8 +80,9 @@ almanac restore --abort`,
 	cmd.Flags().BoolVar(&r.users, "users", false,
 		"also restore users, roles and passwords, but not tokens; root is never changed")
 	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore of the same data")
-	cmd.Flags().BoolVar(&r.noThrottle, "hurry", false,
+	cmd.Flags().BoolVar(&r.noThrottle, "no-throttle", false,
 		"load more data concurrently, which slows down other clients of the cluster")
+	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check the cluster and read the backup, but change nothing")
 	cmd.Flags().BoolVar(&r.abort, "abort", false, "discard the data of all unfinished restores; takes no FROM")
 	cli.YesFlag(cmd, &r.yes)
@@ -94,7 +95,7 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
 	}
-	conflicting := []string{"backup", "keyspace", "topic", "at", "users", "resume", "hurry", "dry-run"}
+	conflicting := []string{"backup", "keyspace", "topic", "at", "users", "resume", "no-throttle", "hurry", "dry-run"}
 	if len(args) > 0 || slices.ContainsFunc(conflicting, cmd.Flags().Changed) {
 		return cli.Usage(
 			errors.New(

@@ -21,6 +21,14 @@ func PlacementFlags(flags *pflag.FlagSet, in, leaders *string) {
 	flags.StringVar(leaders, "leaders-in", "", "prefer leaders on nodes with this locality label; empty means any node")
 }
 
+// Alias makes alias a hidden second name for the flag name, which must already be defined. Both
+// names set the same value, but pflag tracks separately whether each was passed.
+func Alias(flags *pflag.FlagSet, name, alias string) {
+	f := *flags.Lookup(name)
+	f.Name, f.Shorthand, f.Hidden = alias, "", true
+	flags.AddFlag(&f)
+}
+
 // Given returns value if the user passed the named flag, and nil otherwise.
 func Given[T any](cmd *cobra.Command, flag string, value *T) *T {
 	if cmd.Flags().Changed(flag) {
