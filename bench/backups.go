@@ -25,12 +25,12 @@ func pauseMeasure(ranges int) measure {
 			}
 			defer closeAll(keys.Stores)
 			keys.Op = workload.Put
-			saver, err := c.savings(ctx)
+			backups, err := c.startBackupLoop(ctx)
 			if err != nil {
 				return nil, err
 			}
-			t, _, err := b.under(ctx, c, workload.Load{Clients: 64, Batch: 1, Seed: 1, Request: keys.Request})
-			pauses, failed := saver.stop()
+			t, _, err := b.runLoad(ctx, c, workload.Load{Clients: 64, Batch: 1, Seed: 1, Request: keys.Request})
+			pauses, failed := backups.stop()
 			switch {
 			case err != nil:
 				return nil, err
@@ -48,31 +48,31 @@ func pauseMeasure(ranges int) measure {
 		}}
 }
 
-// savings finds the moment of one backup after another.
-type savings struct {
+// backupLoop finds the moment of one backup after another.
+type backupLoop struct {
 	client *client.Client
 	cancel context.CancelFunc
-	over   chan struct{}
+	done   chan struct{}
 	pauses sample // in seconds
 	err    error
 }
 
-// restBetween is the pause between two of them.
-const restBetween = 50 * time.Millisecond
+// backupInterval is the pause between two of them.
+const backupInterval = 50 * time.Millisecond
 
-// savings begins to look for moments.
-func (c *cluster) savings(ctx context.Context) (*savings, error) {
+// startBackupLoop begins to look for moments.
+func (c *cluster) startBackupLoop(ctx context.Context) (*backupLoop, error) {
 	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
 	if err != nil {
 		return nil, err
 	}
-	s := &savings{client: a, over: make(chan struct{})}
+	s := &backupLoop{client: a, done: make(chan struct{})}
 	ctx, s.cancel = context.WithCancel(ctx)
 	go func() {
-		defer close(s.over)
+		defer close(s.done)
 		for ctx.Err() == nil && s.err == nil {
-			s.err = s.save(ctx)
-			pause(ctx, restBetween)
+			s.err = s.snapshot(ctx)
+			pause(ctx, backupInterval)
 		}
 		if ctx.Err() != nil {
 			s.err = nil
@@ -82,14 +82,14 @@ func (c *cluster) savings(ctx context.Context) (*savings, error) {
 }
 
 // stop ends the backups. It returns for how long writes waited for each.
-func (s *savings) stop() (sample, error) {
+func (s *backupLoop) stop() (sample, error) {
 	s.cancel()
-	<-s.over
+	<-s.done
 	_ = s.client.Close()
 	return s.pauses, s.err
 }
 
-func (s *savings) save(ctx context.Context) error {
+func (s *backupLoop) snapshot(ctx context.Context) error {
 	m, err := s.client.Backups.Begin(ctx)
 	if err != nil {
 		return err

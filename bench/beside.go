@@ -50,9 +50,9 @@ const (
 	// four times -duration in all, because the rate of a shared machine varies more from second to
 	// second than backups change it.
 	backupWindow = 4 * time.Second
-	// savedKeys are so many keys of 1 KiB that every node has something to read throughout a
+	// backupKeys are so many keys of 1 KiB that every node has something to read throughout a
 	// window.
-	savedKeys = 150_000
+	backupKeys = 150_000
 )
 
 // besideBackups runs one load, with "almanac backup create" beside it in every other window. So
@@ -78,9 +78,9 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 		t, _ := l.Run(running, io.Discard) // its error is that it was stopped
 		tally <- t
 	}()
-	rate := func(while func()) float64 {
+	rate := func(during func()) float64 {
 		before, began := ops.Load(), time.Now()
-		while()
+		during()
 		return float64(ops.Load()-before) / time.Since(began).Seconds()
 	}
 	pause(ctx, b.warmup)
@@ -106,10 +106,10 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	return figures{"alone": alone / pairs, "during": during / pairs, "saved": saved / pairs}, nil
 }
 
-// fillEachNode writes the savedKeys, unless they are there, in as many ranges as there are nodes.
+// fillEachNode writes the backupKeys, unless they are there, in as many ranges as there are nodes.
 func (c *cluster) fillEachNode(ctx context.Context) error {
 	keys, err := c.keys(ctx, ownAPI, everywhere,
-		policy{protocol: "raft", replicas: nodes, ranges: nodes, keys: savedKeys})
+		policy{protocol: "raft", replicas: nodes, ranges: nodes, keys: backupKeys})
 	if err != nil {
 		return err
 	}
@@ -129,8 +129,8 @@ func (b *bench) backUp(ctx context.Context, c *cluster, below string) error {
 			strings.Join(c.endpoints, ","))
 		// so that nodes drop their snapshots
 		command.Cancel = func() error { return command.Process.Signal(os.Interrupt) }
-		if said, err := command.CombinedOutput(); err != nil && ctx.Err() == nil {
-			return fmt.Errorf("backup create: %w: %s", err, said)
+		if out, err := command.CombinedOutput(); err != nil && ctx.Err() == nil {
+			return fmt.Errorf("backup create: %w: %s", err, out)
 		}
 	}
 	return nil

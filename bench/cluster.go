@@ -154,17 +154,17 @@ func (c *cluster) cpu() (time.Duration, error) {
 	return sum, nil
 }
 
-// largest returns the resident memory of the largest node, in bytes.
-func (c *cluster) largest() (int64, error) {
-	var most int64
+// maxResidentMemory returns the resident memory of the largest node, in bytes.
+func (c *cluster) maxResidentMemory() (int64, error) {
+	var maxBytes int64
 	for _, n := range c.nodes {
 		bytes, err := residentMemory(n.PID())
 		if err != nil {
 			return 0, fmt.Errorf("a node of %s: %w", c.system, err)
 		}
-		most = max(most, bytes)
+		maxBytes = max(maxBytes, bytes)
 	}
-	return most, nil
+	return maxBytes, nil
 }
 
 // at returns the node with a client address.
@@ -186,10 +186,10 @@ func (c *cluster) await(ctx context.Context) error {
 }
 
 // until calls try until it succeeds.
-func until(ctx context.Context, try func(ctx context.Context) error) error {
+func until(ctx context.Context, check func(ctx context.Context) error) error {
 	for {
 		attempt, cancel := context.WithTimeout(ctx, 2*time.Second)
-		err := try(attempt)
+		err := check(attempt)
 		cancel()
 		if err == nil {
 			return nil

@@ -30,7 +30,7 @@ func deliverMeasure(s system, publishers, batch int) measure {
 			return nil, err
 		}
 		acked, took, err := deliver(ctx,
-			workload.Load{Clients: publishers, Batch: batch, Rate: b.calmly(6_000), Duration: b.duration, Seed: 1})
+			workload.Load{Clients: publishers, Batch: batch, Rate: b.fixedRate(6_000), Duration: b.duration, Seed: 1})
 		if err != nil {
 			return nil, err
 		}

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	// attempt limits each request of a probe, and so decides how exact the gaps are.
-	attempt = 200 * time.Millisecond
-	// calm is how long every probe must succeed before a failover counts as over.
-	calm = 2 * time.Second
-	// patience limits a failover.
-	patience = 60 * time.Second
+	// attemptTimeout limits each request of a probe, and so decides how exact the gaps are.
+	attemptTimeout = 200 * time.Millisecond
+	// stablePeriod is how long every probe must succeed before a failover counts as over.
+	stablePeriod = 2 * time.Second
+	// failoverTimeout limits a failover.
+	failoverTimeout = 60 * time.Second
 )
 
 // failoverMeasure kills leaders repeatedly. The gap of a failover is the longest time without
@@ -37,7 +37,7 @@ func failoverMeasure(s system, graceful bool) measure {
 			return nil, err
 		}
 		defer done()
-		k := kills{wanted: b.kills, apart: s == almanac, graceful: graceful}
+		k := kills{wanted: b.kills, separateSystem: s == almanac, graceful: graceful}
 		for !k.over() {
 			if !pause(ctx, b.settle) {
 				return nil, ctx.Err()
@@ -46,7 +46,7 @@ func failoverMeasure(s system, graceful bool) measure {
 			if err != nil {
 				return nil, fmt.Errorf("after %d failovers: %w", k.done, err)
 			}
-			b.say("    kill %d, %s: %v", k.done, what, gap.Round(time.Millisecond))
+			b.logf("    kill %d, %s: %v", k.done, what, gap.Round(time.Millisecond))
 		}
 		return k.figures(), nil
 	}}
@@ -54,23 +54,23 @@ func failoverMeasure(s system, graceful bool) measure {
 
 // kills chooses the victims and collects the gaps.
 type kills struct {
-	wanted       int  // number for each kind
-	apart        bool // the system range has another leader than the keys
-	graceful     bool // by SIGTERM; otherwise by kill -9
-	done         int
-	keys, system sample // gaps in seconds
+	wanted         int  // number for each kind
+	separateSystem bool // the system range has another leader than the keys
+	graceful       bool // by SIGTERM; otherwise by kill -9
+	done           int
+	keys, system   sample // gaps in seconds
 }
 
 // over says whether there were enough kills of both kinds. If one node always leads both
 // ranges, it gives up on the keys after a while.
 func (k *kills) over() bool {
-	enough := len(k.keys) >= k.wanted && (!k.apart || len(k.system) >= k.wanted)
+	enough := len(k.keys) >= k.wanted && (!k.separateSystem || len(k.system) >= k.wanted)
 	return enough || k.done >= 4*k.wanted
 }
 
 // next chooses between the leaders of the keys and of the system range.
 func (k *kills) next(keys, system string) (victim, what string, gaps *sample) {
-	if k.apart && (keys == system || len(k.keys) > len(k.system)) {
+	if k.separateSystem && (keys == system || len(k.keys) > len(k.system)) {
 		return system, "system range's leader", &k.system
 	}
 	return keys, "keys' leader", &k.keys
@@ -90,7 +90,7 @@ func (k *kills) figures() figures {
 // failover kills a leader and returns the gap that the probes saw. Then it restores the
 // cluster.
 func (c *cluster) failover(ctx context.Context, probes []*probe, k *kills) (gap time.Duration, what string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, failoverTimeout)
 	defer cancel()
 	var keys, system string
 	if err := until(ctx, func(ctx context.Context) (err error) {
@@ -109,7 +109,7 @@ func (c *cluster) failover(ctx context.Context, probes []*probe, k *kills) (gap 
 	if k.graceful {
 		fault = func() { stopped = node.Stop(ctx) }
 	}
-	if err := under(ctx, probes, fault); err != nil || stopped != nil {
+	if err := injectFault(ctx, probes, fault); err != nil || stopped != nil {
 		err = errors.Join(err, stopped)
 		return 0, what, err
 	}
@@ -127,9 +127,9 @@ func (c *cluster) failover(ctx context.Context, probes []*probe, k *kills) (gap 
 	return gap, what, nil
 }
 
-// under makes a fault while probes run, and waits until all of them succeed again. Then each knows
+// injectFault makes a fault while probes run, and waits until all of them succeed again. Then each knows
 // its longest gap.
-func under(ctx context.Context, probes []*probe, fault func()) error {
+func injectFault(ctx context.Context, probes []*probe, fault func()) error {
 	watching, stop := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -150,7 +150,7 @@ func under(ctx context.Context, probes []*probe, fault func()) error {
 			return err
 		}
 	}
-	if !pause(ctx, calm) {
+	if !pause(ctx, stablePeriod) {
 		return ctx.Err()
 	}
 	for _, p := range probes {
@@ -174,8 +174,8 @@ type probe struct {
 
 func (p *probe) run(ctx context.Context) {
 	for at := 0; ctx.Err() == nil; {
-		try, cancel := context.WithTimeout(ctx, attempt)
-		err := p.send[at](try)
+		attemptCtx, cancel := context.WithTimeout(ctx, attemptTimeout)
+		err := p.send[at](attemptCtx)
 		cancel()
 		if err == nil {
 			p.acknowledged(time.Now())

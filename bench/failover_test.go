@@ -7,7 +7,7 @@ import (
 )
 
 // The gap of a probe is the longest time between two acknowledgements since the reset.
-func TestProbe(t *testing.T) {
+func TestProbeTracksLongestGap(t *testing.T) {
 	p, start := &probe{}, time.Unix(1000, 0)
 	at := func(ms int) { p.acknowledged(start.Add(time.Duration(ms) * time.Millisecond)) }
 	for _, ms := range []int{0, 10, 900} {
@@ -40,7 +40,7 @@ func TestKeyOf(t *testing.T) {
 
 // The leaders are killed in turn. A node that leads both ranges counts as the system range's
 // leader. If that never changes, the test must still end.
-func TestKills(t *testing.T) {
+func TestKillsAlternateBetweenLeaders(t *testing.T) {
 	run := func(k kills, keys, system string) kills {
 		for !k.over() {
 			victim, _, gaps := k.next(keys, system)
@@ -52,10 +52,10 @@ func TestKills(t *testing.T) {
 		}
 		return k
 	}
-	if k := run(kills{wanted: 3, apart: true}, "a", "b"); len(k.keys) != 3 || len(k.system) != 3 || k.keys[1] != 2 {
+	if k := run(kills{wanted: 3, separateSystem: true}, "a", "b"); len(k.keys) != 3 || len(k.system) != 3 || k.keys[1] != 2 {
 		t.Errorf("apart: %+v", k)
 	}
-	if k := run(kills{wanted: 3, apart: true}, "a", "a"); len(k.keys) != 0 || len(k.system) != 12 {
+	if k := run(kills{wanted: 3, separateSystem: true}, "a", "a"); len(k.keys) != 0 || len(k.system) != 12 {
 		t.Errorf("both in one: %+v", k)
 	} else if f := k.figures(); len(f) != 2 || f["system max"] != 11 || f["system p50"] != 5.5 {
 		t.Errorf("both in one: %v", f)

@@ -20,7 +20,7 @@ func idleMeasure(ranges int, protocol string) measure {
 			if !pause(ctx, b.idle) {
 				return nil, ctx.Err()
 			}
-			fresh, err := c.rest(ctx, b.idle)
+			fresh, err := c.measureIdle(ctx, b.idle)
 			if err != nil {
 				return nil, err
 			}
@@ -30,7 +30,7 @@ func idleMeasure(ranges int, protocol string) measure {
 			if !pause(ctx, b.idle) {
 				return nil, ctx.Err()
 			}
-			f, err := c.rest(ctx, b.idle)
+			f, err := c.measureIdle(ctx, b.idle)
 			if err != nil {
 				return nil, err
 			}
@@ -40,9 +40,9 @@ func idleMeasure(ranges int, protocol string) measure {
 		}}
 }
 
-// rest looks at a cluster that does nothing: CPU time of a node and messages for replicas of all
+// measureIdle looks at a cluster that does nothing: CPU time of a node and messages for replicas of all
 // nodes, each in a second, and the memory of the largest node.
-func (c *cluster) rest(ctx context.Context, while time.Duration) (figures, error) {
+func (c *cluster) measureIdle(ctx context.Context, during time.Duration) (figures, error) {
 	var cpu, messages [2]float64
 	start := time.Now()
 	for i := range 2 {
@@ -55,16 +55,16 @@ func (c *cluster) rest(ctx context.Context, while time.Duration) (figures, error
 			`almanac_transport_messages_total{class="replication",direction="sent"}`); err != nil {
 			return nil, err
 		}
-		if i == 0 && !pause(ctx, while) {
+		if i == 0 && !pause(ctx, during) {
 			return nil, ctx.Err()
 		}
 	}
 	took := time.Since(start).Seconds()
-	most, err := c.largest()
+	maxBytes, err := c.maxResidentMemory()
 	return figures{
 		"cpu":      (cpu[1] - cpu[0]) / took / nodes,
 		"messages": (messages[1] - messages[0]) / took,
-		"memory":   float64(most),
+		"memory":   float64(maxBytes),
 	}, err
 }
 
@@ -94,12 +94,12 @@ func get(ctx context.Context, url string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	answer, err := http.DefaultClient.Do(request)
+	resp, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return "", err
 	}
-	defer answer.Body.Close()
-	text, err := io.ReadAll(answer.Body)
+	defer resp.Body.Close()
+	text, err := io.ReadAll(resp.Body)
 	return string(text), err
 }
 

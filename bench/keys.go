@@ -49,8 +49,8 @@ func (p policy) String() string {
 	return name
 }
 
-// cuts returns the keys at which further ranges start.
-func (p policy) cuts() (at [][]byte) {
+// splitKeys returns the keys at which further ranges start.
+func (p policy) splitKeys() (at [][]byte) {
 	for i := 1; i < p.ranges; i++ {
 		at = append(at, workload.Key(cmp.Or(p.keys, keyCount)*i/p.ranges))
 	}
@@ -60,8 +60,8 @@ func (p policy) cuts() (at [][]byte) {
 const (
 	// keyCount is the number of different keys.
 	keyCount = 10_000
-	// calmKeys are so many that clients hardly ever write the same one at a time.
-	calmKeys = 1_000_000
+	// lowContentionKeys are so many that clients hardly ever write the same one at a time.
+	lowContentionKeys = 1_000_000
 	// requestTimeout limits each request.
 	requestTimeout = 30 * time.Second
 )
@@ -95,7 +95,7 @@ func keysMeasure(s system, a api, w where, in policy, op workload.Op, clients in
 			keys.Op = op
 			l := workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request}
 			if clients > 1 { // one alone shows how long it waits
-				l.Rate = b.calmly(map[workload.Op]float64{workload.Put: 2_500, workload.Get: 15_000}[op])
+				l.Rate = b.fixedRate(map[workload.Op]float64{workload.Put: 2_500, workload.Get: 15_000}[op])
 			}
 			return b.drive(ctx, c, l)
 		},
@@ -115,7 +115,7 @@ func steadyMeasure(in policy, rate float64) measure {
 			if err := keys.Fill(ctx, 64, 1, io.Discard); err != nil {
 				return nil, err
 			}
-			idle, err := c.rest(ctx, b.duration)
+			idle, err := c.measureIdle(ctx, b.duration)
 			if err != nil {
 				return nil, err
 			}
@@ -132,12 +132,12 @@ func steadyMeasure(in policy, rate float64) measure {
 // keys opens the stores for a load on keys, with one connection for each endpoint. It creates the
 // keyspace if need be.
 func (c *cluster) keys(ctx context.Context, a api, w where, in policy) (workload.Keys, error) {
-	k := workload.Keys{Number: cmp.Or(in.keys, keyCount), Values: workload.NewFiller(1, size), Timeout: requestTimeout}
+	k := workload.Keys{Number: cmp.Or(in.keys, keyCount), Values: workload.NewFiller(1, valueSize), Timeout: requestTimeout}
 	keyspace, err := c.keyspace(ctx, in)
 	if err != nil {
 		return k, err
 	}
-	endpoints := one(c.endpoints)
+	endpoints := singletons(c.endpoints)
 	if w == asShared {
 		endpoints = [][]string{c.endpoints}
 	}
@@ -189,7 +189,7 @@ func (c *cluster) keyspace(ctx context.Context, p policy) (name string, err erro
 		Protocol:    p.protocol,
 		Replicas:    p.replicas,
 		SplitBytes:  new(uint64),
-		SplitAt:     p.cuts(),
+		SplitAt:     p.splitKeys(),
 		IfNotExists: true,
 	})
 	return p.String(), err

@@ -30,8 +30,8 @@ type origin struct {
 	Peers      []string `json:"peers"`
 }
 
-// look collects information about the machine and the source.
-func look(ctx context.Context, root string) (origin, error) {
+// describeOrigin collects information about the machine and the source.
+func describeOrigin(ctx context.Context, root string) (origin, error) {
 	o := origin{
 		Date: time.Now().UTC().Truncate(time.Second), Cores: runtime.NumCPU(), Go: runtime.Version(), CPU: cpuModel(),
 	}
@@ -61,11 +61,11 @@ func look(ctx context.Context, root string) (origin, error) {
 func output(ctx context.Context, dir, program string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, program, args...)
 	cmd.Dir = dir
-	var complaint bytes.Buffer
-	cmd.Stderr = &complaint
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return "", fmt.Errorf("%s %s: %w\n%s", program, strings.Join(args, " "), err, complaint.Bytes())
+		return "", fmt.Errorf("%s %s: %w\n%s", program, strings.Join(args, " "), err, stderr.Bytes())
 	}
 	return strings.TrimSpace(string(out)), nil
 }
@@ -81,7 +81,7 @@ func cpuModel() string {
 }
 
 // measureSyncs measures how many times per second 4 KiB can be appended to a file and synced.
-func measureSyncs(dir string, while time.Duration) (float64, error) {
+func measureSyncs(dir string, during time.Duration) (float64, error) {
 	f, err := os.CreateTemp(dir, "sync-")
 	if err != nil {
 		return 0, err
@@ -89,7 +89,7 @@ func measureSyncs(dir string, while time.Duration) (float64, error) {
 	defer os.Remove(f.Name())
 	defer f.Close()
 	block, n, start := make([]byte, 4096), 0, time.Now()
-	for time.Since(start) < while {
+	for time.Since(start) < during {
 		if _, err := f.Write(block); err != nil {
 			return 0, err
 		}

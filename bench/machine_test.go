@@ -33,7 +33,7 @@ func TestParseResident(t *testing.T) {
 }
 
 // The files in /proc about this process can be parsed.
-func TestOwnProcess(t *testing.T) {
+func TestProcFilesOfOwnProcessParse(t *testing.T) {
 	if _, err := cpuTime(os.Getpid()); err != nil {
 		t.Error(err)
 	}

@@ -122,7 +122,7 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 		return err
 	}
 	b := &bench{settings: *s, dir: dir, log: errOut, samples: make(map[ref]sample), failed: make(map[*measure]error)}
-	b.say("building")
+	b.logf("building")
 	if s.against != "" {
 		b.programs, err = buildAgainst(ctx, root, s.against, dir)
 	} else {
@@ -135,7 +135,7 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 		Repeat: s.repeat, Duration: s.duration.String(), Warmup: s.warmup.String(),
 		Kills: s.kills, Pending: s.pending, Idle: s.idle.String(),
 	}
-	if r.Origin, err = look(ctx, root); err != nil {
+	if r.Origin, err = describeOrigin(ctx, root); err != nil {
 		return err
 	}
 	if s.against != "" {
@@ -150,7 +150,7 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 	}
 	r.Origin.Fdatasyncs = newValue(b.syncs)
 	for _, row := range p.rows {
-		r.Rows = append(r.Rows, b.judge(row))
+		r.Rows = append(r.Rows, b.evaluate(row))
 	}
 	write := r.markdown
 	if s.output == "json" {
@@ -176,7 +176,7 @@ type bench struct {
 	failed   map[*measure]error
 }
 
-func (b *bench) say(format string, args ...any) {
+func (b *bench) logf(format string, args ...any) {
 	fmt.Fprintf(b.log, time.Now().Format("15:04:05 ")+format+"\n", args...)
 }
 
@@ -187,19 +187,19 @@ func (b *bench) phase(ctx context.Context, ph phase) error {
 	if ph.once {
 		repeat = 1
 	}
-	turns := slices.Collect(slices.Chunk(ph.systems(), 1))
+	rounds := slices.Collect(slices.Chunk(ph.systems(), 1))
 	if b.against != "" {
-		turns = [][]system{ph.systems()}
+		rounds = [][]system{ph.systems()}
 	}
 	for n := range repeat {
-		for _, systems := range turns {
+		for _, systems := range rounds {
 			syncs, err := measureSyncs(b.dir, time.Second/2)
 			if err != nil {
 				return err
 			}
 			b.syncs = append(b.syncs, syncs)
-			b.say("%s, %d of %d: %s, with %s fdatasyncs a second", ph.name, n+1, repeat, systems, thousands(syncs))
-			if err := b.turn(ctx, ph, systems); err != nil {
+			b.logf("%s, %d of %d: %s, with %s fdatasyncs a second", ph.name, n+1, repeat, systems, thousands(syncs))
+			if err := b.runRound(ctx, ph, systems); err != nil {
 				return err
 			}
 		}
@@ -207,10 +207,10 @@ func (b *bench) phase(ctx context.Context, ph phase) error {
 	return nil
 }
 
-// turn takes the measures of a phase with new clusters of some systems, each measure at the same
+// runRound takes the measures of a phase with new clusters of some systems, each measure at the same
 // moment with all of them. It records failed measurements, and returns an error only if the run was
 // interrupted.
-func (b *bench) turn(ctx context.Context, ph phase, systems []system) error {
+func (b *bench) runRound(ctx context.Context, ph phase, systems []system) error {
 	dir := filepath.Join(b.dir, "data")
 	defer os.RemoveAll(dir)
 	clusters := make([]*cluster, len(systems))
@@ -251,16 +251,16 @@ func (b *bench) record(m *measure, found figures, err error) {
 		b.fail(m, err)
 		return
 	}
-	b.say("  %s: %s", m, found)
+	b.logf("  %s: %s", m, found)
 	for name, v := range found {
 		b.samples[m.as(name)] = append(b.samples[m.as(name)], v)
 	}
 }
 
-// calmly returns the rate of a load while two builds run at once, about half a core's work for
+// fixedRate returns the rate of a load while two builds run at once, about half a core's work for
 // each: a build that gets less done would be charged more for each operation. One build alone works
 // as fast as it can.
-func (b *bench) calmly(rate float64) float64 {
+func (b *bench) fixedRate(rate float64) float64 {
 	if b.against == "" {
 		return 0
 	}
@@ -268,7 +268,7 @@ func (b *bench) calmly(rate float64) float64 {
 }
 
 func (b *bench) fail(m *measure, err error) {
-	b.say("  %s FAILED: %v", m, err)
+	b.logf("  %s FAILED: %v", m, err)
 	if b.failed[m] == nil {
 		b.failed[m] = err
 	}
@@ -276,7 +276,7 @@ func (b *bench) fail(m *measure, err error) {
 
 // drive measures a load: rate, latencies, and the servers' CPU time for each operation.
 func (b *bench) drive(ctx context.Context, c *cluster, l workload.Load) (figures, error) {
-	t, cpu, err := b.under(ctx, c, l)
+	t, cpu, err := b.runLoad(ctx, c, l)
 	if err != nil {
 		return nil, err
 	}
@@ -293,8 +293,8 @@ func (b *bench) drive(ctx context.Context, c *cluster, l workload.Load) (figures
 	}, nil
 }
 
-// under runs a load with a warm-up. It also returns the servers' CPU time.
-func (b *bench) under(ctx context.Context, c *cluster, l workload.Load) (workload.Tally, time.Duration, error) {
+// runLoad runs a load with a warm-up. It also returns the servers' CPU time.
+func (b *bench) runLoad(ctx context.Context, c *cluster, l workload.Load) (workload.Tally, time.Duration, error) {
 	var cpu time.Duration // at the end of the measured time, less that at its start
 	var failed error
 	l.Warmup, l.Duration = b.warmup, b.duration

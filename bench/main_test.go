@@ -63,7 +63,7 @@ func TestPlan(t *testing.T) {
 
 // With -against, every figure of Almanac is compared with the same one of the earlier build, and
 // with nothing else.
-func TestAgainst(t *testing.T) {
+func TestPlanAgainstEarlierBuild(t *testing.T) {
 	p := newPlan().againstEarlier()
 	for _, r := range p.rows {
 		if r.ours.m.system != almanac || r.theirs.m.system != earlier || r.ours.m.name != r.theirs.m.name ||
@@ -78,7 +78,7 @@ func TestAgainst(t *testing.T) {
 	}
 }
 
-func TestOnly(t *testing.T) {
+func TestPlanOnlyKeepsSelectedWorkloads(t *testing.T) {
 	p := newPlan()
 	some, err := p.only([]string{"single"})
 	if err != nil {

@@ -18,20 +18,20 @@ import (
 // chain3 is the policy of a keyspace with chains of three replicas.
 var chain3 = policy{protocol: "chain", replicas: 3}
 
-// way is how a member of a chain goes away.
-type way struct {
-	name  string
-	place int  // of the member, from 0 for the head
-	stop  bool // by SIGTERM; otherwise by kill -9
-	back  bool // it starts again at once
+// outageKind is how a member of a chain goes away.
+type outageKind struct {
+	name     string
+	position int  // of the member, from 0 for the head
+	graceful bool // by SIGTERM; otherwise by kill -9
+	restart  bool // it starts again at once
 }
 
-// nthWay lets the ways take turns.
-func nthWay(n int) way {
+// nthOutageKind lets the ways take turns.
+func nthOutageKind(n int) outageKind {
 	round := n / 5
-	return []way{
-		{name: "head", place: 0}, {name: "middle", place: 1}, {name: "tail", place: 2},
-		{name: "stop", place: round % nodes, stop: true}, {name: "restart", place: (round + 1) % nodes, back: true},
+	return []outageKind{
+		{name: "head", position: 0}, {name: "middle", position: 1}, {name: "tail", position: 2},
+		{name: "stop", position: round % nodes, graceful: true}, {name: "restart", position: (round + 1) % nodes, restart: true},
 	}[n%5]
 }
 
@@ -50,11 +50,11 @@ func outageMeasure() measure {
 				if !pause(ctx, b.settle) {
 					return nil, ctx.Err()
 				}
-				what, gaps, err := o.fail(ctx, nthWay(n))
+				what, gaps, err := o.fail(ctx, nthOutageKind(n))
 				if err != nil {
 					return nil, fmt.Errorf("outage %d, %s: %w", n+1, what, err)
 				}
-				b.say("    outage %d, %s: %s", n+1, what, gaps)
+				b.logf("    outage %d, %s: %s", n+1, what, gaps)
 				for of, gap := range gaps {
 					found[what+" "+of] = max(found[what+" "+of], gap)
 				}
@@ -66,11 +66,11 @@ func outageMeasure() measure {
 // outage is a chain whose members fail.
 type outage struct {
 	*cluster
-	client *client.Client
-	writes *probe
-	reads  []*probe // at each node, of a key that nobody writes
-	hot    []*probe // at each node, of the key that is being written
-	ends   []func()
+	client   *client.Client
+	writes   *probe
+	reads    []*probe // at each node, of a key that nobody writes
+	hot      []*probe // at each node, of the key that is being written
+	cleanups []func()
 }
 
 func (c *cluster) newOutage(ctx context.Context) (o *outage, err error) {
@@ -83,17 +83,17 @@ func (c *cluster) newOutage(ctx context.Context) (o *outage, err error) {
 	if o.client, err = client.Open(ctx, client.Options{Endpoints: c.endpoints}); err != nil {
 		return o, err
 	}
-	o.ends = append(o.ends, func() { _ = o.client.Close() })
+	o.cleanups = append(o.cleanups, func() { _ = o.client.Close() })
 	writes, end, err := c.keyProbe(ctx, ownAPI, chain3)
 	if err != nil {
 		return o, err
 	}
-	o.writes, o.ends = writes, append(o.ends, end)
+	o.writes, o.cleanups = writes, append(o.cleanups, end)
 	keys, err := c.keys(ctx, ownAPI, atGateways, chain3)
 	if err != nil {
 		return o, err
 	}
-	o.ends = append(o.ends, func() { closeAll(keys.Stores) })
+	o.cleanups = append(o.cleanups, func() { closeAll(keys.Stores) })
 	if err := keys.Stores[0].Put(ctx, [][]byte{workload.Key(1)}, keys.Values.Value(0)); err != nil {
 		return o, err
 	}
@@ -109,7 +109,7 @@ func (c *cluster) newOutage(ctx context.Context) (o *outage, err error) {
 }
 
 func (o *outage) close() {
-	for _, end := range o.ends {
+	for _, end := range o.cleanups {
 		end()
 	}
 }
@@ -117,12 +117,12 @@ func (o *outage) close() {
 // fail takes away a member of the chain, and brings it back. It returns the longest gaps, in
 // seconds. A node that leads the system range counts apart, because then the chain also waits for
 // another leader there.
-func (o *outage) fail(ctx context.Context, w way) (what string, gaps figures, err error) {
+func (o *outage) fail(ctx context.Context, w outageKind) (what string, gaps figures, err error) {
 	what = w.name
 	// a member that failed often waits a minute before it may return
-	ctx, cancel := context.WithTimeout(ctx, 2*patience)
+	ctx, cancel := context.WithTimeout(ctx, 2*failoverTimeout)
 	defer cancel()
-	victim, err := o.member(ctx, w.place)
+	victim, err := o.member(ctx, w.position)
 	if err != nil {
 		return what, nil, err
 	}
@@ -132,22 +132,22 @@ func (o *outage) fail(ctx context.Context, w way) (what string, gaps figures, er
 	}
 	switch {
 	case o.endpoints[victim] != system:
-	case w.stop:
+	case w.graceful:
 		what = "stop system"
-	case !w.back:
+	case !w.restart:
 		what = "system"
 	}
 	others := func(all []*probe) []*probe { return slices.Delete(slices.Clone(all), victim, victim+1) }
 	reads, hot := others(o.reads), others(o.hot)
 	node, start := o.nodes[victim], time.Duration(0)
 	var failed error
-	err = under(ctx, slices.Concat([]*probe{o.writes}, reads, hot), func() {
-		if w.stop {
+	err = injectFault(ctx, slices.Concat([]*probe{o.writes}, reads, hot), func() {
+		if w.graceful {
 			failed = node.Stop(ctx)
 		} else {
 			node.Kill()
 		}
-		if w.back && failed == nil {
+		if w.restart && failed == nil {
 			start, failed = startTime(ctx, node, o.http[victim])
 		}
 	})
@@ -201,8 +201,8 @@ func (c *cluster) indexOf(ctx context.Context, a *client.Client, id uint64) (int
 	return 0, fmt.Errorf("node %d is unknown", id)
 }
 
-// away is how long a member misses writes before it comes back.
-const away = 30 * time.Second
+// downtime is how long a member misses writes before it comes back.
+const downtime = 30 * time.Second
 
 // returnMeasure has clients write a thousand keys a second while a member is away, and measures how
 // long it takes, after its node's first report, until it serves again. It also counts the snapshots
@@ -238,15 +238,15 @@ func returnMeasure() measure {
 			snapshots := func() int { return strings.Count(node.LogTail(1<<20), "installed a snapshot") }
 			before := snapshots() // when the cluster was made
 			node.Kill()
-			if !pause(ctx, away) {
+			if !pause(ctx, downtime) {
 				return nil, ctx.Err()
 			}
 			if err := node.Start(); err != nil {
 				return nil, err
 			}
-			within, cancel := context.WithTimeout(ctx, patience)
+			within, cancel := context.WithTimeout(ctx, failoverTimeout)
 			defer cancel()
-			if err := until(within, func(ctx context.Context) error { return o.reports(ctx, victim) }); err != nil {
+			if err := until(within, func(ctx context.Context) error { return o.checkAlive(ctx, victim) }); err != nil {
 				return nil, err
 			}
 			reported := time.Now()
@@ -257,8 +257,8 @@ func returnMeasure() measure {
 		}}
 }
 
-// reports returns an error until placement hears of a node again.
-func (o *outage) reports(ctx context.Context, index int) error {
+// checkAlive returns an error until placement hears of a node again.
+func (o *outage) checkAlive(ctx context.Context, index int) error {
 	list, err := o.client.Cluster.Nodes(ctx)
 	if err != nil {
 		return err

@@ -21,7 +21,7 @@ func pendingMeasure() measure {
 			if !pause(ctx, b.idle) {
 				return nil, ctx.Err()
 			}
-			fresh, err := c.largest()
+			fresh, err := c.maxResidentMemory()
 			if err != nil {
 				return nil, err
 			}
@@ -48,7 +48,7 @@ func pendingMeasure() measure {
 			if !pause(ctx, b.idle) {
 				return nil, ctx.Err()
 			}
-			loaded, err := c.largest()
+			loaded, err := c.maxResidentMemory()
 			if err != nil {
 				return nil, err
 			}
@@ -100,10 +100,10 @@ func startTime(ctx context.Context, n *localcluster.Process, address string) (ti
 		if err != nil {
 			return 0, err
 		}
-		answer, err := http.DefaultClient.Do(request)
+		resp, err := http.DefaultClient.Do(request)
 		if err == nil {
-			_ = answer.Body.Close()
-			if answer.StatusCode == http.StatusOK {
+			_ = resp.Body.Close()
+			if resp.StatusCode == http.StatusOK {
 				return time.Since(begin), nil
 			}
 		}

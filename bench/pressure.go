@@ -10,10 +10,10 @@ import (
 const (
 	// overload says how many times more clients are used than saturate the system.
 	overload = 4
-	// mostClients is where the search for saturation ends.
-	mostClients = 1024
-	// gain is how much more twice the clients must do. Otherwise the system is saturated.
-	gain = 1.05
+	// maxClients is where the search for saturation ends.
+	maxClients = 1024
+	// minGain is how much more twice the clients must do. Otherwise the system is saturated.
+	minGain = 1.05
 )
 
 // pressureMeasure looks for the number of clients that saturates a system. Then it uses
@@ -29,37 +29,37 @@ func pressureMeasure(s system, a api) measure {
 			}
 			defer closeAll(keys.Stores)
 			keys.Op = workload.Put
-			under := func(clients int) (workload.Tally, error) {
-				t, _, err := b.under(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
+			runWith := func(clients int) (workload.Tally, error) {
+				t, _, err := b.runLoad(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
 				return t, err
 			}
 			var search saturation
-			for clients := 16; !search.over() && clients <= mostClients; clients *= 2 {
-				t, err := under(clients)
+			for clients := 16; !search.over() && clients <= maxClients; clients *= 2 {
+				t, err := runWith(clients)
 				if err != nil {
 					return nil, err
 				}
 				search.add(clients, t.PerSecond())
 			}
 			clients := search.found()
-			before, err := under(clients)
+			before, err := runWith(clients)
 			if err != nil {
 				return nil, err
 			}
-			t, err := under(overload * clients)
+			t, err := runWith(overload * clients)
 			if err != nil {
 				return nil, err
 			}
 			// Requests arrive faster than the system completes them, and 350 ms of work can be in
 			// flight.
 			rate := before.PerSecond()
-			open, _, err := b.under(ctx, c, workload.Load{
+			open, _, err := b.runLoad(ctx, c, workload.Load{
 				Clients: 768 + int(0.35*rate), Rate: overload * rate, Batch: 1, Seed: 1, Request: keys.Request,
 			})
 			if err != nil {
 				return nil, err
 			}
-			after, err := under(clients)
+			after, err := runWith(clients)
 			if err != nil {
 				return nil, err
 			}
@@ -88,7 +88,7 @@ type saturation struct {
 
 func (s *saturation) add(clients int, rate float64) {
 	_, best := s.rates.spread()
-	if rate < best*gain {
+	if rate < best*minGain {
 		s.flat++
 	} else {
 		s.flat = 0
@@ -103,7 +103,7 @@ func (s *saturation) over() bool { return s.flat >= 2 }
 func (s *saturation) found() (clients int) {
 	_, peak := s.rates.spread()
 	for i, r := range s.rates {
-		if r*gain >= peak {
+		if r*minGain >= peak {
 			return s.clients[i]
 		}
 	}

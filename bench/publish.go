@@ -34,9 +34,9 @@ func publishing(topic string, clients, batch int, protocol string, ids bool) mea
 			}
 			defer done()
 			events.IDs = ids
-			rate := b.calmly(2_500)
+			rate := b.fixedRate(2_500)
 			if batch > 1 {
-				rate = b.calmly(12_000)
+				rate = b.fixedRate(12_000)
 			}
 			return b.drive(ctx, c, workload.Load{
 				Clients: clients, Batch: batch, Rate: rate, Seed: 1, Request: events.Publish(workload.AtOnce),
@@ -49,14 +49,14 @@ func publishing(topic string, clients, batch int, protocol string, ids bool) mea
 func (c *cluster) topic(
 	ctx context.Context, name string, o client.TopicOptions,
 ) (events *workload.Events, done func(), err error) {
-	events = &workload.Events{Topic: name, Payloads: workload.NewFiller(1, size)}
+	events = &workload.Events{Topic: name, Payloads: workload.NewFiller(1, valueSize)}
 	var opened []*client.Client
 	done = func() {
 		for _, o := range opened {
 			_ = o.Close()
 		}
 	}
-	for _, endpoints := range append([][]string{c.endpoints}, one(c.endpoints)...) {
+	for _, endpoints := range append([][]string{c.endpoints}, singletons(c.endpoints)...) {
 		o, err := client.Open(ctx, client.Options{Endpoints: endpoints})
 		if err != nil {
 			done()
@@ -72,8 +72,8 @@ func (c *cluster) topic(
 	return events, done, nil
 }
 
-// one returns a list of one element for each element of list.
-func one(list []string) (alone [][]string) {
+// singletons returns a list of one element for each element of list.
+func singletons(list []string) (alone [][]string) {
 	for _, s := range list {
 		alone = append(alone, []string{s})
 	}
@@ -93,7 +93,7 @@ type natsStream struct {
 func (c *cluster) stream(
 	ctx context.Context, config jetstream.StreamConfig, clients, outstanding int,
 ) (*natsStream, error) {
-	s := &natsStream{subject: config.Name + ".", payloads: workload.NewFiller(1, size)}
+	s := &natsStream{subject: config.Name + ".", payloads: workload.NewFiller(1, valueSize)}
 	for i := range clients {
 		conn, err := natsgo.Connect(c.endpoints[i%len(c.endpoints)])
 		if err != nil {
@@ -176,11 +176,11 @@ func (s *natsStream) window(outstanding int) func(int) workload.Request {
 		unacknowledged[i] = make(chan jetstream.PubAckFuture, outstanding)
 	}
 	return func(i int) workload.Request {
-		subject, under := s.subject+strconv.Itoa(i), unacknowledged[i]
+		subject, inFlight := s.subject+strconv.Itoa(i), unacknowledged[i]
 		return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
 			done := 0
-			if len(under) == outstanding {
-				oldest := <-under
+			if len(inFlight) == outstanding {
+				oldest := <-inFlight
 				select {
 				case <-oldest.Ok():
 					done = 1
@@ -192,7 +192,7 @@ func (s *natsStream) window(outstanding int) func(int) workload.Request {
 			}
 			future, err := s.js[i].PublishAsync(subject, s.payloads.Value(random.Int64()))
 			if err == nil {
-				under <- future
+				inFlight <- future
 			}
 			return done, err
 		}

@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	restoredKeys   = 1 << 20 // with values of 1 KiB, two and two the same
-	restoredEvents = 1_000_000
-	putsMeanwhile  = 500 // a second
+	restoredKeys         = 1 << 20 // with values of 1 KiB, two and two the same
+	restoredEvents       = 1_000_000
+	putRateDuringRestore = 500 // a second
 )
 
 // restoreMeasure makes a backup of many keys and events, and restores it in a new cluster, with the
@@ -82,7 +82,7 @@ func (b *bench) putsBesideRestore(ctx context.Context, c *cluster, from string) 
 		done(cmp.Or(err, io.EOF))
 	}()
 	t, _ := workload.Load{
-		Clients: 64, Batch: 1, Rate: putsMeanwhile, Seed: 1, Request: keys.Request,
+		Clients: 64, Batch: 1, Rate: putRateDuringRestore, Seed: 1, Request: keys.Request,
 	}.Run(restoring, io.Discard)
 	if err := context.Cause(restoring); err != io.EOF {
 		return t, err

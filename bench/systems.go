@@ -57,7 +57,7 @@ func (c *cluster) awaitAlmanac(ctx context.Context) error {
 	}
 	defer func() { _ = a.Close() }()
 	return until(ctx, func(ctx context.Context) error {
-		if err := whole(ctx, a); err != nil {
+		if err := checkHealthy(ctx, a); err != nil {
 			return err
 		}
 		_, err := a.KV.Put(ctx, []byte("ready"), nil)
@@ -65,8 +65,8 @@ func (c *cluster) awaitAlmanac(ctx context.Context) error {
 	})
 }
 
-// whole returns an error that says what the cluster still lacks.
-func whole(ctx context.Context, a *client.Client) error {
+// checkHealthy returns an error that says what the cluster still lacks.
+func checkHealthy(ctx context.Context, a *client.Client) error {
 	s, err := a.Cluster.Status(ctx)
 	if err != nil {
 		return err

@@ -71,17 +71,17 @@ func thousands(v float64) string {
 
 // target is the goal of a row. The zero target is none.
 type target struct {
-	ratio bool // it is about the ratio of the figures; otherwise about our own figure
-	most  bool // it is an upper limit; otherwise a lower one
-	limit float64
+	ratio      bool // it is about the ratio of the figures; otherwise about our own figure
+	upperBound bool // it is an upper limit; otherwise a lower one
+	limit      float64
 }
 
 var noTarget = target{}
 
 func ratioAtLeast(limit float64) target { return target{ratio: true, limit: limit} }
-func ratioAtMost(limit float64) target  { return target{ratio: true, most: true, limit: limit} }
+func ratioAtMost(limit float64) target  { return target{ratio: true, upperBound: true, limit: limit} }
 func atLeast(limit float64) target      { return target{limit: limit} }
-func atMost(limit float64) target       { return target{most: true, limit: limit} }
+func atMost(limit float64) target       { return target{upperBound: true, limit: limit} }
 
 // write formats the target for people.
 func (t target) write(u unit) string {
@@ -89,7 +89,7 @@ func (t target) write(u unit) string {
 		return ""
 	}
 	sign := "≥ "
-	if t.most {
+	if t.upperBound {
 		sign = "≤ "
 	}
 	if t.ratio {
@@ -104,7 +104,7 @@ func (t target) met(value, ratio float64) bool {
 	if t.ratio {
 		v = ratio
 	}
-	if t.most {
+	if t.upperBound {
 		return v <= t.limit
 	}
 	return v >= t.limit
@@ -152,8 +152,8 @@ func newValue(s sample) *value {
 	return &value{Median: s.median(), Low: low, High: high, All: s}
 }
 
-// judge computes the result of a row.
-func (b *bench) judge(r row) result {
+// evaluate computes the result of a row.
+func (b *bench) evaluate(r row) result {
 	res := result{
 		Workload: r.workload, Title: r.title, Unit: r.unit, Target: r.target.write(r.unit),
 		Almanac: newValue(b.samples[r.ours]),
@@ -197,7 +197,7 @@ func (r *report) markdown(w io.Writer) error {
 	fmt.Fprintf(&b, "%d cores (%s), %.1f GiB of memory, %s, %s; fdatasync of 4 KiB: %s, looked at before each turn.\n",
 		o.Cores, o.CPU, float64(o.Memory)/(1<<30), o.Kernel, o.Go, o.Fdatasyncs.write(perSecond))
 	fmt.Fprintf(&b, "Compared with %s. Values and payloads of %d bytes, three nodes each.\n",
-		strings.Join(o.Peers, ", "), size)
+		strings.Join(o.Peers, ", "), valueSize)
 	fmt.Fprintf(&b,
 		"Median of %d, smallest and largest in parentheses; each load measured for %s after %s of warm-up. ",
 		r.Repeat, r.Duration, r.Warmup)

@@ -78,7 +78,7 @@ func TestReport(t *testing.T) {
 		{"publish", "ours failed", perSecond, broken.as("rate"), ref{}, atLeast(1)},
 		{"put", "failed once of two", perSecond, flaky.as("rate"), ref{}, atLeast(1)},
 	} {
-		r.Rows = append(r.Rows, b.judge(row))
+		r.Rows = append(r.Rows, b.evaluate(row))
 	}
 	var text strings.Builder
 	if err := r.markdown(&text); err != nil {

@@ -29,8 +29,8 @@ func newPlan() *plan {
 	return p
 }
 
-// size is the size of every value and payload, in bytes.
-const size = 256
+// valueSize is the size of every value and payload, in bytes.
+const valueSize = 256
 
 func (p *plan) keys() {
 	ph := phase{name: "keys"}
@@ -83,8 +83,8 @@ func (p *plan) keys() {
 // transactions compares ours, which etcd's client has as software transactional memory.
 func (p *plan) transactions() {
 	ph := phase{name: "transactions"}
-	two := policy{protocol: "raft", replicas: 3, ranges: 2, keys: calmKeys}
-	peer := ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{keys: calmKeys}, workload.Transfer, 64))
+	two := policy{protocol: "raft", replicas: 3, ranges: 2, keys: lowContentionKeys}
+	peer := ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{keys: lowContentionKeys}, workload.Transfer, 64))
 	ours := ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Transfer, 64))
 	title := "read and write two keys, ours in two ranges, 64 clients"
 	p.row("txn", title, perSecond, ours.as("rate"), peer.as("rate"), atLeast(1000))
@@ -281,7 +281,7 @@ func (p *plan) outages() {
 		"kill -9 of a chain's member, which starts again at once: longest gap of writes, less the start", seconds,
 		ours.as("restart beyond start"), ref{}, atMost(0.5))
 	ours = ph.add(returnMeasure())
-	title := fmt.Sprintf("a chain's member comes back after %v under 1,000 puts/s: ", away)
+	title := fmt.Sprintf("a chain's member comes back after %v under 1,000 puts/s: ", downtime)
 	p.row("chain-return", title+"from its node's first report until it serves", seconds, ours.as("serving"), ref{},
 		atMost(2))
 	p.row("chain-return", title+"snapshots", count, ours.as("snapshots"), ref{}, atMost(0))
@@ -337,7 +337,7 @@ func (p *plan) backups() {
 	title = fmt.Sprintf("%s keys of 1 KiB and %s events: ", thousands(restoredKeys), thousands(restoredEvents))
 	p.row("restore", title+"backup", bytesPerSecond, ours.as("saved"), ref{}, noTarget)
 	p.row("restore", title+"restore", bytesPerSecond, ours.as("restored"), ref{}, atLeast(30e6))
-	title = fmt.Sprintf("%d puts a second while these events are restored, ", putsMeanwhile)
+	title = fmt.Sprintf("%d puts a second while these events are restored, ", putRateDuringRestore)
 	p.row("restore", title+"p50", seconds, ours.as("p50"), ref{}, noTarget)
 	p.row("restore", title+"p99", seconds, ours.as("p99"), ref{}, noTarget)
 	p.phases = append(p.phases, ph)

@@ -19,14 +19,14 @@ import (
 //go:embed ui
 var files embed.FS
 
-// policy allows a page what its own node serves and nothing else. Scripts can't make markup of
+// contentSecurityPolicy allows a page what its own node serves and nothing else. Scripts can't make markup of
 // text, so names, keys and payloads stay text.
-const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"form-action 'self'; " +
 	"base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 
-// types are the media types of the files, by extension.
-var types = map[string]string{
+// mediaTypes are the media types of the files, by extension.
+var mediaTypes = map[string]string{
 	".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml",
 }
 
@@ -64,7 +64,7 @@ func page(name string) http.HandlerFunc {
 func file(w http.ResponseWriter, r *http.Request) {
 	name := r.PathValue("file")
 	b, err := files.ReadFile("ui/" + name)
-	t, ok := types[path.Ext(name)]
+	t, ok := mediaTypes[path.Ext(name)]
 	if err != nil || !ok {
 		http.NotFound(w, r)
 		return
@@ -77,7 +77,7 @@ func file(w http.ResponseWriter, r *http.Request) {
 func send(w http.ResponseWriter, r *http.Request, contentType string, b []byte) {
 	h := w.Header()
 	h.Set("Content-Type", contentType)
-	h.Set("Content-Security-Policy", policy)
+	h.Set("Content-Security-Policy", contentSecurityPolicy)
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Referrer-Policy", "no-referrer") // a page's address has names
 	h.Set("Cache-Control", "no-cache")

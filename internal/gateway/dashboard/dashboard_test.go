@@ -23,7 +23,7 @@ func get(t *testing.T, path string, headers ...string) (*http.Response, string) 
 
 // Each page has a policy that lets it load only what the node serves, and all that it names is
 // there.
-func TestPages(t *testing.T) {
+func TestPagesHaveSecurityHeadersAndValidLinks(t *testing.T) {
 	names := regexp.MustCompile(`(?:src|href|action)="(/[^"?]*)|from '\./([^']*)`)
 	seen := map[string]bool{}
 	var follow func(path string)
@@ -59,7 +59,7 @@ func TestPages(t *testing.T) {
 }
 
 // What a policy forbids would not work: markup from text, and scripts or styles within a page.
-func TestNothingMakesMarkupOfText(t *testing.T) {
+func TestPagesUseNoInlineCodeOrHTMLInjection(t *testing.T) {
 	list, err := files.ReadDir("ui")
 	if err != nil {
 		t.Fatal(err)
@@ -78,10 +78,10 @@ func TestNothingMakesMarkupOfText(t *testing.T) {
 }
 
 // No page asks for a list without an end.
-func TestPagesAskForParts(t *testing.T) {
+func TestPagesLimitListRequests(t *testing.T) {
 	lists := regexp.MustCompile(
 		`call\('(Events/ListTopics|(?:Groups|Keyspaces)/List|Cluster/(?:Nodes|Operators|Ranges))'[^\n]*`)
-	bounded := regexp.MustCompile(`limit|largest|rangeIds|key: write`)
+	bounded := regexp.MustCompile(`limit|largest|rangeIds|key: toBase64`)
 	pages, err := files.ReadDir("ui")
 	if err != nil {
 		t.Fatal(err)
@@ -119,7 +119,7 @@ func TestTheme(t *testing.T) {
 }
 
 // A browser that has a page gets it again only if it has changed.
-func TestUnchanged(t *testing.T) {
+func TestUnchangedFileIsNotResent(t *testing.T) {
 	a, _ := get(t, "/ui/now.js")
 	if again, body := get(t, "/ui/now.js", "If-None-Match: "+a.Header.Get("ETag")); again.StatusCode != 304 ||
 		body != "" {

@@ -27,17 +27,17 @@ func (c *Cluster) Form(
 	}); err != nil {
 		return nil, err
 	}
-	made, err := dial(ctx, client.Options{Endpoints: strings.Split(c.Endpoints(), ","), RetryFor: time.Minute})
+	cl, err := dial(ctx, client.Options{Endpoints: strings.Split(c.Endpoints(), ","), RetryFor: time.Minute})
 	if err != nil {
 		return nil, err
 	}
 	if len(c.Nodes) > 1 {
-		if _, err := made.Cluster.Init(ctx); err != nil {
-			_ = made.Close()
+		if _, err := cl.Cluster.Init(ctx); err != nil {
+			_ = cl.Close()
 			return nil, err
 		}
 	}
-	return made, nil
+	return cl, nil
 }
 
 // Until waits until ok returns true.

@@ -60,7 +60,7 @@ func New(o Options) (*Cluster, error) {
 	c := &Cluster{opts: o}
 	if len(o.Hosts) > 0 {
 		for _, host := range o.Hosts[:o.Nodes] {
-			c.layOut(host, []int{7400, 7401, 7402})
+			c.addNode(host, []int{7400, 7401, 7402})
 		}
 		return c, nil
 	}
@@ -70,15 +70,15 @@ func New(o Options) (*Cluster, error) {
 	}
 	c.Moved = moved
 	for i := range o.Nodes {
-		c.layOut(loopback, ports[3*i:])
+		c.addNode(loopback, ports[3*i:])
 	}
 	return c, nil
 }
 
 const loopback = "127.0.0.1"
 
-// layOut adds a node that listens on three ports of an address.
-func (c *Cluster) layOut(host string, ports []int) *Node {
+// addNode adds a node that listens on three ports of an address.
+func (c *Cluster) addNode(host string, ports []int) *Node {
 	addr := func(n int) string { return net.JoinHostPort(host, strconv.Itoa(ports[n])) }
 	index := len(c.Nodes) + 1
 	dir := filepath.Join(c.opts.Dir, fmt.Sprintf("node%d", index))
@@ -100,7 +100,7 @@ func (c *Cluster) Add() (*Node, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.layOut(loopback, ports), nil
+	return c.addNode(loopback, ports), nil
 }
 
 // choosePorts returns three ports for each node: the requested ones if all are free.
@@ -119,10 +119,10 @@ func choosePorts(base, nodes int) (ports []int, moved bool, err error) {
 	return ports, base != 0, err
 }
 
-// given keeps the numbers that FreePorts has returned from being returned again, also by other
+// reservedPorts keeps the numbers that FreePorts has returned from being returned again, also by other
 // processes: a node may not have begun to listen, or may be down for a while. Nodes use TCP, so UDP
 // sockets can hold the numbers until the process ends.
-var given struct {
+var reservedPorts struct {
 	sync.Mutex
 	sockets []net.PacketConn
 }
@@ -131,12 +131,12 @@ var given struct {
 // that a system gives to outgoing connections, so that no connection takes one of them before
 // its user listens there.
 func FreePorts(n int) ([]int, error) {
-	given.Lock()
-	defer given.Unlock()
+	reservedPorts.Lock()
+	defer reservedPorts.Unlock()
 	var ports []int
-	for tries := 0; len(ports) < n; tries++ {
-		if tries == 100*n {
-			return nil, fmt.Errorf("only %d of %d ports of the loopback address are free", len(ports), tries)
+	for attempts := 0; len(ports) < n; attempts++ {
+		if attempts == 100*n {
+			return nil, fmt.Errorf("only %d of %d ports of the loopback address are free", len(ports), attempts)
 		}
 		port := 10_000 + rand.N(20_000)
 		socket, err := net.ListenPacket("udp", fmt.Sprintf("127.0.0.1:%d", port))
@@ -147,7 +147,7 @@ func FreePorts(n int) ([]int, error) {
 			socket.Close()
 			continue
 		}
-		given.sockets = append(given.sockets, socket)
+		reservedPorts.sockets = append(reservedPorts.sockets, socket)
 		ports = append(ports, port)
 	}
 	return ports, nil

@@ -3,7 +3,7 @@ package localcluster
 import "testing"
 
 // A port that was given out may be free for a while, and nobody else gets it all the same.
-func TestFreePortsAreGivenOutOnce(t *testing.T) {
+func TestFreePortsNeverReturnsAPortTwice(t *testing.T) {
 	given := make(map[int]bool)
 	for range 500 {
 		ports, err := FreePorts(2)

@@ -65,9 +65,9 @@ func (s almanacStore) Get(ctx context.Context, keys [][]byte) error {
 	return err
 }
 
-func (s almanacStore) Update(ctx context.Context, keys [][]byte, value []byte, begins func()) error {
+func (s almanacStore) Update(ctx context.Context, keys [][]byte, value []byte, onAttempt func()) error {
 	_, err := s.c.Update(ctx, func(tx *client.Tx) error {
-		begins()
+		onAttempt()
 		tx = tx.WithKeyspace(s.keyspace)
 		for _, k := range keys {
 			if _, err := tx.Get(ctx, k); err != nil {

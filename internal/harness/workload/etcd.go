@@ -76,9 +76,9 @@ func (s etcdStore) Get(ctx context.Context, keys [][]byte) error {
 	return err
 }
 
-func (s etcdStore) Update(ctx context.Context, keys [][]byte, value []byte, begins func()) error {
+func (s etcdStore) Update(ctx context.Context, keys [][]byte, value []byte, onAttempt func()) error {
 	_, err := concurrency.NewSTM(s.c, func(tx concurrency.STM) error {
-		begins()
+		onAttempt()
 		for _, k := range keys {
 			tx.Get(string(k))
 			tx.Put(string(k), string(value))

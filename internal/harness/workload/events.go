@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// grace is how long a load waits for its last events after their due time.
-const grace = 30 * time.Second
+// gracePeriod is how long a load waits for its last events after their due time.
+const gracePeriod = 30 * time.Second
 
 // publishesPerSecond is a low estimate. Fire uses it to choose the first due time, so that all
 // events are published before.
@@ -75,7 +75,7 @@ func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 
 // subscribe has all members join their groups.
 func (e *Events) subscribe(ctx context.Context) (*receiver, error) {
-	r := &receiver{groups: int64(max(e.Groups, 1)), refuse: e.Refused}
+	r := &receiver{groups: int64(max(e.Groups, 1)), nackPercent: e.Refused}
 	for g := range r.groups {
 		o := client.SubscribeOptions{Topic: e.Topic, Group: fmt.Sprintf("bench-%d", g+1), Prefetch: 10_000}
 		if e.Ordered {
@@ -95,7 +95,7 @@ func (e *Events) subscribe(ctx context.Context) (*receiver, error) {
 }
 
 // Consume receives and acks published events and measures how long it waits for each batch.
-func (e *Events) Consume(ctx context.Context, published int64, while time.Duration) (Tally, error) {
+func (e *Events) Consume(ctx context.Context, published int64, duration time.Duration) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
 		return Tally{}, err
@@ -103,8 +103,8 @@ func (e *Events) Consume(ctx context.Context, published int64, while time.Durati
 	t := Tally{Latencies: newHistogram()}
 	start := time.Now()
 	r.expect(published)
-	r.seen = func(_ *client.Event, waited time.Duration) { observe(t.Latencies, waited) }
-	err = r.run(ctx, start.Add(while+grace))
+	r.onFirstDelivery = func(_ *client.Event, waited time.Duration) { observe(t.Latencies, waited) }
+	err = r.run(ctx, start.Add(duration+gracePeriod))
 	t.Ops, t.Errors, t.Elapsed = r.distinct, r.want-r.distinct, time.Since(start)
 	return t, err
 }
@@ -117,7 +117,7 @@ func (e *Events) Through(ctx context.Context, l Load, w io.Writer) (Tally, error
 		return Tally{}, err
 	}
 	latencies := newHistogram()
-	r.seen = func(e *client.Event, _ time.Duration) { observe(latencies, e.Lateness()) }
+	r.onFirstDelivery = func(e *client.Event, _ time.Duration) { observe(latencies, e.Lateness()) }
 	received := make(chan error, 1)
 	until := make(chan int64, 1)
 	start := time.Now()
@@ -147,7 +147,7 @@ type Lateness struct{ f Fired }
 
 // NewLateness returns an empty Lateness.
 func NewLateness() *Lateness {
-	return &Lateness{Fired{Tally: Tally{Latencies: newHistogram()}, Soonest: grace}}
+	return &Lateness{Fired{Tally: Tally{Latencies: newHistogram()}, Soonest: gracePeriod}}
 }
 
 // Observe records an event that was received this long after its due time. late is negative if
@@ -175,9 +175,9 @@ func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writ
 	start := begin.Add(FireLead(l))
 	lateness := NewLateness()
 	r.expect(l.Count)
-	r.seen = func(e *client.Event, _ time.Duration) { lateness.Observe(e.Lateness()) }
+	r.onFirstDelivery = func(e *client.Event, _ time.Duration) { lateness.Observe(e.Lateness()) }
 	received := make(chan error, 1)
-	go func() { received <- r.run(ctx, start.Add(over+grace)) }()
+	go func() { received <- r.run(ctx, start.Add(over+gracePeriod)) }()
 	l.Request = e.Publish(FireTimes(start, l.Count, over))
 	published, err := l.Run(ctx, w)
 	if late := time.Since(start); late > 0 {

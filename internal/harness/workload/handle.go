@@ -36,15 +36,15 @@ func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Write
 	l.Request = func(i int) Request {
 		c, s := e.Publishers[i%len(e.Publishers)], r.members[i].Subscription
 		return func(ctx context.Context, _ *rand.Rand, n int) (int, error) {
-			ctx, cancel := context.WithTimeout(ctx, grace)
+			ctx, cancel := context.WithTimeout(ctx, gracePeriod)
 			defer cancel()
 			batch, err := s.NextBatch(ctx, n)
 			if err != nil {
 				return 0, err
 			}
-			begins := conflicts(&e.Conflicts)
+			onAttempt := conflictCounter(&e.Conflicts)
 			if _, err := c.Update(ctx, func(tx *client.Tx) error {
-				begins()
+				onAttempt()
 				return handle(tx.WithKeyspace(keyspace), s, e.Topic, batch)
 			}); err != nil {
 				return 0, err

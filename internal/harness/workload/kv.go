@@ -18,7 +18,7 @@ type Store interface {
 	Get(ctx context.Context, keys [][]byte) error
 	// Update reads keys and then writes them, in a transaction that is tried again until nobody is
 	// in its way. It calls begins for each try.
-	Update(ctx context.Context, keys [][]byte, value []byte, begins func()) error
+	Update(ctx context.Context, keys [][]byte, value []byte, onAttempt func()) error
 	// Scan reads all keys from first up to end, with their values, as of one revision, and returns
 	// their number.
 	Scan(ctx context.Context, first, end []byte) (int, error)
@@ -54,14 +54,14 @@ type Keys struct {
 	Conflicts *atomic.Int64
 }
 
-// conflicts returns what a transaction calls at the begin of each try. It counts all but the first.
-func conflicts(n *atomic.Int64) (begins func()) {
-	again := false
+// conflictCounter returns what a transaction calls at the begin of each try. It counts all but the first.
+func conflictCounter(n *atomic.Int64) (onAttempt func()) {
+	isRetry := false
 	return func() {
-		if again && n != nil {
+		if isRetry && n != nil {
 			n.Add(1)
 		}
-		again = true
+		isRetry = true
 	}
 }
 
@@ -79,7 +79,7 @@ func (k Keys) Request(client int) Request {
 			if half := k.Number / 2; k.Op == Transfer {
 				keys = [][]byte{Key(random.IntN(half)), Key(half + random.IntN(k.Number-half))}
 			}
-			return 1, store.Update(ctx, keys, k.Values.Value(random.Int64()), conflicts(k.Conflicts))
+			return 1, store.Update(ctx, keys, k.Values.Value(random.Int64()), conflictCounter(k.Conflicts))
 		}
 		keys := randomKeys(random, cmp.Or(k.Hot, k.Number), n)
 		var err error

@@ -21,17 +21,17 @@ type receiver struct {
 	groups  int64
 	want    int64 // events of all groups together
 
-	mu       sync.Mutex // for the fields below, while members receive
-	distinct int64
-	seen     func(e *client.Event, waited time.Duration) // called only for an event's first delivery to a group
-	refuse   int                                         // of 100 numbers, so many are nacked whenever they come
+	mu              sync.Mutex // for the fields below, while members receive
+	distinct        int64
+	onFirstDelivery func(e *client.Event, waited time.Duration) // called only for an event's first delivery to a group
+	nackPercent     int                                         // of 100 numbers, so many are nacked whenever they come
 }
 
 // member is a member of a group.
 type member struct {
 	*client.Subscription
-	numbers *[]uint64 // one bit for each event that the group got
-	hold    int       // so many of its next events it acks only after HoldTime
+	received *[]uint64 // one bit for each event that the group got
+	hold     int       // so many of its next events it acks only after HoldTime
 }
 
 // expect says how many events each group gets.
@@ -53,9 +53,9 @@ func (r *receiver) run(ctx context.Context, until time.Time) error {
 func (r *receiver) follow(ctx context.Context, published <-chan int64) error {
 	r.want = 1<<63 - 1
 	first, cancel := context.WithCancel(ctx)
-	told := make(chan int64, 1)
+	total := make(chan int64, 1)
 	go func() {
-		told <- <-published
+		total <- <-published
 		cancel()
 	}()
 	err := r.receive(first)
@@ -63,8 +63,8 @@ func (r *receiver) follow(ctx context.Context, published <-chan int64) error {
 		cancel()
 		return r.leave(ctx, err)
 	}
-	r.expect(<-told)
-	return r.run(ctx, time.Now().Add(grace))
+	r.expect(<-total)
+	return r.run(ctx, time.Now().Add(gracePeriod))
 }
 
 // receive has all members receive until every event has come.
@@ -75,12 +75,12 @@ func (r *receiver) receive(ctx context.Context) error {
 	for _, m := range r.members {
 		work.Go(func() error {
 			for !r.complete() {
-				asked := time.Now()
+				start := time.Now()
 				batch, err := m.NextBatch(ctx, 1000)
 				if err != nil {
 					return err
 				}
-				r.count(m, batch, time.Since(asked))
+				r.count(m, batch, time.Since(start))
 				held := batch[:min(m.hold, len(batch))]
 				if len(held) > 0 {
 					m.hold -= len(held)
@@ -120,21 +120,21 @@ func (r *receiver) count(m *member, batch []*client.Event, waited time.Duration)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, e := range batch {
-		if r.first(m.numbers, e) && r.seen != nil {
-			r.seen(e, waited)
+		if r.markReceived(m.received, e) && r.onFirstDelivery != nil {
+			r.onFirstDelivery(e, waited)
 		}
 	}
 }
 
 func (r *receiver) settle(m *member, batch []*client.Event) error {
-	if r.refuse > 0 {
+	if r.nackPercent > 0 {
 		var bad []*client.Event
 		batch = slices.DeleteFunc(batch, func(e *client.Event) bool {
-			refused := len(e.Payload) >= 8 && binary.BigEndian.Uint64(e.Payload)%100 < uint64(r.refuse)
-			if refused {
+			nack := len(e.Payload) >= 8 && binary.BigEndian.Uint64(e.Payload)%100 < uint64(r.nackPercent)
+			if nack {
 				bad = append(bad, e)
 			}
-			return refused
+			return nack
 		})
 		if err := m.Nack(client.NackOptions{Error: "refused by the benchmark"}, bad...); err != nil {
 			return err
@@ -143,8 +143,8 @@ func (r *receiver) settle(m *member, batch []*client.Event) error {
 	return m.Ack(batch...)
 }
 
-// first records an event and says whether it is new to the group.
-func (r *receiver) first(numbers *[]uint64, e *client.Event) bool {
+// markReceived records an event and says whether it is new to the group.
+func (r *receiver) markReceived(numbers *[]uint64, e *client.Event) bool {
 	if len(e.Payload) < 8 {
 		return false
 	}
@@ -165,7 +165,7 @@ func (r *receiver) first(numbers *[]uint64, e *client.Event) bool {
 
 // leave closes the subscriptions and returns the first error.
 func (r *receiver) leave(ctx context.Context, err error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), grace)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), gracePeriod)
 	defer cancel()
 	for _, m := range r.members {
 		if closeErr := m.Close(ctx); err == nil {

@@ -89,16 +89,16 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 			l.Edge()
 		})
 	}
-	quiet := progress(w, func(since time.Duration) string {
+	stopProgress := progress(w, func(since time.Duration) string {
 		return fmt.Sprintf("%.0fs  %d operations, %d refused, %d errors",
-			since.Seconds(), r.ops.Load(), r.refused.Load(), r.failed.Load())
+			since.Seconds(), r.ops.Load(), r.rejected.Load(), r.failed.Load())
 	})
 	wg.Wait()
-	quiet()
+	stopProgress()
 	total := r.total
-	total.Ops, total.Refused, total.Errors, total.Elapsed = r.ops.Load(), r.refused.Load(), r.failed.Load(),
+	total.Ops, total.Refused, total.Errors, total.Elapsed = r.ops.Load(), r.rejected.Load(), r.failed.Load(),
 		time.Since(r.start)
-	if l.warms() {
+	if l.hasWarmup() {
 		total.Elapsed = l.Duration
 	}
 	if total.FirstError != nil {
@@ -110,10 +110,10 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 // run is a load that is being made. All clients share it.
 type run struct {
 	Load
-	start                time.Time
-	ops, refused, failed atomic.Int64 // operations, by result
-	taken                atomic.Int64 // operations that clients have taken on
-	turns                atomic.Int64 // requests that clients have scheduled
+	start                 time.Time
+	ops, rejected, failed atomic.Int64 // operations, by result
+	claimed               atomic.Int64 // operations that clients have taken on
+	scheduled             atomic.Int64 // requests that clients have scheduled
 
 	mu    sync.Mutex
 	total Tally // latencies and first error; each client adds its own when it ends
@@ -126,7 +126,7 @@ func (r *run) client(ctx context.Context, i int) {
 	var first error
 	own := int64(0)
 	for !r.over(ctx) {
-		due, ok := r.schedule(ctx, r.start, r.turns.Add(1)-1)
+		due, ok := r.schedule(ctx, r.start, r.scheduled.Add(1)-1)
 		if !ok {
 			break
 		}
@@ -138,14 +138,14 @@ func (r *run) client(ctx context.Context, i int) {
 		if err != nil && ctx.Err() != nil {
 			break
 		}
-		if now := time.Now(); r.counts(now.Sub(r.start)) {
+		if now := time.Now(); r.inMeasuredPeriod(now.Sub(r.start)) {
 			r.ops.Add(int64(did))
 			own += int64(did)
 			switch {
 			case err == nil:
 				observe(latencies, now.Sub(due))
-			case isRefusal(err):
-				r.refused.Add(int64(n - did))
+			case isBusyRejection(err):
+				r.rejected.Add(int64(n - did))
 			default:
 				r.failed.Add(int64(n - did))
 				first = cmp.Or(first, err)
@@ -171,15 +171,15 @@ func (r *run) take() int {
 	if r.Count == 0 {
 		return r.Batch
 	}
-	left := r.Count - (r.taken.Add(int64(r.Batch)) - int64(r.Batch))
+	left := r.Count - (r.claimed.Add(int64(r.Batch)) - int64(r.Batch))
 	return int(min(left, int64(r.Batch)))
 }
 
-func (l Load) warms() bool { return l.Warmup > 0 && l.Duration > 0 }
+func (l Load) hasWarmup() bool { return l.Warmup > 0 && l.Duration > 0 }
 
-// counts says whether an answer at this time after the start counts.
-func (l Load) counts(after time.Duration) bool {
-	return !l.warms() || after >= l.Warmup && after < l.Warmup+l.Duration
+// inMeasuredPeriod says whether an answer at this time after the start counts.
+func (l Load) inMeasuredPeriod(after time.Duration) bool {
+	return !l.hasWarmup() || after >= l.Warmup && after < l.Warmup+l.Duration
 }
 
 // schedule waits until the nth request is due and returns its due time. Without a rate the
@@ -197,8 +197,8 @@ func (l Load) schedule(ctx context.Context, start time.Time, nth int64) (time.Ti
 	return due, ctx.Err() == nil
 }
 
-// isRefusal says whether a server refused a request because it is busy.
-func isRefusal(err error) bool {
+// isBusyRejection says whether a server refused a request because it is busy.
+func isBusyRejection(err error) bool {
 	return client.ReasonOf(err) == client.ReasonBusy || errors.Is(err, rpctypes.ErrTooManyRequests)
 }
 

@@ -18,11 +18,11 @@ import (
 
 // A load does the requested number of operations, whatever the batch size, and counts failures
 // separately.
-func TestCounts(t *testing.T) {
-	var asked atomic.Int64
+func TestLoadCountsOperationsAndFailures(t *testing.T) {
+	var start atomic.Int64
 	l := Load{Clients: 7, Batch: 10, Count: 103, Request: func(client int) Request {
 		return func(_ context.Context, _ *rand.Rand, n int) (int, error) {
-			asked.Add(int64(n))
+			start.Add(int64(n))
 			if client == 3 {
 				return n / 2, errors.New("half of it")
 			}
@@ -33,8 +33,8 @@ func TestCounts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if asked.Load() != 103 || tally.Ops+tally.Errors != 103 {
-		t.Errorf("%d were asked for, %d done, %d failed", asked.Load(), tally.Ops, tally.Errors)
+	if start.Load() != 103 || tally.Ops+tally.Errors != 103 {
+		t.Errorf("%d were asked for, %d done, %d failed", start.Load(), tally.Ops, tally.Errors)
 	}
 	if tally.Errors > 0 && tally.FirstError == nil {
 		t.Error("the error is lost")
@@ -42,7 +42,7 @@ func TestCounts(t *testing.T) {
 }
 
 // Refusals by a busy server don't count as failures, for either API.
-func TestRefusalsAreCountedApart(t *testing.T) {
+func TestLoadCountsRejectionsSeparately(t *testing.T) {
 	outcomes := []error{
 		&client.Error{Reason: client.ReasonBusy}, rpctypes.ErrTooManyRequests, errors.New("broken"), nil,
 	}
@@ -66,7 +66,7 @@ func TestRefusalsAreCountedApart(t *testing.T) {
 }
 
 // With a rate, clients don't wait for answers: while one request has none, the others are sent.
-func TestRateWaitsForNoAnswer(t *testing.T) {
+func TestOpenLoopDoesNotWaitForResponses(t *testing.T) {
 	const clients = 4
 	var sent atomic.Int64
 	stuck := make(chan struct{})
@@ -96,7 +96,7 @@ func TestRateWaitsForNoAnswer(t *testing.T) {
 
 // With a rate, latency counts from the scheduled time. So if a server stalls once, all requests
 // that were due meanwhile are late.
-func TestRateCountsFromTheSchedule(t *testing.T) {
+func TestOpenLoopMeasuresFromScheduledTime(t *testing.T) {
 	stalled := false
 	l := Load{Clients: 1, Batch: 1, Count: 20, Rate: 1000, Request: func(int) Request {
 		return func(ctx context.Context, _ *rand.Rand, _ int) (int, error) {
@@ -166,7 +166,7 @@ func TestLateness(t *testing.T) {
 
 // Only answers within the duration count, after the warm-up. The load continues until the end,
 // and Edge is called at both ends.
-func TestWarmup(t *testing.T) {
+func TestLoadExcludesWarmup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		var edges []time.Duration

@@ -1,19 +1,19 @@
 // What the pages ask about the events and the groups of a topic.
 import { call } from './api.js';
-import { now, visible, D } from './words.js';
+import { now, printable, DAY } from './words.js';
 
 // bar returns a count as the charts have it.
-export const bar = (c, kind) => ({ start: +c.startMs, [kind]: +c.count, waits: +(c.waiting ?? 0), dead: +(c.dead ?? 0), about: c.estimated });
+export const toBar = (c, kind) => ({ start: +c.startMs, [kind]: +c.count, unsettled: +(c.waiting ?? 0), dead: +(c.dead ?? 0), estimated: c.estimated });
 
 // counted returns how many events fell due, or will, in each step of [from, to), and what became of them.
-export async function counted(topic, from, to, step) {
-  const count = states => call('Events/Count', { topic, filter: { states, fromMs: Math.max(1, from), toMs: to }, stepMs: Math.min(step, D), outcomes: true });
-  const [due, come] = await Promise.all([
+export async function countEvents(topic, from, to, step) {
+  const count = states => call('Events/Count', { topic, filter: { states, fromMs: Math.max(1, from), toMs: to }, stepMs: Math.min(step, DAY), outcomes: true });
+  const [due, pending] = await Promise.all([
     from < now() ? count('EVENT_STATES_DUE') : {},
     to > now() ? count('EVENT_STATES_PENDING') : {},
   ]);
-  const list = (answer, kind) => (answer.counts ?? []).map(c => bar(c, kind));
-  return [...list(due, 'due'), ...list(come, 'come')];
+  const list = (response, kind) => (response.counts ?? []).map(c => toBar(c, kind));
+  return [...list(due, 'due'), ...list(pending, 'pending')];
 }
 
 // states are those of a group in a partition, the worst first: in words, whether the group gets no further, and then in one word, and
@@ -28,10 +28,10 @@ export const states = {
 };
 
 // named returns how people call an event: by its message id or, if it has none, by its place.
-export const named = e => e.messageId ? visible(e.messageId) : `${e.partition ?? 0}/${e.position.dueMs}-${e.position.sequence ?? 0}`;
+export const eventName = e => e.messageId ? printable(e.messageId) : `${e.partition ?? 0}/${e.position.dueMs}-${e.position.sequence ?? 0}`;
 
 // pretty returns JSON with a line for each field. Other text stays as it is, also JSON with numbers that a browser would round.
-export function pretty(text) {
+export function prettyJSON(text) {
   try {
     const v = JSON.parse(text);
     return JSON.stringify(v) === text ? JSON.stringify(v, null, 2) : text;
@@ -47,10 +47,10 @@ export async function groupsOf(topic, after, limit) {
     const { partitions = [] } = await call('Groups/Describe', { topic, group: name });
     const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0), oldest = partitions.map(p => +p.oldestMs).filter(Boolean);
     const worst = Object.keys(states).find(s => partitions.some(p => p.state === s));
-    const [state, bad] = states[worst] ?? ['Unknown', false];
+    const [state, blocked] = states[worst] ?? ['Unknown', false];
     return {
       name, worst, state, lag: sum('lag'), more: partitions.some(p => p.lagMore), oldest: oldest.length ? Math.min(...oldest) : 0,
-      flying: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead'), stands: bad && sum('lag') > 0,
+      inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead'), stalled: blocked && sum('lag') > 0,
     };
   }));
 }

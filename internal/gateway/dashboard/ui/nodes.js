@@ -1,57 +1,57 @@
 // Is a copy of anything missing? Then who has a key and why, what moves, and the largest ranges.
-import { call, every, overview, Failure } from './api.js';
-import { cut, offer, pages, rows } from './pages.js';
+import { call, poll, overview, Failure } from './api.js';
+import { splitPage, listKeyspaces, pager, pageSize } from './pages.js';
 import { meter } from './timeline.js';
-import { $, el, fill, int, count, size, read, write, visible, sentence, topicLink } from './words.js';
+import { $, el, render, int, plural, formatBytes, decodeBytes, toBase64, printable, sentence, topicLink } from './words.js';
 
 // few is how many large ranges the page shows, and moves.
-const few = 10;
+const topN = 10;
 
-const silent = { suspect: 'Silent', down: 'Down: others take over its replicas' };
+const downStates = { suspect: 'Silent', down: 'Down: others take over its replicas' };
 
-every(async () => {
+poll(async () => {
   const { status: s, nodes = [] } = await overview();
-  if (!nodes.length) { fill($('#up'), 'The nodes are not known now'); return; }
+  if (!nodes.length) { render($('#up'), 'The nodes are not known now'); return; }
   const up = s.nodesAlive ?? 0, all = s.nodesTotal, versions = [...new Set(nodes.map(n => n.node.version))];
-  oracle = s.oracleNodeId;
-  fill($('#up'), up === all ? (up === 1 ? 'The node is up' : `All ${int(up)} nodes are up`) : `${int(up)} of ${int(all)} nodes are up`);
-  fill($('#about'), `${count(s.ranges ?? 0, 'range')}, ${s.rangesBelowTarget ? `of which ${int(s.rangesBelowTarget)} lack replicas` : 'each with all its replicas'}. `
+  oracleNodeID = s.oracleNodeId;
+  render($('#up'), up === all ? (up === 1 ? 'The node is up' : `All ${int(up)} nodes are up`) : `${int(up)} of ${int(all)} nodes are up`);
+  render($('#about'), `${plural(s.ranges ?? 0, 'range')}, ${s.rangesBelowTarget ? `of which ${int(s.rangesBelowTarget)} lack replicas` : 'each with all its replicas'}. `
     + (versions.length === 1 ? `All nodes run ${versions[0]}.` : `The nodes run ${versions.join(' and ')}.`));
 });
 
-let oracle; // the node that has it
+let oracleNodeID; // the node that has it
 
-const nodePart = pages($('#more-nodes'), () => loadNodes());
-const loadNodes = every(async () => {
-  const { nodes = [] } = await call('Cluster/Nodes', { after: nodePart.from, limit: rows + 1 }), [shown, next] = cut(nodes, n => n.nodeId);
-  nodePart.show(next);
-  fill($('#nodes tbody'), ...shown.toSorted((a, b) => !!a.alive - !!b.alive || (a.locality ?? '').localeCompare(b.locality ?? '') || a.nodeId - b.nodeId).map(n => {
+const nodePager = pager($('#more-nodes'), () => loadNodes());
+const loadNodes = poll(async () => {
+  const { nodes = [] } = await call('Cluster/Nodes', { after: nodePager.from, limit: pageSize + 1 }), [shown, next] = splitPage(nodes, n => n.nodeId);
+  nodePager.show(next);
+  render($('#nodes tbody'), ...shown.toSorted((a, b) => !!a.alive - !!b.alive || (a.locality ?? '').localeCompare(b.locality ?? '') || a.nodeId - b.nodeId).map(n => {
     const used = Math.round(100 * (1 - n.freeBytes / n.diskBytes));
     return el('tr', { 'data-id': n.nodeId, id: 'node-' + n.nodeId },
       el('td', {}, el('b', {}, n.nodeId), n.locality ? el('span', { class: 'quiet' }, ' ' + n.locality) : ''), el('td', { class: 'wide mono' }, n.address),
-      el('td', { class: n.alive ? '' : 'fail' }, silent[n.state] ?? sentence(n.state).slice(0, -1), n.nodeId === oracle ? ', has the oracle' : ''),
-      el('td', { class: 'n' }, n.alive ? int(n.leaders ?? 0) : '–'), el('td', { class: 'n wide' }, int(n.ranges ?? 0)), el('td', { class: 'n wide' }, size(n.bytes)),
-      el('td', { class: 'n', title: size(n.freeBytes) + ' free' }, ...(n.alive && +n.diskBytes ? [meter(used), used + ' %'] : ['–'])));
+      el('td', { class: n.alive ? '' : 'fail' }, downStates[n.state] ?? sentence(n.state).slice(0, -1), n.nodeId === oracleNodeID ? ', has the oracle' : ''),
+      el('td', { class: 'n' }, n.alive ? int(n.leaders ?? 0) : '–'), el('td', { class: 'n wide' }, int(n.ranges ?? 0)), el('td', { class: 'n wide' }, formatBytes(n.bytes)),
+      el('td', { class: 'n', title: formatBytes(n.freeBytes) + ' free' }, ...(n.alive && +n.diskBytes ? [meter(used), used + ' %'] : ['–'])));
   }));
 });
 
-every(async () => {
-  const { operators = [], total } = await call('Cluster/Operators', { limit: few });
-  fill($('#moving'), total > few ? `the first ${few} of ${int(total)}` : '');
-  fill($('#moves'), operators.length
+poll(async () => {
+  const { operators = [], total } = await call('Cluster/Operators', { limit: topN });
+  render($('#moving'), total > topN ? `the first ${topN} of ${int(total)}` : '');
+  render($('#moves'), operators.length
     ? el('table', {}, el('tbody', {}, ...operators.map(o => el('tr', { 'data-id': o.id }, el('td', {}, 'Range ' + o.rangeId), el('td', {}, o.steps?.[o.step - 1] ?? o.kind, el('br'), el('span', { class: 'quiet' }, o.reason)),
       el('td', { class: 'n' + (o.state === 'stuck' ? ' late' : '') }, o.state === 'stuck' ? 'stuck' : o.progress ? o.progress + ' %' : '')))))
     : el('p', { class: 'quiet' }, 'Nothing now. To empty a node before you work on it: ', el('code', {}, 'almanac cluster drain NODE')));
 });
 
 // holds says which keys or partitions a range has.
-function holds(r) {
-  const start = read(r.start, 200), end = read(r.end, 200);
+function describeSpan(r) {
+  const start = decodeBytes(r.start, 200), end = decodeBytes(r.end, 200);
   if (!r.topic) return start || end ? `${start || 'the first key'} – ${end || 'the last key'}` : 'all keys';
   const to = end && end - 1;
   return start === '0' && !end ? 'all partitions' : +start === to ? 'partition ' + start : `partitions ${start} – ${to || 'the last'}`;
 }
-const owner = r => r.topic ? el('span', {}, 'topic ', topicLink(r.topic)) : 'keyspace ' + visible(r.keyspace ?? '');
+const owner = r => r.topic ? el('span', {}, 'topic ', topicLink(r.topic)) : 'keyspace ' + printable(r.keyspace ?? '');
 
 const states = { up: 'Up', no_leader: 'No leader', below_target: 'Lacks replicas' };
 const ids = new URLSearchParams(location.search).getAll('range'); // that a problem names
@@ -59,30 +59,30 @@ const ids = new URLSearchParams(location.search).getAll('range'); // that a prob
 // The ranges that a problem names; else the largest ones, or all in the order of their keys.
 let byKey = false;
 
-const rangePart = pages($('#more'), () => loadRanges());
-const loadRanges = every(async () => {
-  const { ranges = [], next } = await call('Cluster/Ranges', ids.length ? { rangeIds: ids } : byKey ? { page: rangePart.from, limit: rows } : { largest: few });
-  fill($('#which'), ids.length ? 'that the problem names' : byKey ? 'by their keys' : 'the largest first');
-  fill($('#ranges tbody'), ...ranges.slice(0, rows).map(r => el('tr', { 'data-id': r.rangeId },
-    el('td', {}, r.rangeId), el('td', {}, owner(r)), el('td', { class: 'wide mono' }, el('bdi', {}, holds(r))), el('td', { class: r.state === 'up' ? '' : 'fail' }, states[r.state] ?? r.state),
-    el('td', { class: 'n' }, size(r.bytes)), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
-  rangePart.show(next);
-  $('#order').hidden = ids.length > 0 || !byKey && ranges.length < few;
-  fill($('#order'), byKey ? 'Show the largest' : 'Show all');
+const rangePager = pager($('#more'), () => loadRanges());
+const loadRanges = poll(async () => {
+  const { ranges = [], next } = await call('Cluster/Ranges', ids.length ? { rangeIds: ids } : byKey ? { page: rangePager.from, limit: pageSize } : { largest: topN });
+  render($('#which'), ids.length ? 'that the problem names' : byKey ? 'by their keys' : 'the largest first');
+  render($('#ranges tbody'), ...ranges.slice(0, pageSize).map(r => el('tr', { 'data-id': r.rangeId },
+    el('td', {}, r.rangeId), el('td', {}, owner(r)), el('td', { class: 'wide mono' }, el('bdi', {}, describeSpan(r))), el('td', { class: r.state === 'up' ? '' : 'fail' }, states[r.state] ?? r.state),
+    el('td', { class: 'n' }, formatBytes(r.bytes)), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
+  rangePager.show(next);
+  $('#order').hidden = ids.length > 0 || !byKey && ranges.length < topN;
+  render($('#order'), byKey ? 'Show the largest' : 'Show all');
 });
-$('#order').addEventListener('click', () => { byKey = !byKey; rangePart.restart(); loadRanges(); });
+$('#order').addEventListener('click', () => { byKey = !byKey; rangePager.restart(); loadRanges(); });
 
-offer($('#keyspace'), 'default');
+listKeyspaces($('#keyspace'), 'default');
 
 $('#who').addEventListener('submit', async e => {
   e.preventDefault();
-  const place = $('#owner');
+  const target = $('#owner');
   try {
-    const { ranges: [r] } = await call('Cluster/Ranges', { keyspace: $('#keyspace').value, key: write($('#key').value) });
-    fill(place, el('p', {}, 'Range ', el('b', {}, r.rangeId), ' has it, with ', el('bdi', { class: 'mono' }, holds(r)), +r.leader ? `. Node ${r.leader} leads it.` : '. It has no leader.'),
+    const { ranges: [r] } = await call('Cluster/Ranges', { keyspace: $('#keyspace').value, key: toBase64($('#key').value) });
+    render(target, el('p', {}, 'Range ', el('b', {}, r.rangeId), ' has it, with ', el('bdi', { class: 'mono' }, describeSpan(r)), +r.leader ? `. Node ${r.leader} leads it.` : '. It has no leader.'),
       el('ul', {}, ...(r.why ?? []).map(w => el('li', {}, sentence(w)))));
   } catch (e) {
     if (!(e instanceof Failure)) throw e;
-    fill(place, el('p', { class: 'fail' }, e.message));
+    render(target, el('p', { class: 'fail' }, e.message));
   }
 });

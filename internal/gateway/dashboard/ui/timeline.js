@@ -1,16 +1,16 @@
 // The chart of a topic's time: what fell due, now, and what is to come.
-import { $, $$, svg, int, clock, date, year, months, between, now, fill, S, M, H, D } from './words.js';
+import { $, $$, svg, int, formatClock, formatDate, year, months, formatInterval, now, render, SECOND, MINUTE, HOUR, DAY } from './words.js';
 
-const steps = [S, 5 * S, 15 * S, M, 5 * M, 15 * M, H, 2 * H, 6 * H, D, 7 * D];
-const ticks = [5 * S, 10 * S, 15 * S, 30 * S, M, 5 * M, 10 * M, 15 * M, 30 * M, H, 2 * H, 3 * H, 6 * H, 12 * H, D, 2 * D, 7 * D];
-const spans = { hours: 2 * H, hour: H, day: D, week: 7 * D, month: 30 * D, year: 365 * D };
-const shortest = M;
-const each = step => ({ [S]: 'second', [M]: 'minute', [H]: 'hour', [D]: 'day', [7 * D]: 'week' })[step] || (step < M ? step / S + ' s' : step < H ? step / M + ' min' : step / H + ' hours');
-const MONDAY = 4 * D;
-const floor = (t, step) => step === 7 * D ? Math.floor((t - MONDAY) / step) * step + MONDAY : Math.floor(t / step) * step;
+const steps = [SECOND, 5 * SECOND, 15 * SECOND, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 2 * HOUR, 6 * HOUR, DAY, 7 * DAY];
+const ticks = [5 * SECOND, 10 * SECOND, 15 * SECOND, 30 * SECOND, MINUTE, 5 * MINUTE, 10 * MINUTE, 15 * MINUTE, 30 * MINUTE, HOUR, 2 * HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY, 2 * DAY, 7 * DAY];
+const spans = { hours: 2 * HOUR, hour: HOUR, day: DAY, week: 7 * DAY, month: 30 * DAY, year: 365 * DAY };
+const minSpan = MINUTE;
+const stepName = step => ({ [SECOND]: 'second', [MINUTE]: 'minute', [HOUR]: 'hour', [DAY]: 'day', [7 * DAY]: 'week' })[step] || (step < MINUTE ? step / SECOND + ' s' : step < HOUR ? step / MINUTE + ' min' : step / HOUR + ' hours');
+const MONDAY = 4 * DAY;
+const floor = (t, step) => step === 7 * DAY ? Math.floor((t - MONDAY) / step) * step + MONDAY : Math.floor(t / step) * step;
 
 // nice returns a round number that is no smaller.
-export function nice(v) {
+export function niceCeiling(v) {
   const p = 10 ** Math.floor(Math.log10(Math.max(v, 1)));
   return Math.max(4, [1, 1.2, 1.6, 2, 2.4, 3, 4, 5, 6, 8, 10].map(k => k * p).find(k => k >= v));
 }
@@ -23,11 +23,11 @@ function monthStarts(a, b) {
 export class Timeline {
   // count returns the events of each step, as events.js does. changed is called when the chart needs other ones.
   constructor(box, { count, changed = () => {}, picked = () => {} }) {
-    Object.assign(this, { box, count, changed, picked, still: box.classList.contains('still'), span: spans[box.dataset.span], follow: true });
-    this.past = this.still ? 0.5 : 0.25;
-    this.svg = svg('svg', this.still ? { role: 'img' } : { role: 'slider', tabindex: 0, 'aria-label': 'Events by due time. Arrow keys choose a bar, plus and minus zoom.' });
+    Object.assign(this, { box, count, changed, picked, passive: box.classList.contains('still'), span: spans[box.dataset.span], follow: true });
+    this.past = this.passive ? 0.5 : 0.25;
+    this.svg = svg('svg', this.passive ? { role: 'img' } : { role: 'slider', tabindex: 0, 'aria-label': 'Events by due time. Arrow keys choose a bar, plus and minus zoom.' });
     $('.plot', box).append(this.svg);
-    if (!this.still) this.listen();
+    if (!this.passive) this.listen();
     new ResizeObserver(() => this.changed()).observe(this.svg.parentNode);
   }
 
@@ -37,29 +37,29 @@ export class Timeline {
   async load() {
     if (this.follow) this.from = now() - this.span * this.past;
     if (!this.width) return; // it is hidden, and comes back here once it is not
-    const a = this.from, b = a + this.span, few = this.width < 700;
-    const step = steps.find(s => s / this.span * this.width >= (few || s >= 2 * H ? 2.9 : 6)) || 7 * D;
+    const a = this.from, b = a + this.span, narrow = this.width < 700;
+    const step = steps.find(s => s / this.span * this.width >= (narrow || s >= 2 * HOUR ? 2.9 : 6)) || 7 * DAY;
     const first = floor(a, step), bars = [];
-    for (let s = first; s < b; s += step) bars.push({ s, due: 0, come: 0, waits: 0, dead: 0 });
+    for (let s = first; s < b; s += step) bars.push({ s, due: 0, pending: 0, unsettled: 0, dead: 0 });
     for (const c of await this.count(first, first + bars.length * step, step)) {
       const bar = bars[Math.floor((c.start - first) / step)];
       if (!bar) continue;
-      for (const k of ['due', 'come', 'waits', 'dead']) bar[k] += c[k] ?? 0;
-      bar.about ||= c.about;
+      for (const k of ['due', 'pending', 'unsettled', 'dead']) bar[k] += c[k] ?? 0;
+      bar.estimated ||= c.estimated;
     }
     this.shown = { a, b, step, bars };
     this.draw();
   }
 
-  zoom(ms, about) {
-    this.span = Math.min(Math.max(ms, shortest), spans.year);
-    this.follow = about === undefined;
-    if (!this.follow) this.from = about - this.span / 2;
+  zoom(ms, centre) {
+    this.span = Math.min(Math.max(ms, minSpan), spans.year);
+    this.follow = centre === undefined;
+    if (!this.follow) this.from = centre - this.span / 2;
     this.pick(null);
     this.changed();
   }
   move(by) { this.follow = false; this.from += by * this.span; this.changed(); }
-  at(x) { const r = this.svg.getBoundingClientRect(), { a, b } = this.shown; return a + (x - r.left) / r.width * (b - a); }
+  timeAt(x) { const rect = this.svg.getBoundingClientRect(), { a, b } = this.shown; return a + (x - rect.left) / rect.width * (b - a); }
   pick(t) {
     const { step } = this.shown ?? {};
     this.chosen = t === null ? null : [floor(t, step), floor(t, step) + step];
@@ -71,12 +71,12 @@ export class Timeline {
     const g = this.svg, ready = f => e => { if (this.shown) f(e); };
     g.addEventListener('pointerdown', ready(e => { from = e.clientX; g.setPointerCapture(e.pointerId); }));
     g.addEventListener('pointermove', ready(e => {
-      this.hover = this.at(e.clientX);
-      this.drag = from !== null && Math.abs(e.clientX - from) > 6 ? [this.at(Math.min(from, e.clientX)), this.at(Math.max(from, e.clientX))] : null;
+      this.hover = this.timeAt(e.clientX);
+      this.drag = from !== null && Math.abs(e.clientX - from) > 6 ? [this.timeAt(Math.min(from, e.clientX)), this.timeAt(Math.max(from, e.clientX))] : null;
       this.draw();
     }));
     g.addEventListener('pointerup', ready(e => {
-      if (this.drag) { const [a, b] = this.drag; this.drag = null; this.zoom(b - a, (a + b) / 2); } else if (from !== null) { this.pick(this.at(e.clientX)); this.draw(); }
+      if (this.drag) { const [a, b] = this.drag; this.drag = null; this.zoom(b - a, (a + b) / 2); } else if (from !== null) { this.pick(this.timeAt(e.clientX)); this.draw(); }
       from = null;
     }));
     g.addEventListener('pointercancel', () => { from = this.drag = null; });
@@ -102,92 +102,92 @@ export class Timeline {
   draw() {
     const W = this.width;
     if (!W || !this.shown) return;
-    const { a, b, step, bars } = this.shown, t = now(), few = W < 700, r = parseFloat(getComputedStyle(document.documentElement).fontSize) / 16;
-    const late = (this.late ?? []).filter(m => m.ms && m.start + M > a && m.start < b);
-    const top = 38 * r, strip = late.length ? 66 * r : 0, h = this.box.dataset.height * r - top - 20 * r, base = top + h, full = base + 20 * r + strip;
+    const { a, b, step, bars } = this.shown, t = now(), narrow = W < 700, scale = parseFloat(getComputedStyle(document.documentElement).fontSize) / 16;
+    const late = (this.late ?? []).filter(m => m.ms && m.start + MINUTE > a && m.start < b);
+    const top = 38 * scale, strip = late.length ? 66 * scale : 0, h = this.box.dataset.height * scale - top - 20 * scale, base = top + h, full = base + 20 * scale + strip;
     const x = v => (v - a) / (b - a) * W, out = [], put = (...v) => out.push(svg(...v));
-    const max = nice(Math.max(...bars.map(v => v.due + v.come)) * 1.02), y = v => base - v / max * h;
-    const nx = Math.min(Math.max(x(t), 0), W), seen = t > a && t < b;
-    if (nx > 0) put('rect', { class: 'then', x: 0, y: top, width: nx, height: h });
+    const max = niceCeiling(Math.max(...bars.map(v => v.due + v.pending)) * 1.02), y = v => base - v / max * h;
+    const nowX = Math.min(Math.max(x(t), 0), W), nowVisible = t > a && t < b;
+    if (nowX > 0) put('rect', { class: 'then', x: 0, y: top, width: nowX, height: h });
     for (const v of [max / 2, max]) put('line', { class: 'grid', x1: 0, x2: W, y1: y(v), y2: y(v) });
-    this.axis(put, x, base, r, few);
-    const wide = x(a + step), air = wide > 12 ? 2 : wide > 5 ? 1 : 0.6;
+    this.axis(put, x, base, scale, narrow);
+    const barWidth = x(a + step), gap = barWidth > 12 ? 2 : barWidth > 5 ? 1 : 0.6;
     // A part that stands on others has a gap below, which tells them apart without colour.
     const bar = (kind, s, e, from, n) => {
-      const x0 = Math.max(x(s), 0) + air / 2, x1 = Math.min(x(e), W) - air / 2, high = Math.max(y(from) - y(from + n), 1);
+      const x0 = Math.max(x(s), 0) + gap / 2, x1 = Math.min(x(e), W) - gap / 2, high = Math.max(y(from) - y(from + n), 1);
       if (n > 0 && x1 > x0) put('rect', { class: 'bar-' + kind, x: x0, width: x1 - x0, y: y(from) - high, height: from ? Math.max(high - 1.5, 1) : high });
     };
-    for (const { s, due, come, waits, dead } of bars) {
+    for (const { s, due, pending, unsettled, dead } of bars) {
       // Now cuts its bar in two of the same height.
-      const cut = due && come, scale = cut ? (due + come) / due : 1, done = due - waits - dead, end = Math.min(t, s + step);
-      bar('past', s, end, 0, done * scale);
-      bar('late', s, end, done * scale, waits * scale);
-      bar('fail', s, end, (done + waits) * scale, dead * scale);
-      bar('future', cut ? t : s, s + step, 0, cut ? due + come : come);
+      const spansNow = due && pending, stretch = spansNow ? (due + pending) / due : 1, done = due - unsettled - dead, end = Math.min(t, s + step);
+      bar('past', s, end, 0, done * stretch);
+      bar('late', s, end, done * stretch, unsettled * stretch);
+      bar('fail', s, end, (done + unsettled) * stretch, dead * stretch);
+      bar('future', spansNow ? t : s, s + step, 0, spansNow ? due + pending : pending);
     }
-    if (strip) this.strip(put, x, late, nx, full - 2, 42 * r, r);
+    if (strip) this.drawLateness(put, x, late, nowX, full - 2, 42 * scale, scale);
     put('line', { class: 'grid', x1: 0, x2: W, y1: base, y2: base });
-    const right = few && nx > 0 && nx < 140;
-    put('text', { x: right ? W : 0, y: top - 5, 'text-anchor': right ? 'end' : 'start' }, int(max) + ' per ' + each(step));
-    const sum = k => bars.reduce((n, v) => n + v[k], 0), about = bars.some(v => v.about) ? 'about ' : '', come = about + int(sum('come')) + ' to come', due = about + int(sum('due')) + ' fell due';
-    if (seen) {
-      put('line', { class: 'now', x1: nx, x2: nx, y1: 20 * r, y2: strip ? full : base });
-      put('text', { class: 'nowlabel', x: nx, y: 14 * r, 'text-anchor': 'middle' }, few ? 'now' : 'now ' + clock(t, true));
-      if (nx > 170) put('text', { x: nx - (few ? 20 : 52) * r, y: 14 * r, 'text-anchor': 'end' }, due);
-      put('text', { class: 'tocome', x: nx + (few ? 22 : 52) * r, y: 14 * r }, come);
-    } else put('text', { class: sum('come') ? 'tocome' : '', x: 0, y: 14 * r }, sum('come') ? come : due);
+    const right = narrow && nowX > 0 && nowX < 140;
+    put('text', { x: right ? W : 0, y: top - 5, 'text-anchor': right ? 'end' : 'start' }, int(max) + ' per ' + stepName(step));
+    const sum = k => bars.reduce((n, v) => n + v[k], 0), about = bars.some(v => v.estimated) ? 'about ' : '', pending = about + int(sum('pending')) + ' to come', due = about + int(sum('due')) + ' fell due';
+    if (nowVisible) {
+      put('line', { class: 'now', x1: nowX, x2: nowX, y1: 20 * scale, y2: strip ? full : base });
+      put('text', { class: 'nowlabel', x: nowX, y: 14 * scale, 'text-anchor': 'middle' }, narrow ? 'now' : 'now ' + formatClock(t, true));
+      if (nowX > 170) put('text', { x: nowX - (narrow ? 20 : 52) * scale, y: 14 * scale, 'text-anchor': 'end' }, due);
+      put('text', { class: 'tocome', x: nowX + (narrow ? 22 : 52) * scale, y: 14 * scale }, pending);
+    } else put('text', { class: sum('pending') ? 'tocome' : '', x: 0, y: 14 * scale }, sum('pending') ? pending : due);
     if (this.chosen) put('rect', { class: 'mark', x: x(this.chosen[0]) - 1, width: x(this.chosen[1]) - x(this.chosen[0]) + 2, y: top, height: base - top });
     if (this.drag) put('rect', { class: 'brush', x: x(this.drag[0]), width: x(this.drag[1]) - x(this.drag[0]), y: top, height: base - top });
     this.svg.setAttribute('height', full);
     this.svg.setAttribute('viewBox', `0 0 ${W} ${full}`);
     this.svg.replaceChildren(...out);
-    if (this.still) this.svg.setAttribute('aria-label', `${due} and ${come}, ${between(a, b)}`);
-    else this.say();
+    if (this.passive) this.svg.setAttribute('aria-label', `${due} and ${pending}, ${formatInterval(a, b)}`);
+    else this.updateReadout();
   }
 
   // strip draws how late deliveries were. That ranges over decades, so it is marks on a logarithmic scale.
-  strip(put, x, late, nx, bottom, height, r) {
-    const y = ms => bottom - Math.log10(Math.max(ms, 1)) / 6 * height, few = nx < 110;
-    for (const ms of [1, 1000]) put('line', { class: 'grid', x1: 0, x2: nx, y1: y(ms), y2: y(ms) });
-    put('text', { x: 0, y: y(1000) - 4 }, few ? '1 s late' : '1 s');
-    if (!few) put('text', { x: 0, y: bottom - height - 4 * r }, 'Lateness, worst');
-    for (const m of late) put('rect', { class: m.ms > 1000 ? 'bar-late' : 'bar-past', x: x(m.start), width: Math.max(x(m.start + M) - x(m.start), 1.5), y: y(m.ms) - 1.5, height: 3 });
+  drawLateness(put, x, late, nowX, bottom, height, scale) {
+    const y = ms => bottom - Math.log10(Math.max(ms, 1)) / 6 * height, narrow = nowX < 110;
+    for (const ms of [1, 1000]) put('line', { class: 'grid', x1: 0, x2: nowX, y1: y(ms), y2: y(ms) });
+    put('text', { x: 0, y: y(1000) - 4 }, narrow ? '1 s late' : '1 s');
+    if (!narrow) put('text', { x: 0, y: bottom - height - 4 * scale }, 'Lateness, worst');
+    for (const m of late) put('rect', { class: m.ms > 1000 ? 'bar-late' : 'bar-past', x: x(m.start), width: Math.max(x(m.start + MINUTE) - x(m.start), 1.5), y: y(m.ms) - 1.5, height: 3 });
   }
 
-  axis(put, x, base, r, few) {
-    const { a, b } = this.shown, W = this.width, room = (few ? 62 : 84) * r, tick = ticks.find(s => x(a + s) >= room);
+  axis(put, x, base, scale, narrow) {
+    const { a, b } = this.shown, W = this.width, minSpacing = (narrow ? 62 : 84) * scale, tick = ticks.find(s => x(a + s) >= minSpacing);
     let marks = [], label = s => new Date(s).getUTCMonth() ? months[new Date(s).getUTCMonth()] : String(year(s));
     if (tick) {
       for (let s = floor(a, tick) + tick; s < b; s += tick) marks.push(s);
-      label = s => tick < D && s % D ? clock(s, tick < M) : tick < D ? date(s) : new Date(s).getUTCDate() + ' ' + months[new Date(s).getUTCMonth()];
+      label = s => tick < DAY && s % DAY ? formatClock(s, tick < MINUTE) : tick < DAY ? formatDate(s) : new Date(s).getUTCDate() + ' ' + months[new Date(s).getUTCMonth()];
     } else {
       marks = monthStarts(a, b);
-      if (x(a + 30 * D) < 40 * r) marks = marks.filter(s => new Date(s).getUTCMonth() % 3 === 0);
+      if (x(a + 30 * DAY) < 40 * scale) marks = marks.filter(s => new Date(s).getUTCMonth() % 3 === 0);
     }
     for (const s of marks) {
-      const word = label(s), half = word.length * 3.4 * r;
+      const word = label(s), half = word.length * 3.4 * scale;
       put('line', { class: 'grid', x1: x(s), x2: x(s), y1: base, y2: base + 4 });
-      if (x(s) > half && x(s) < W - half) put('text', { x: x(s), y: base + 16 * r, 'text-anchor': 'middle', class: s % D === 0 && tick < D || !tick && word.length === 4 ? 'strong' : '' }, word);
+      if (x(s) > half && x(s) < W - half) put('text', { x: x(s), y: base + 16 * scale, 'text-anchor': 'middle', class: s % DAY === 0 && tick < DAY || !tick && word.length === 4 ? 'strong' : '' }, word);
     }
   }
 
   // say writes what the pointer or the keys are on, always in the same place.
-  say() {
+  updateReadout() {
     const { a, b, step, bars } = this.shown;
-    const words = v => [between(v.s, v.s + step), v.due && int(v.due) + ' fell due', v.waits && int(v.waits) + ' not done', v.dead && int(v.dead) + ' given up', (v.come || !v.due) && int(v.come) + ' to come', v.about && 'estimated'].filter(Boolean).join(' · ');
-    const one = t => bars.find(v => v.s === floor(t, step)), on = this.hover && one(this.hover) || this.chosen && one(this.chosen[0]);
-    fill($('.readout', this.box), this.drag ? 'Zoom to ' + between(...this.drag) : on ? words(on)
+    const describe = v => [formatInterval(v.s, v.s + step), v.due && int(v.due) + ' fell due', v.unsettled && int(v.unsettled) + ' not done', v.dead && int(v.dead) + ' given up', (v.pending || !v.due) && int(v.pending) + ' to come', v.estimated && 'estimated'].filter(Boolean).join(' · ');
+    const barAt = t => bars.find(v => v.s === floor(t, step)), active = this.hover && barAt(this.hover) || this.chosen && barAt(this.chosen[0]);
+    render($('.readout', this.box), this.drag ? 'Zoom to ' + formatInterval(...this.drag) : active ? describe(active)
       : this.svg.matches(':focus-visible') ? 'Arrow keys choose a bar, + and − zoom, Home is now' : 'Click a bar to list its events, drag to zoom');
-    fill($('[data-range]', this.box), between(a, b));
+    render($('[data-range]', this.box), formatInterval(a, b));
     $$('[data-zoom]', this.box).forEach(z => z.setAttribute('aria-pressed', this.follow && spans[z.dataset.zoom] === this.span));
-    const v = this.chosen && one(this.chosen[0]) || one(now()) || bars[0];
+    const v = this.chosen && barAt(this.chosen[0]) || barAt(now()) || bars[0];
     for (const [k, n] of Object.entries({ min: a, max: b, now: v.s })) this.svg.setAttribute('aria-value' + k, Math.round(n / 1000));
-    this.svg.setAttribute('aria-valuetext', words(v));
+    this.svg.setAttribute('aria-valuetext', describe(v));
   }
 }
 
 // spark draws the next day of a topic, an hour a bar.
-export function spark(hours) {
+export function sparkline(hours) {
   const max = Math.max(...hours, 1);
   return svg('svg', { class: 'spark', viewBox: '0 0 240 20', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
     svg('line', { class: 'grid', x1: 0, x2: 240, y1: 19.5, y2: 19.5 }),
@@ -195,12 +195,12 @@ export function spark(hours) {
 }
 
 // trace draws the last hour of a figure, with the latest point at the right. Times range over decades, so their scale is logarithmic.
-export function trace(place, points, { seconds, label, steps = 360 }) {
-  const W = place.clientWidth, h = place.clientHeight, last = points.length - 1, log = v => Math.log10(Math.max(v * 1000, 1)) / 4;
-  const top = seconds ? 1 : nice(Math.max(...points, 0)), y = v => h - 1 - (seconds ? Math.min(log(v), 1) : v / top) * (h - 16), x = i => W - 4 - (last - i) * (W - 4) / (steps - 1);
+export function lineChart(target, points, { seconds, label, steps = 360 }) {
+  const W = target.clientWidth, h = target.clientHeight, last = points.length - 1, log = v => Math.log10(Math.max(v * 1000, 1)) / 4;
+  const top = seconds ? 1 : niceCeiling(Math.max(...points, 0)), y = v => h - 1 - (seconds ? Math.min(log(v), 1) : v / top) * (h - 16), x = i => W - 4 - (last - i) * (W - 4) / (steps - 1);
   const d = points.map((v, i) => (i ? 'L' : 'M') + x(i).toFixed(1) + ' ' + y(v).toFixed(1)).join('');
-  place.setAttribute('aria-label', label);
-  place.replaceChildren(
+  target.setAttribute('aria-label', label);
+  target.replaceChildren(
     svg('line', { class: 'grid', x1: 0, x2: W, y1: y(top), y2: y(top) }), svg('line', { class: 'grid', x1: 0, x2: W, y1: h - 0.5, y2: h - 0.5 }),
     ...(last < 0 ? [] : [...(seconds ? [] : [svg('path', { class: 'tracefill', d: d + `L${x(last)} ${h}L${x(0)} ${h}Z` })]),
       svg('path', { class: 'trace', d }), svg('circle', { class: 'dot', cx: x(last), cy: y(points[last]), r: 2.5 })]),

@@ -1,39 +1,39 @@
 // What is to come in a topic, and when? Then what is due in a bar, what became of an event, and the topic's groups.
-import { call, all, every, overview, present, Failure } from './api.js';
-import { counted, groupsOf, named, pretty } from './events.js';
-import { ask, say } from './ask.js';
+import { call, callStream, poll, overview, requireFound, Failure } from './api.js';
+import { countEvents, groupsOf, eventName, prettyJSON } from './events.js';
+import { confirmAction, toast } from './ask.js';
 import { live } from './live.js';
-import { cut, pages } from './pages.js';
+import { splitPage, pager } from './pages.js';
 import { Timeline } from './timeline.js';
-import { $, el, fill, int, count, span, length, between, date, year, exact, read, write, visible, now, at, time, groupLink, D } from './words.js';
+import { $, el, render, int, plural, formatDuration, parseDuration, formatInterval, formatDate, year, formatExact, decodeBytes, toBase64, printable, now, pageURL, parseTime, groupLink, DAY } from './words.js';
 
 const topic = new URLSearchParams(location.search).get('name') ?? '';
-$('#up').href = at('/ui/topics');
-document.title = visible(topic) + ' · Almanac';
-$('#name').textContent = visible(topic);
+$('#up').href = pageURL('/ui/topics');
+document.title = printable(topic) + ' · Almanac';
+$('#name').textContent = printable(topic);
 
-every(overview);
+poll(overview);
 live(topic);
 
 // rows is how many events the page lists, payload how many of their bytes it shows, and few how many groups it looks at.
-const rows = 12, payload = 64 << 10, few = 20;
+const maxRows = 12, maxPayloadBytes = 64 << 10, groupsPerPage = 20;
 
 const chart = new Timeline($('.timeline'), {
-  count: (from, to, step) => counted(topic, from, to, step),
+  count: (from, to, step) => countEvents(topic, from, to, step),
   changed: () => loadChart(),
   picked: r => { range = r; loadEvents(); },
 });
 let range = null; // of the events in the list: null for those that come next
 
-every(present(async () => {
+poll(requireFound(async () => {
   const [{ topic: t }, { counts = [] }] = await Promise.all([call('Events/DescribeTopic', { name: topic }), call('Events/Count', { topic })]);
   const n = +(counts[0]?.count ?? 0);
-  fill($('#about'), `${counts[0]?.estimated ? 'About ' : ''}${count(n, 'event')} to come. ${+t.retentionMs ? `Events are kept for ${span(+t.retentionMs)} after they fell due.` : 'Events are kept for ever.'}`);
+  render($('#about'), `${counts[0]?.estimated ? 'About ' : ''}${plural(n, 'event')} to come. ${+t.retentionMs ? `Events are kept for ${formatDuration(+t.retentionMs)} after they fell due.` : 'Events are kept for ever.'}`);
 }));
 
-const loadChart = every(present(() => chart.load()));
+const loadChart = poll(requireFound(() => chart.load()));
 
-every(async () => {
+poll(async () => {
   const { minutes = [] } = await call('Groups/LastHour', { topic });
   chart.lateness = minutes.map(m => ({ start: +m.startMs, ms: +(m.latenessMs ?? 0) }));
 });
@@ -43,19 +43,19 @@ let listed = new Map(); // the events in the list
 
 const id = e => `${e.partition ?? 0}/${e.handle.dueMs}-${e.handle.sequence ?? 0}`;
 
-const loadEvents = every(present(async () => {
-  const of = range, filter = of ? { states: 'EVENT_STATES_ALL', fromMs: Math.max(1, of[0]), toMs: of[1] } : { states: 'EVENT_STATES_PENDING' };
-  const events = (await all('Events/List', { topic, filter, limit: rows })).flatMap(part => part.events ?? []);
-  if (of !== range) return;
-  fill($('#when'), of ? 'Due ' + between(...of) : 'To come next');
-  $('#cancel').hidden = !of || !events.some(e => e.state === 'EVENT_STATE_PENDING') && of[1] < now();
-  fill($('#many'), events.length === rows ? `the first ${rows}` : '');
+const loadEvents = poll(requireFound(async () => {
+  const requested = range, filter = requested ? { states: 'EVENT_STATES_ALL', fromMs: Math.max(1, requested[0]), toMs: requested[1] } : { states: 'EVENT_STATES_PENDING' };
+  const events = (await callStream('Events/List', { topic, filter, limit: maxRows })).flatMap(groupPager => groupPager.events ?? []);
+  if (requested !== range) return;
+  render($('#when'), requested ? 'Due ' + formatInterval(...requested) : 'To come next');
+  $('#cancel').hidden = !requested || !events.some(e => e.state === 'EVENT_STATE_PENDING') && requested[1] < now();
+  render($('#many'), events.length === maxRows ? `the first ${maxRows}` : '');
   listed = new Map(events.map(e => [id(e), e]));
-  fill($('#due tbody'), ...events.map(e => el('tr', { class: 'pick', 'data-id': id(e), 'aria-current': id(e) === chosen?.id && 'true' },
-    el('td', {}, (Math.floor(e.position.dueMs / D) === Math.floor(now() / D) ? '' : date(+e.position.dueMs) + ' ') + exact(+e.position.dueMs)),
-    el('td', {}, el('button', { class: 'plain mono', type: 'button' }, el('bdi', {}, named(e)))),
-    el('td', { class: 'wide mono' }, el('bdi', {}, read(e.orderingKey, 200))), el('td', { class: 'wide mono quiet' }, el('bdi', {}, read(e.payload, 200))))));
-  if (!events.length) fill($('#due tbody'), el('tr', {}, el('td', { colspan: 4, class: 'quiet' }, of ? 'Nothing is due then.' : 'Nothing is to come. Publish an event: almanac event publish TOPIC PAYLOAD --in 10s')));
+  render($('#due tbody'), ...events.map(e => el('tr', { class: 'pick', 'data-id': id(e), 'aria-current': id(e) === chosen?.id && 'true' },
+    el('td', {}, (Math.floor(e.position.dueMs / DAY) === Math.floor(now() / DAY) ? '' : formatDate(+e.position.dueMs) + ' ') + formatExact(+e.position.dueMs)),
+    el('td', {}, el('button', { class: 'plain mono', type: 'button' }, el('bdi', {}, eventName(e)))),
+    el('td', { class: 'wide mono' }, el('bdi', {}, decodeBytes(e.orderingKey, 200))), el('td', { class: 'wide mono quiet' }, el('bdi', {}, decodeBytes(e.payload, 200))))));
+  if (!events.length) render($('#due tbody'), el('tr', {}, el('td', { colspan: 4, class: 'quiet' }, requested ? 'Nothing is due then.' : 'Nothing is to come. Publish an event: almanac event publish TOPIC PAYLOAD --in 10s')));
 }));
 
 $('#due tbody').addEventListener('click', click => {
@@ -75,133 +75,133 @@ function choose(event, id) {
 $('#look').addEventListener('submit', e => {
   e.preventDefault();
   const text = $('#find').value.trim(), [, partition, dueMs, sequence] = text.match(/^(\d+)\/(\d+)-(\d+)$/) ?? [], [messageId, key] = text.split(/\s+key:/);
-  choose(dueMs ? { partition: +partition, handle: { dueMs, sequence } } : { messageId, orderingKey: key && write(key) });
+  choose(dueMs ? { partition: +partition, handle: { dueMs, sequence } } : { messageId, orderingKey: key && toBase64(key) });
 });
 
 const standings = { UNSETTLED: 'waits for it', ACKED: 'has handled it', RETRYING: 'failed, and gets it again', DEAD: 'gave it up: a dead letter', IN_FLIGHT: 'a member has it' };
 
-const loadEvent = every(async () => {
+const loadEvent = poll(async () => {
   if (!chosen) return;
-  const of = chosen, side = $('#facts');
-  let answer;
+  const requested = chosen, side = $('#facts');
+  let response;
   try {
-    answer = await call('Events/Get', { topic, event: of.event });
+    response = await call('Events/Get', { topic, event: requested.event });
   } catch (e) {
     if (!(e instanceof Failure) || e.reason !== 'not_found') throw e;
     $('#change').hidden = $('#repeat').hidden = true;
-    fill(side, el('p', { class: 'quiet' }, of.name ? 'The event is gone: it was cancelled, or is no longer kept.' : e.message));
+    render(side, el('p', { class: 'quiet' }, requested.name ? 'The event is gone: it was cancelled, or is no longer kept.' : e.message));
     return;
   }
-  if (of !== chosen) return;
-  const { event: e, groups = [] } = answer, due = +e.position.dueMs, pending = e.state === 'EVENT_STATE_PENDING';
-  Object.assign(chosen, { id: id(e), name: named(e), due, event: { partition: e.partition ?? 0, handle: e.handle }, stored: e, groups: groups.map(g => g.group) });
+  if (requested !== chosen) return;
+  const { event: e, groups = [] } = response, due = +e.position.dueMs, pending = e.state === 'EVENT_STATE_PENDING';
+  Object.assign(chosen, { id: id(e), name: eventName(e), due, event: { partition: e.partition ?? 0, handle: e.handle }, stored: e, groups: groups.map(g => g.group) });
   $('#change').hidden = !pending;
   $('#repeat').hidden = e.state !== 'EVENT_STATE_DUE' || !groups.length;
   const fact = (name, ...value) => [el('dt', {}, name), el('dd', {}, ...value)], bytes = text => el('bdi', { class: 'mono' }, text);
-  const becomes = g => {
+  const outcome = g => {
     const standing = g.standing.replace('EVENT_STANDING_', '');
     if (pending) return e.onlyIf ? 'may get it' : 'will get it';
     if (e.state === 'EVENT_STATE_SKIPPED') return 'does not get it';
-    return standings[standing] + (g.failures ? ` (failed ${count(g.failures, 'time')})` : '') + (+g.nextMs > now() ? ` in ${span(g.nextMs - now())}` : '');
+    return standings[standing] + (g.failures ? ` (failed ${plural(g.failures, 'time')})` : '') + (+g.nextMs > now() ? ` in ${formatDuration(g.nextMs - now())}` : '');
   };
-  fill(side,
-    el('h2', {}, el('bdi', {}, named(e))),
-    el('p', {}, `${date(due)} ${year(due)} ${exact(due)} UTC`, el('br'), el('span', { class: 'quiet' }, e.state === 'EVENT_STATE_CANCELLED' ? 'cancelled' : e.state === 'EVENT_STATE_SKIPPED' ? 'skipped' : pending ? 'in ' + span(due - now()) : span(now() - due) + ' ago')),
-    e.orderingKey || e.headers?.length || e.onlyIf ? el('dl', { class: 'facts' }, ...(e.orderingKey ? fact('Key', bytes(read(e.orderingKey, payload))) : []),
+  render(side,
+    el('h2', {}, el('bdi', {}, eventName(e))),
+    el('p', {}, `${formatDate(due)} ${year(due)} ${formatExact(due)} UTC`, el('br'), el('span', { class: 'quiet' }, e.state === 'EVENT_STATE_CANCELLED' ? 'cancelled' : e.state === 'EVENT_STATE_SKIPPED' ? 'skipped' : pending ? 'in ' + formatDuration(due - now()) : formatDuration(now() - due) + ' ago')),
+    e.orderingKey || e.headers?.length || e.onlyIf ? el('dl', { class: 'facts' }, ...(e.orderingKey ? fact('Key', bytes(decodeBytes(e.orderingKey, maxPayloadBytes))) : []),
       ...(e.onlyIf ? fact('Only if', e.onlyIf.compares ? bytes(e.onlyIf.compares.map(condition).join(' and ')) : 'a condition on keys that you may not read') : []),
-      ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, visible(h.name)), bytes(read(h.value, payload))))) : '',
-    el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Payload' }, pretty(read(e.payload, payload)) || 'no payload'),
+      ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, printable(h.name)), bytes(decodeBytes(h.value, maxPayloadBytes))))) : '',
+    el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Payload' }, prettyJSON(decodeBytes(e.payload, maxPayloadBytes)) || 'no payload'),
     el('div', {}, el('h3', {}, 'In its groups'), groups.length
-      ? el('dl', { class: 'facts' }, ...groups.flatMap(g => fact(el('bdi', {}, g.group), becomes(g))))
+      ? el('dl', { class: 'facts' }, ...groups.flatMap(g => fact(el('bdi', {}, g.group), outcome(g))))
       : el('p', { class: 'quiet' }, 'The topic has no groups.')));
 });
 
 // condition returns a compare of a guard in words.
 const signs = { RELATION_GREATER: '>', RELATION_LESS: '<', RELATION_NOT_EQUAL: '≠' };
-const condition = c => `${read(c.key)} ${(c.target ?? 'VERSION').replace('TARGET_', '').replace('_REVISION', '').toLowerCase()} ${signs[c.relation] ?? '='} ${c.target === 'TARGET_VALUE' ? read(c.value) : c.number ?? 0}`;
+const condition = c => `${decodeBytes(c.key)} ${(c.target ?? 'VERSION').replace('TARGET_', '').replace('_REVISION', '').toLowerCase()} ${signs[c.relation] ?? '='} ${c.target === 'TARGET_VALUE' ? decodeBytes(c.value) : c.number ?? 0}`;
 
-const part = pages($('#more'), () => loadGroups());
-const loadGroups = every(present(async () => {
-  const [groups, next] = cut(await groupsOf(topic, part.from, few + 1), g => g.name, few);
-  part.show(next);
-  fill($('#whom'), groups.length ? 'who gets these events' : 'Nobody gets these events yet. Subscribe: almanac event subscribe TOPIC --group me');
+const groupPager = pager($('#more'), () => loadGroups());
+const loadGroups = poll(requireFound(async () => {
+  const [groups, next] = splitPage(await groupsOf(topic, groupPager.from, groupsPerPage + 1), g => g.name, groupsPerPage);
+  groupPager.show(next);
+  render($('#whom'), groups.length ? 'who gets these events' : 'Nobody gets these events yet. Subscribe: almanac event subscribe TOPIC --group me');
   $('#groups').hidden = !groups.length;
-  fill($('#groups tbody'), ...groups.map(g => {
-    const colour = g.stands ? ' late' : g.lag ? '' : ' quiet', n = (v, more = '') => el('td', { class: 'n' + more }, int(v));
-    return el('tr', {}, el('td', {}, groupLink(topic, g.name)), el('td', { class: g.stands ? 'late' : '' }, g.state), el('td', { class: 'n' + colour }, int(g.lag) + (g.more ? '+' : '')),
-      el('td', { class: 'n wide' + colour }, g.oldest ? span(now() - g.oldest) : '–'), n(g.flying, ' wide'), n(g.retrying, ' wide' + (g.retrying ? ' late' : ' quiet')), n(g.dead, g.dead ? '' : ' quiet'));
+  render($('#groups tbody'), ...groups.map(g => {
+    const colour = g.stalled ? ' late' : g.lag ? '' : ' quiet', n = (v, more = '') => el('td', { class: 'n' + more }, int(v));
+    return el('tr', {}, el('td', {}, groupLink(topic, g.name)), el('td', { class: g.stalled ? 'late' : '' }, g.state), el('td', { class: 'n' + colour }, int(g.lag) + (g.more ? '+' : '')),
+      el('td', { class: 'n wide' + colour }, g.oldest ? formatDuration(now() - g.oldest) : '–'), n(g.inFlight, ' wide'), n(g.retrying, ' wide' + (g.retrying ? ' late' : ' quiet')), n(g.dead, g.dead ? '' : ' quiet'));
   }));
 }));
 
 // ---- Changes ---------------------------------------------------------------------------------------------------------
 
 // again shows what a change has done.
-const again = () => { loadChart(); loadEvents(); loadEvent(); };
+const refresh = () => { loadChart(); loadEvents(); loadEvent(); };
 
-const answers = {
+const resultMessages = {
   CANCELLED: 'Cancelled. Nobody gets it.', WITHDRAWN: 'Cancelled just in time. Nobody gets it.', HANDED_OUT: 'It was due already, and a subscriber may have got it.',
   ALREADY_CANCELLED: 'It was cancelled before.', NOT_FOUND: 'There is no such event any more.', MOVED: 'Moved.', ALREADY_DUE: 'It is due already, so it was not moved.',
 };
-const answered = change => { again(); return answers[change.answer.replace('EVENT_ANSWER_', '')]; };
+const reportResult = change => { refresh(); return resultMessages[change.answer.replace('EVENT_ANSWER_', '')]; };
 
-$('#publish').addEventListener('click', () => ask({
+$('#publish').addEventListener('click', () => confirmAction({
   title: 'Publish a test event', text: 'All groups of the topic get it when it falls due.', verb: 'Publish',
   fields: { Payload: '{"kind":"test"}', 'Due in': '10s', 'Message id': 'test-' + Math.floor(now() / 1000) },
   async work(f) {
-    const delayMs = length(f['Due in']);
+    const delayMs = parseDuration(f['Due in']);
     if (!(delayMs >= 0)) throw new Failure('write the time like 10s, 5m, 2h or 3d');
-    const { results: [r] } = await call('Events/Publish', { topic, events: [{ payload: write(f.Payload), messageId: f['Message id'], delayMs }] });
+    const { results: [r] } = await call('Events/Publish', { topic, events: [{ payload: toBase64(f.Payload), messageId: f['Message id'], delayMs }] });
     if (r.error) throw new Failure(r.error.message, r.error.remedy);
-    again();
-    return r.duplicate ? 'Nothing was published: the message id is taken.' : `Published, due at ${exact(+r.position.dueMs)} UTC.`;
+    refresh();
+    return r.duplicate ? 'Nothing was published: the message id is taken.' : `Published, due at ${formatExact(+r.position.dueMs)} UTC.`;
   },
 }));
 
 $('#move').addEventListener('click', () => {
   const { event, name, due } = chosen;
-  ask({
+  confirmAction({
     title: `Move ${name}?`, text: 'It keeps its id and its payload.', verb: 'Move', fields: { 'New time, UTC': new Date(due).toISOString().slice(0, 19).replace('T', ' ') },
     async work(f) {
-      const dueMs = time(f['New time, UTC']);
+      const dueMs = parseTime(f['New time, UTC']);
       if (!(dueMs > 0)) throw new Failure('write the time like 2026-12-24 18:00:00');
-      return answered((await call('Events/Reschedule', { topic, event, dueMs })).result);
+      return reportResult((await call('Events/Reschedule', { topic, event, dueMs })).result);
     },
   });
 });
 
 $('#take').addEventListener('click', () => {
   const { event, name } = chosen;
-  ask({
+  confirmAction({
     title: `Cancel ${name}?`, text: 'No group will get it. This cannot be undone.', verb: 'Cancel 1 event', danger: true,
-    work: async () => answered((await call('Events/Cancel', { topic, events: [event] })).results[0]),
+    work: async () => reportResult((await call('Events/Cancel', { topic, events: [event] })).results[0]),
   });
 });
 
 $('#again').addEventListener('click', () => {
   const { name, due, groups, stored: { partition = 0, position, messageId } } = chosen;
-  ask({
+  confirmAction({
     title: `Deliver ${name} again?`, text: 'One group gets it once more, marked as replayed. The others do not notice.', verb: 'Deliver again', fields: { Group: groups },
     async work({ Group: group }) {
       const only = { partition, position, count: 1, filter: { fromMs: due, toMs: due + 1, idPrefix: messageId } };
-      if (!+(await all('Events/Replay', { topic, group, ...only })).at(-1)?.done) throw new Failure('the event is gone', 'it was cancelled, or is no longer kept');
-      again();
-      return `${visible(group)} gets it again.`;
+      if (!+(await callStream('Events/Replay', { topic, group, ...only })).at(-1)?.done) throw new Failure('the event is gone', 'it was cancelled, or is no longer kept');
+      refresh();
+      return `${printable(group)} gets it again.`;
     },
   });
 });
 
 $('#cancel').addEventListener('click', async () => {
   const [fromMs, toMs] = range, filter = { fromMs, toMs };
-  const cancel = async dryRun => (await all('Events/CancelWhere', { topic, filter, dryRun }, null)).reduce((n, part) => n + +(part.cancelled ?? 0), 0);
+  const cancel = async dryRun => (await callStream('Events/CancelWhere', { topic, filter, dryRun }, null)).reduce((n, groupPager) => n + +(groupPager.cancelled ?? 0), 0);
   let events;
   try {
-    events = count(await cancel(true), 'event');
+    events = plural(await cancel(true), 'event');
   } catch (e) {
-    if (e instanceof Failure) { say(e.message); return; }
+    if (e instanceof Failure) { toast(e.message); return; }
     throw e;
   }
-  ask({
-    title: `Cancel ${events}?`, text: `They are due ${between(fromMs, toMs)} in ${visible(topic)}. No group will get them. This cannot be undone.`, verb: 'Cancel ' + events, danger: true,
-    async work() { const n = await cancel(false); again(); return `Cancelled ${count(n, 'event')}.`; },
+  confirmAction({
+    title: `Cancel ${events}?`, text: `They are due ${formatInterval(fromMs, toMs)} in ${printable(topic)}. No group will get them. This cannot be undone.`, verb: 'Cancel ' + events, danger: true,
+    async work() { const n = await cancel(false); refresh(); return `Cancelled ${plural(n, 'event')}.`; },
   });
 });
