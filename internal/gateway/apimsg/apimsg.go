@@ -38,9 +38,9 @@ func AsFault(err error) *fault.Error {
 }
 
 // First returns the beginning of a list, at most so many; 0 means all.
-func First[T any](list []T, most uint32) []T {
-	if most == 0 || plant.On(plant.ListsUnbounded) {
+func First[T any](list []T, limit uint32) []T {
+	if limit == 0 || plant.On(plant.ListsUnbounded) {
 		return list
 	}
-	return list[:min(len(list), int(most))]
+	return list[:min(len(list), int(limit))]
 }

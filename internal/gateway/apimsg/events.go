@@ -71,7 +71,7 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	if m.GetGiveUp() {
 		kind = timeline.FailureGiveUp
 	}
-	why := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
+	errorText := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
 	failures := make([]timeline.Failure, len(positions))
 	for i, p := range positions {
 		failures[i] = timeline.Failure{
@@ -79,7 +79,7 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 			Kind:     kind,
 			Attempt:  attempts[min(i, len(attempts)-1)],
 			DelayMS:  m.GetDelayMs(),
-			Error:    why,
+			Error:    errorText,
 		}
 	}
 	return failures, nil

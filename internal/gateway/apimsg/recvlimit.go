@@ -22,7 +22,7 @@ const DefaultRecvLimit = 4 << 20
 
 // RecvLimit returns the size of the largest message that a client says it takes, and at least the
 // default. said is false if it has not said anything.
-func RecvLimit(ctx context.Context) (bytes int, said bool, err error) {
+func RecvLimit(ctx context.Context) (bytes int, declared bool, err error) {
 	values := metadata.ValueFromIncomingContext(ctx, RecvLimitHeader)
 	if len(values) == 0 {
 		return math.MaxInt, false, nil
@@ -36,8 +36,8 @@ func RecvLimit(ctx context.Context) (bytes int, said bool, err error) {
 }
 
 // TooLarge is the fault of an answer that its client would not take.
-func TooLarge(what string, size, takes int) *fault.Error {
-	return fault.New(fault.TooLarge, "%s has %d bytes, and the client takes messages of %d", what, size, takes).
+func TooLarge(what string, size, limit int) *fault.Error {
+	return fault.New(fault.TooLarge, "%s has %d bytes, and the client takes messages of %d", what, size, limit).
 		WithRemedy("raise the client's maximum size of a received message (in Go: grpc.MaxCallRecvMsgSize) and its "+
 			"header %s", RecvLimitHeader)
 }

@@ -60,10 +60,10 @@ func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 // addPoints adds the points of a node to a sum, which has the newest point first. The node's last
 // point is late by so many steps.
 func addPoints(sum []float64, s *wire.Series, late int64) []float64 {
-	const most = int64(time.Hour / wire.SeriesStep)
+	const maxPoints = int64(time.Hour / wire.SeriesStep)
 	for i, n := range s.Points {
 		age := late + int64(len(s.Points)-1-i)
-		if age < 0 || age >= most {
+		if age < 0 || age >= maxPoints {
 			continue
 		}
 		for int64(len(sum)) <= age {

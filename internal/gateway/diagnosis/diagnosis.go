@@ -31,7 +31,7 @@ type Inspector struct {
 	// CountsWait is how long Overview waits for event counts. Zero selects the default.
 	CountsWait time.Duration
 
-	overviews overviews
+	overviews overviewCache
 }
 
 // Node describes this node and queries the others. It is safe for concurrent use.

@@ -15,7 +15,7 @@ import (
 
 // A node that was asked a moment earlier than others, or that is down, keeps its place in the
 // charts.
-func TestChartsAddUp(t *testing.T) {
+func TestChartsAlignAndSumNodes(t *testing.T) {
 	of := func(step int64, points ...uint64) *wire.Stats {
 		return &wire.Stats{
 			Step: step, Series: []wire.Series{
@@ -65,7 +65,7 @@ func TestEnumerate(t *testing.T) {
 }
 
 // A range that kept a majority gets new replicas; another one is lost, and the status says so.
-func TestLostRangesAreNamed(t *testing.T) {
+func TestLostRangesAreReported(t *testing.T) {
 	on := func(id base.RangeID, instances ...base.InstanceID) *base.RangeDescriptor {
 		d := &base.RangeDescriptor{Range: id}
 		for i, instance := range instances {

@@ -38,10 +38,10 @@ type inspection struct {
 	problems []wire.Problem // of nodes and ranges; status has their texts
 	found    *Survey        // nil if the catalogue cannot be read; then the fields below are empty
 
-	figures []*wire.Stats // by the index in found.nodes; nil for a node that is down or failed
-	failed  []error       // by the same index
-	lags    map[groupName]timeline.Backlog
-	groups  []*almanacv1.GroupOverview // that are furthest behind
+	stats  []*wire.Stats // by the index in found.nodes; nil for a node that is down or failed
+	failed []error       // by the same index
+	lags   map[groupName]timeline.Backlog
+	groups []*almanacv1.GroupOverview // that are furthest behind
 }
 
 // inspect collects the state of the cluster within statusTimeout.
@@ -49,16 +49,16 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	var revision base.Timestamp
-	var stampErr error
+	var timestampErr error
 	fetched := make(chan struct{})
 	go func() {
 		defer close(fetched)
-		revision, stampErr = s.Catalogue.FreshTimestamp(ctx)
+		revision, timestampErr = s.Catalogue.FreshTimestamp(ctx)
 	}()
 	found, viewErr := SurveyRanges(ctx, s.Catalogue, catalogue.RangesSpan())
-	var unmended *wire.PlacementReply
+	var placementReply *wire.PlacementReply
 	if viewErr == nil {
-		unmended, viewErr = s.Catalogue.CallPlacement(ctx, &wire.PlacementRequest{Problems: true})
+		placementReply, viewErr = s.Catalogue.CallPlacement(ctx, &wire.PlacementRequest{Problems: true})
 	}
 	<-fetched
 	resp := &almanacv1.StatusResponse{
@@ -68,7 +68,7 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	state := &inspection{status: resp}
 	var groups sync.WaitGroup
 	var problems []wire.Problem
-	resp.Oracle, problems = oracleState(s.Node.OracleNode(), stampErr)
+	resp.Oracle, problems = oracleState(s.Node.OracleNode(), timestampErr)
 	if viewErr != nil {
 		f := fault.As(viewErr)
 		text := "the catalogue cannot be read: " + f.Error()
@@ -80,9 +80,9 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	} else {
 		state.found = found
 		groups.Go(func() { s.inspectGroups(ctx, state) })
-		problems = slices.Concat(problems, found.judge(resp), unmended.Problems, s.oldLocks(ctx, found.Nodes))
+		problems = slices.Concat(problems, found.summarize(resp), placementReply.Problems, s.oldLocks(ctx, found.Nodes))
 	}
-	problems = append(problems, s.ownProblems(ctx, found)...)
+	problems = append(problems, s.nodeProblems(ctx, found)...)
 	for i := range problems {
 		problems[i].Text = strings.ToValidUTF8(problems[i].Text, "\uFFFD")
 		resp.Problems = append(resp.Problems, problems[i].Text)
@@ -92,27 +92,27 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	return state
 }
 
-// ownProblems asks each node what it finds wrong with itself; only this one if found is nil. It
+// nodeProblems asks each node what it finds wrong with itself; only this one if found is nil. It
 // leaves out nodes that don't answer: they are down, or of a version that can't tell.
-func (s *Inspector) ownProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
-	asked := []base.NodeID{s.Node.Status().ID}
+func (s *Inspector) nodeProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
+	nodes := []base.NodeID{s.Node.Status().ID}
 	if found != nil {
-		asked = asked[:0]
+		nodes = nodes[:0]
 		for i := range found.Nodes {
 			if found.Nodes[i].Alive {
-				asked = append(asked, found.Nodes[i].Node.Node)
+				nodes = append(nodes, found.Nodes[i].Node.Node)
 			}
 		}
 	}
-	told := make([][]string, len(asked))
-	var asks sync.WaitGroup
-	for i, id := range asked {
-		asks.Go(func() { told[i], _ = s.Node.Problems(ctx, id) })
+	responses := make([][]string, len(nodes))
+	var wg sync.WaitGroup
+	for i, id := range nodes {
+		wg.Go(func() { responses[i], _ = s.Node.Problems(ctx, id) })
 	}
-	asks.Wait()
-	for i, texts := range told {
+	wg.Wait()
+	for i, texts := range responses {
 		for _, text := range texts {
-			problems = append(problems, wire.Problem{Nodes: asked[i : i+1], Text: text})
+			problems = append(problems, wire.Problem{Nodes: nodes[i : i+1], Text: text})
 		}
 	}
 	return problems
@@ -159,8 +159,8 @@ func SurveyRanges(ctx context.Context, c Catalogue, of base.Span) (*Survey, erro
 	}
 }
 
-// judge counts nodes and ranges, and returns their problems.
-func (v *Survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem) {
+// summarize counts nodes and ranges, and returns their problems.
+func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Problem) {
 	var down, scarce []base.NodeID
 	for i := range v.Nodes {
 		resp.NodesTotal++
@@ -179,10 +179,10 @@ func (v *Survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem)
 		if v.Touched > 0 {
 			text += fmt.Sprintf("; %d of %d ranges have replicas there", v.Touched, v.Ranges)
 		}
-		problems = append(problems, wire.Problem{Text: text, Nodes: apimsg.First(down, enumerated)})
+		problems = append(problems, wire.Problem{Text: text, Nodes: apimsg.First(down, maxListedIDs)})
 	}
 	if len(scarce) > 0 {
-		problems = append(problems, wire.Problem{Nodes: apimsg.First(scarce, enumerated),
+		problems = append(problems, wire.Problem{Nodes: apimsg.First(scarce, maxListedIDs),
 			Text: enumerate("node", "has", "have", scarce) +
 				" no space to spare on the disk; ranges led there take no new data; free space there"})
 	}
@@ -224,13 +224,13 @@ func lostSystem(own NodeStatus) *allocator.Survey {
 // lostRanges describes the replicas that were lost with the stores of their nodes.
 func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	if s.Replaced.Count > 0 {
-		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, enumerated), Ranges: s.Replaced.First,
+		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, maxListedIDs), Ranges: s.Replaced.First,
 			Text: fmt.Sprintf(
 				"%s lost stores; %s about to get new replicas in place of the lost ones",
 				enumerate("node", "has", "have", s.LostOn), ranges(s.Replaced, "is", "are"))})
 	}
 	if s.Lost.Count > 0 {
-		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, enumerated), Ranges: s.Lost.First,
+		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, maxListedIDs), Ranges: s.Lost.First,
 			Text: fmt.Sprintf(
 				"%s lost for good, because half of the replicas or more were in the stores that %s lost; "+
 					"what those held is in the directories that were set aside; restore the cluster from a copy, or "+
@@ -245,14 +245,14 @@ func ranges(some allocator.RangeSample, has, have string) string {
 	return enumerateSome("range", has, have, some.First, int(some.Count))
 }
 
-// enumerated is the largest number of ids in a sentence.
-const enumerated = 5
+// maxListedIDs is the largest number of ids in a sentence.
+const maxListedIDs = 5
 
 // enumerate returns text such as "node 7 has" or "nodes 7 and 9 have". It lists only the
 // first few of many ids.
 func enumerate[ID ~uint64](what, has, have string, ids []ID) string {
 	slices.Sort(ids)
-	return enumerateSome(what, has, have, apimsg.First(ids, enumerated), len(ids))
+	return enumerateSome(what, has, have, apimsg.First(ids, maxListedIDs), len(ids))
 }
 
 // enumerateSome is enumerate for n ids, of which only the first few are known.

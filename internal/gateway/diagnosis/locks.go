@@ -30,108 +30,110 @@ type HeldLock struct {
 
 // Locks asks the nodes for locks, and then for the transactions that have them.
 func (s *Inspector) Locks(
-	ctx context.Context, nodes []wire.NodeReport, ask *wire.LocksRequest,
+	ctx context.Context, nodes []wire.NodeReport, req *wire.LocksRequest,
 ) (*HeldLocks, error) {
-	told, silent := askNodes(nodes, func(n base.NodeID) (*wire.Locks, error) { return s.Node.Locks(ctx, n, ask) })
-	found, list := &HeldLocks{Unresponsive: silent}, []wire.Lock(nil)
-	for _, x := range told {
+	responses, unresponsive := queryNodes(nodes, func(n base.NodeID) (*wire.Locks, error) { return s.Node.Locks(ctx, n, req) })
+	found, list := &HeldLocks{Unresponsive: unresponsive}, []wire.Lock(nil)
+	for _, x := range responses {
 		list, found.Total = append(list, x.List...), found.Total+x.Total
 	}
-	look := looks{s: s, ctx: ctx, nodes: nodes}
+	prober := txnProber{s: s, ctx: ctx, nodes: nodes}
 	now := s.Node.OracleTime()
-	for _, l := range wire.Oldest(list, int(ask.Limit)) {
-		look.want(l.Attempt, l.Primary)
+	for _, l := range wire.Oldest(list, int(req.Limit)) {
+		prober.add(l.Attempt, l.Primary)
 		found.List = append(found.List,
 			HeldLock{Lock: l, Held: max(0, time.Duration(now-l.At.Millis())*time.Millisecond)})
 	}
-	look.ask()
+	prober.flush()
 	for i := range found.List {
 		l := &found.List[i]
-		for _, part := range look.at(l.Attempt, l.Primary).Parts {
-			if l.Held >= locksLast {
-				look.want(l.Attempt, part.First)
+		for _, part := range prober.result(l.Attempt, l.Primary).Parts {
+			if l.Held >= oldLockAge {
+				prober.add(l.Attempt, part.First)
 			}
 		}
 	}
-	look.ask()
+	prober.flush()
 	for i := range found.List {
-		if err := look.explain(&found.List[i]); err != nil {
+		if err := prober.explain(&found.List[i]); err != nil {
 			return nil, err
 		}
 	}
 	return found, nil
 }
 
-// askNodes asks all living nodes at the same time. It returns the answers, and the nodes that gave
+// queryNodes asks all living nodes at the same time. It returns the answers, and the nodes that gave
 // none.
-func askNodes[T any](nodes []wire.NodeReport, ask func(base.NodeID) (*T, error)) (told []*T, silent []base.NodeID) {
+func queryNodes[T any](nodes []wire.NodeReport, query func(base.NodeID) (*T, error)) (responses []*T, unresponsive []base.NodeID) {
 	var mu sync.Mutex
-	var asked sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range nodes {
 		if !nodes[i].Alive {
 			continue
 		}
-		asked.Go(func() {
-			answer, err := ask(nodes[i].Node.Node)
+		wg.Go(func() {
+			resp, err := query(nodes[i].Node.Node)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				silent = append(silent, nodes[i].Node.Node)
+				unresponsive = append(unresponsive, nodes[i].Node.Node)
 				return
 			}
-			told = append(told, answer)
+			responses = append(responses, resp)
 		})
 	}
-	asked.Wait()
-	slices.Sort(silent)
-	return told, silent
+	wg.Wait()
+	slices.Sort(unresponsive)
+	return responses, unresponsive
 }
 
-// looks find out what ranges know of transactions.
-type looks struct {
-	s     *Inspector
-	ctx   context.Context
-	nodes []wire.NodeReport
-	next  []twophase.Probe
-	known map[string]wire.Part // by the attempt and the anchor; without a range if that did not answer
+// txnProber find out what ranges know of transactions.
+type txnProber struct {
+	s      *Inspector
+	ctx    context.Context
+	nodes  []wire.NodeReport
+	queued []twophase.Probe
+	known  map[string]wire.Part // by the attempt and the anchor; without a range if that did not answer
 }
 
-func lookName(of base.Attempt, anchor []byte) string { return fmt.Sprintf("%x %s", of.Random, anchor) }
+func probeKey(of base.Attempt, anchor []byte) string { return fmt.Sprintf("%x %s", of.Random, anchor) }
 
-func (k *looks) at(of base.Attempt, anchor []byte) wire.Part { return k.known[lookName(of, anchor)] }
+func (k *txnProber) result(of base.Attempt, anchor []byte) wire.Part {
+	return k.known[probeKey(of, anchor)]
+}
 
-// want notes a question for the next ask.
-func (k *looks) want(of base.Attempt, anchor []byte) {
+// add notes a question for the next ask.
+func (k *txnProber) add(of base.Attempt, anchor []byte) {
 	if k.known == nil {
 		k.known = make(map[string]wire.Part)
 	}
-	if _, ok := k.known[lookName(of, anchor)]; !ok {
-		k.known[lookName(of, anchor)] = wire.Part{}
-		k.next = append(k.next, twophase.Probe{Attempt: of, Anchor: anchor})
+	if _, ok := k.known[probeKey(of, anchor)]; !ok {
+		k.known[probeKey(of, anchor)] = wire.Part{}
+		k.queued = append(k.queued, twophase.Probe{Attempt: of, Anchor: anchor})
 	}
 }
 
-func (k *looks) ask() {
-	if len(k.next) == 0 {
+func (k *txnProber) flush() {
+	if len(k.queued) == 0 {
 		return
 	}
-	told, _ := askNodes(k.nodes, func(n base.NodeID) (*wire.Parts, error) {
-		return k.s.Node.Parts(k.ctx, n, &wire.PartsRequest{Parts: k.next})
+	responses, _ := queryNodes(k.nodes, func(n base.NodeID) (*wire.Parts, error) {
+		return k.s.Node.Parts(k.ctx, n, &wire.PartsRequest{Parts: k.queued})
 	})
-	for _, x := range told {
-		for i := range apimsg.First(x.List, uint32(len(k.next))) {
+	for _, x := range responses {
+		for i := range apimsg.First(x.List, uint32(len(k.queued))) {
 			if x.List[i].Range != 0 {
-				k.known[lookName(k.next[i].Attempt, k.next[i].Anchor)] = x.List[i]
+				k.known[probeKey(k.queued[i].Attempt, k.queued[i].Anchor)] = x.List[i]
 			}
 		}
 	}
-	k.next = nil
+	k.queued = nil
 }
 
 // explain says what the primary range knows of a lock's transaction, and if the lock is there for
 // long, which ranges do not answer.
-func (k *looks) explain(l *HeldLock) error {
-	primary := k.at(l.Attempt, l.Primary)
+func (k *txnProber) explain(l *HeldLock) error {
+	primary := k.result(l.Attempt, l.Primary)
 	l.PrimaryRange, l.State = primary.Range,
 		[...]string{"beginning", "prepared", "committed", "aborted"}[min(primary.State, twophase.Aborted)]
 	if primary.Range == 0 {
@@ -139,12 +141,12 @@ func (k *looks) explain(l *HeldLock) error {
 		if err != nil {
 			return err
 		}
-		if l.PrimaryRange, l.State = d.Range, "unknown"; d.Range != 0 && l.Held >= locksLast {
+		if l.PrimaryRange, l.State = d.Range, "unknown"; d.Range != 0 && l.Held >= oldLockAge {
 			l.WaitsFor = append(l.WaitsFor, d.Range)
 		}
 	}
 	for _, part := range primary.Parts {
-		if l.Held < locksLast || k.at(l.Attempt, part.First).Range != 0 {
+		if l.Held < oldLockAge || k.result(l.Attempt, part.First).Range != 0 {
 			continue
 		}
 		d, err := k.s.Catalogue.RangeAt(k.ctx, part.First)
@@ -165,7 +167,7 @@ func (s *Inspector) oldLocks(ctx context.Context, nodes []wire.NodeReport) []wir
 		return nil
 	}
 	found, err := s.Locks(ctx, nodes, &wire.LocksRequest{
-		Spans: []base.Span{{}}, Before: base.TimestampAt(now - locksLast.Milliseconds()), Limit: MaxLocks,
+		Spans: []base.Span{{}}, Before: base.TimestampAt(now - oldLockAge.Milliseconds()), Limit: MaxLocks,
 	})
 	if err != nil || len(found.List) == 0 {
 		return nil // if the catalogue can't be read, that is a problem of its own
@@ -175,13 +177,13 @@ func (s *Inspector) oldLocks(ctx context.Context, nodes []wire.NodeReport) []wir
 		in, waitsFor = append(in, found.List[i].Range), append(waitsFor, found.List[i].WaitsFor...)
 	}
 	in, waitsFor = distinct(in), distinct(waitsFor)
-	why := "and the nodes have not managed to end it"
+	cause := "and the nodes have not managed to end it"
 	if len(waitsFor) > 0 {
-		why = "because " + enumerate("range", "does", "do", waitsFor) + " not answer, which may know how it ends"
+		cause = "because " + enumerate("range", "does", "do", waitsFor) + " not answer, which may know how it ends"
 	}
-	return []wire.Problem{{Ranges: apimsg.First(in, enumerated),
+	return []wire.Problem{{Ranges: apimsg.First(in, maxListedIDs),
 		Text: fmt.Sprintf("%s had keys locked by a transaction for up to %v, %s; see almanac cluster locks",
-			enumerate("range", "has", "have", in), found.List[0].Held.Truncate(time.Second), why)}}
+			enumerate("range", "has", "have", in), found.List[0].Held.Truncate(time.Second), cause)}}
 }
 
 // distinct sorts ids and leaves each in once.
@@ -193,7 +195,7 @@ func distinct(ids []base.RangeID) []base.RangeID {
 const (
 	// MaxLocks is how many locks an answer has at most.
 	MaxLocks = 256
-	// locksLast is how long locks of a transaction may last before people hear of it. Nodes end it
+	// oldLockAge is how long locks of a transaction may last before people hear of it. Nodes end it
 	// within about a second, if they can.
-	locksLast = 10 * time.Second
+	oldLockAge = 10 * time.Second
 )

@@ -22,35 +22,35 @@ import (
 )
 
 const (
-	// overviewLasts is how long everybody gets the same overview.
-	overviewLasts = time.Second
+	// minOverviewTTL is how long everybody gets the same overview.
+	minOverviewTTL = time.Second
 	// MaxOverviewGroups and MaxOverviewTopics are how many an overview has.
 	MaxOverviewGroups = 20
 	MaxOverviewTopics = 8
 	// MaxOverviewNodes and MaxOverviewProblems too, in a cluster with very many.
 	MaxOverviewNodes    = 200
 	MaxOverviewProblems = 200
-	// overviewAsks is how many questions about them are under way at once.
-	overviewAsks = 8
-	// surveyRest and countsRest are how many times longer than it took to look at all ranges, and
+	// maxConcurrentQueries is how many questions about them are under way at once.
+	maxConcurrentQueries = 8
+	// surveyTTLFactor and countsTTLFactor are how many times longer than it took to look at all ranges, and
 	// to count events, the results are used. So large clusters are not busy with being looked at.
-	surveyRest = 4
-	countsRest = 30
-	// countsPatience is how long an overview waits for counts. Later ones have them.
-	countsPatience = 200 * time.Millisecond
+	surveyTTLFactor = 4
+	countsTTLFactor = 30
+	// defaultCountsWait is how long an overview waits for counts. Later ones have them.
+	defaultCountsWait = 200 * time.Millisecond
 	// countsTimeout bounds a count.
 	countsTimeout = 20 * time.Second
 )
 
-// overviews have the last overview for all who ask.
-type overviews struct {
+// overviewCache have the last overview for all who ask.
+type overviewCache struct {
 	mu    sync.Mutex
 	last  *almanacv1.OverviewResponse
 	until time.Time // for so long everybody gets it
 
-	figures map[base.NodeID]*wire.Stats // the last ones of each node. So the charts keep what a node did that is down
-	counts  counts
-	coming  chan counts // gets the next ones; nil if nobody counts
+	stats      map[base.NodeID]*wire.Stats // the last ones of each node. So the charts keep what a node did that is down
+	counts     counts
+	nextCounts chan counts // gets the next ones; nil if nobody counts
 }
 
 // counts are of the events of some topics.
@@ -78,19 +78,19 @@ func (s *Inspector) Overview(ctx context.Context) *almanacv1.OverviewResponse {
 		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx)) // others get it too
 		defer cancel()
 		defer context.AfterFunc(s.Stopping, cancel)()
-		rest := time.Duration(0)
-		o.last, rest = s.overview(ctx, o)
-		o.until = s.Now().Add(max(rest, overviewLasts))
+		ttl := time.Duration(0)
+		o.last, ttl = s.overview(ctx, o)
+		o.until = s.Now().Add(max(ttl, minOverviewTTL))
 	}
 	return o.last
 }
 
 // overview makes an overview, and says how long it should last at least. o.mu is held.
-func (s *Inspector) overview(ctx context.Context, o *overviews) (*almanacv1.OverviewResponse, time.Duration) {
+func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.OverviewResponse, time.Duration) {
 	begun := s.Now()
 	state := s.inspect(ctx)
 	status, problems, found := state.status, state.problems, state.found
-	rest := surveyRest * s.Now().Sub(begun)
+	ttl := surveyTTLFactor * s.Now().Sub(begun)
 	resp := &almanacv1.OverviewResponse{MadeMs: s.Node.OracleTime(), Status: status}
 	for i := range apimsg.First(problems, MaxOverviewProblems) {
 		p := &almanacv1.Problem{Text: problems[i].Text}
@@ -118,13 +118,13 @@ func (s *Inspector) overview(ctx context.Context, o *overviews) (*almanacv1.Over
 	resp.Groups, resp.Problems = state.groups, append(resp.Problems, state.groupProblems()...)
 	o.addNodes(state, resp)
 	if err := s.countTopics(ctx, o, found, state.lags, resp); err != nil {
-		resp.Missing = append(resp.Missing, "topics are missing: "+sentence(err))
+		resp.Missing = append(resp.Missing, "topics are missing: "+withRemedy(err))
 	}
-	return resp, rest
+	return resp, ttl
 }
 
-// sentence returns an error with its remedy.
-func sentence(err error) string {
+// withRemedy returns an error with its remedy.
+func withRemedy(err error) string {
 	if f := apimsg.AsFault(err); f.Remedy != "" {
 		return f.Error() + "; " + f.Remedy
 	}
@@ -137,23 +137,23 @@ type groupName struct{ topic, group string }
 // inspectGroups asks the nodes for their statistics, and finds the groups that are furthest behind.
 func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 	nodes := state.found.Nodes
-	state.figures, state.failed = make([]*wire.Stats, len(nodes)), make([]error, len(nodes))
-	var asked sync.WaitGroup
+	state.stats, state.failed = make([]*wire.Stats, len(nodes)), make([]error, len(nodes))
+	var wg sync.WaitGroup
 	for i := range nodes {
 		if !nodes[i].Alive {
 			continue
 		}
-		asked.Go(func() {
+		wg.Go(func() {
 			if f, err := s.Node.Stats(ctx, nodes[i].Node.Node); err != nil {
 				state.failed[i] = err
 			} else {
-				state.figures[i] = f
+				state.stats[i] = f
 			}
 		})
 	}
-	asked.Wait()
+	wg.Wait()
 	state.lags = make(map[groupName]timeline.Backlog)
-	for _, f := range state.figures {
+	for _, f := range state.stats {
 		if f == nil {
 			continue
 		}
@@ -165,24 +165,24 @@ func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 			}
 		}
 	}
-	state.groups = s.furthest(ctx, state.lags)
+	state.groups = s.mostLagging(ctx, state.lags)
 }
 
 // addNodes adds the nodes and their charts to an overview. o.mu is held.
-func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse) {
-	found, told, failed := state.found, state.figures, state.failed
+func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResponse) {
+	found, responses, failed := state.found, state.stats, state.failed
 	known, end := make(map[base.NodeID]*wire.Stats), int64(0)
-	var silent []base.NodeID
-	var why error // of one of them
+	var unresponsive []base.NodeID
+	var lastErr error // of one of them
 	for i := range found.Nodes {
 		id, n := found.Nodes[i].Node.Node, &almanacv1.NodeOverview{Node: apimsg.Node(&found.Nodes[i])}
 		resp.Nodes = append(resp.Nodes, n)
-		f := told[i]
+		f := responses[i]
 		if failed[i] != nil {
-			silent, why = append(silent, id), failed[i]
+			unresponsive, lastErr = append(unresponsive, id), failed[i]
 		}
 		if f == nil {
-			if old := o.figures[id]; old != nil {
+			if old := o.stats[id]; old != nil {
 				known[id] = old
 			}
 			continue
@@ -192,24 +192,24 @@ func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse
 			n.Waiting += g.Lag
 		}
 	}
-	if why != nil {
-		resp.Missing = append(resp.Missing, enumerate("what node", "does", "do", silent)+" is missing: "+sentence(why))
+	if lastErr != nil {
+		resp.Missing = append(resp.Missing, enumerate("what node", "does", "do", unresponsive)+" is missing: "+withRemedy(lastErr))
 	}
 	byID := func(a, b *almanacv1.NodeOverview) int { return cmp.Compare(a.Node.NodeId, b.Node.NodeId) }
 	slices.SortFunc(resp.Nodes, byID)
 	if len(resp.Nodes) > MaxOverviewNodes {
-		silent := slices.DeleteFunc(slices.Clone(resp.Nodes), func(n *almanacv1.NodeOverview) bool {
+		unresponsive := slices.DeleteFunc(slices.Clone(resp.Nodes), func(n *almanacv1.NodeOverview) bool {
 			return n.Node.Alive
 		})
 		others := slices.DeleteFunc(resp.Nodes, func(n *almanacv1.NodeOverview) bool { return !n.Node.Alive })
-		resp.Nodes = append(silent, others...)[:MaxOverviewNodes]
+		resp.Nodes = append(unresponsive, others...)[:MaxOverviewNodes]
 		slices.SortFunc(resp.Nodes, byID)
 	}
-	o.figures, resp.Series = known, charts(known, end)
+	o.stats, resp.Series = known, charts(known, end)
 }
 
-// furthest returns the groups that are furthest behind, with their states.
-func (s *Inspector) furthest(
+// mostLagging returns the groups that are furthest behind, with their states.
+func (s *Inspector) mostLagging(
 	ctx context.Context, lags map[groupName]timeline.Backlog,
 ) (groups []*almanacv1.GroupOverview) {
 	for name, b := range lags {
@@ -228,10 +228,10 @@ func (s *Inspector) furthest(
 		return cmp.Or(cmp.Compare(a.OldestMs, b.OldestMs), cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
 	})
 	groups = groups[:min(MaxOverviewGroups, len(groups))]
-	var asks errgroup.Group
-	asks.SetLimit(overviewAsks)
+	var queries errgroup.Group
+	queries.SetLimit(maxConcurrentQueries)
 	for _, g := range groups {
-		asks.Go(func() error {
+		queries.Go(func() error {
 			if _, parts, err := s.Groups.Describe(ctx, g.Topic, g.Group); err == nil { // else its state is not known
 				for i := range parts {
 					g.State = worse(g.State, apimsg.GroupState(&parts[i]))
@@ -240,16 +240,16 @@ func (s *Inspector) furthest(
 			return nil
 		})
 	}
-	_ = asks.Wait()
+	_ = queries.Wait()
 	return groups
 }
 
 // groupProblems describes the groups that have events waiting and make no progress.
 func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	for _, g := range state.groups {
-		if why := hindrances[g.State]; why != "" {
+		if reason := stallReasons[g.State]; reason != "" {
 			problems = append(problems, &almanacv1.Problem{
-				Text: fmt.Sprintf("group %s of topic %s %s", g.Group, g.Topic, why), Topic: g.Topic, Group: g.Group,
+				Text: fmt.Sprintf("group %s of topic %s %s", g.Group, g.Topic, reason), Topic: g.Topic, Group: g.Group,
 			})
 		}
 	}
@@ -268,8 +268,8 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	return problems
 }
 
-// hindrances say why a group gets no further.
-var hindrances = map[almanacv1.GroupState]string{
+// stallReasons say why a group gets no further.
+var stallReasons = map[almanacv1.GroupState]string{
 	almanacv1.GroupState_GROUP_STATE_PAUSED: "is paused",
 	almanacv1.GroupState_GROUP_STATE_RETRY_FULL: "gets nothing new, because too many events failed and wait to be " +
 		"tried again",
@@ -292,7 +292,7 @@ func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 
 // countTopics chooses topics and counts their events, unless the last counts still hold.
 func (s *Inspector) countTopics(
-	ctx context.Context, o *overviews, found *Survey, lags map[groupName]timeline.Backlog,
+	ctx context.Context, o *overviewCache, found *Survey, lags map[groupName]timeline.Backlog,
 	resp *almanacv1.OverviewResponse,
 ) error {
 	all, err := s.Topics.Topics(ctx)
@@ -314,16 +314,16 @@ func (s *Inspector) countTopics(
 	for _, t := range all[:min(MaxOverviewTopics, len(all))] {
 		names = append(names, t.Name)
 	}
-	if o.coming == nil && (!s.Now().Before(o.counts.until) || !slices.Equal(names, o.counts.topics)) {
+	if o.nextCounts == nil && (!s.Now().Before(o.counts.until) || !slices.Equal(names, o.counts.topics)) {
 		coming := make(chan counts, 1)
-		o.coming = coming
+		o.nextCounts = coming
 		go func() { coming <- s.countEach(names) }()
 	}
-	if o.coming != nil {
+	if o.nextCounts != nil {
 		select {
-		case o.counts = <-o.coming:
-			o.coming = nil
-		case <-time.After(cmp.Or(s.CountsWait, countsPatience)):
+		case o.counts = <-o.nextCounts:
+			o.nextCounts = nil
+		case <-time.After(cmp.Or(s.CountsWait, defaultCountsWait)):
 		}
 	}
 	var due, pending []timeline.Step
@@ -337,7 +337,7 @@ func (s *Inspector) countTopics(
 		}
 		if c.failed != nil {
 			resp.Missing = append(resp.Missing,
-				fmt.Sprintf("what is to come in topic %s is missing: %s", name, sentence(c.failed)))
+				fmt.Sprintf("what is to come in topic %s is missing: %s", name, withRemedy(c.failed)))
 		}
 		t := &almanacv1.TopicOverview{
 			Name: name, Pending: apimsg.EventCount(&c.all), Hours: c.hours[:], NextDueMs: c.nextMS,
@@ -367,14 +367,14 @@ func (s *Inspector) countEach(topics []string) counts {
 	ctx, cancel := context.WithTimeout(s.Stopping, countsTimeout)
 	defer cancel()
 	begun, all := s.Now(), counts{topics: topics, each: make([]*topicCounts, len(topics))}
-	var asked sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, name := range topics {
 		all.each[i] = &topicCounts{}
-		asked.Go(func() { all.each[i].failed = s.countTopic(ctx, name, all.each[i]) })
+		wg.Go(func() { all.each[i].failed = s.countTopic(ctx, name, all.each[i]) })
 	}
-	asked.Wait()
+	wg.Wait()
 	if !slices.ContainsFunc(all.each, func(c *topicCounts) bool { return c.failed != nil }) {
-		all.until = s.Now().Add(countsRest * s.Now().Sub(begun))
+		all.until = s.Now().Add(countsTTLFactor * s.Now().Sub(begun))
 	}
 	return all
 }
@@ -384,7 +384,7 @@ func (s *Inspector) countTopic(ctx context.Context, topic string, c *topicCounts
 	now := s.Node.OracleTime()
 	first := now - now%hour
 	var all, hours []timeline.Step
-	for _, ask := range []struct {
+	for _, query := range []struct {
 		to *[]timeline.Step
 		timeline.Count
 	}{
@@ -402,7 +402,7 @@ func (s *Inspector) countTopic(ctx context.Context, topic string, c *topicCounts
 		}},
 	} {
 		var err error
-		if *ask.to, err = s.Timeline.Count(ctx, topic, &ask.Count); err != nil {
+		if *query.to, err = s.Timeline.Count(ctx, topic, &query.Count); err != nil {
 			return err
 		}
 	}

@@ -20,11 +20,11 @@ import (
 // accounts reads and changes users, roles and tokens, and logs users in. The Access and Backups
 // services share it with the etcd and HTTP gateways.
 type accounts struct {
-	catalogue Catalogue
-	node      Node
-	guard     *auth.Authorizer
-	passwords *passwords
-	now       func() time.Time
+	catalogue  Catalogue
+	node       Node
+	authorizer *auth.Authorizer
+	passwords  *passwords
+	now        func() time.Time
 }
 
 // accessServer is the Access service.
@@ -36,13 +36,13 @@ type accessServer struct {
 
 // WhoAmI implements almanacv1.AccessServer.
 func (s *accessServer) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (*almanacv1.WhoAmIResponse, error) {
-	c, err := s.guard.Authenticate(ctx)
+	c, err := s.authorizer.Authenticate(ctx)
 	if err != nil {
 		return nil, s.status(err)
 	}
-	resp := &almanacv1.WhoAmIResponse{User: c.User, EndMs: c.EndMS, On: !s.guard.Open()}
+	resp := &almanacv1.WhoAmIResponse{User: c.User, EndMs: c.EndMS, On: !s.authorizer.Open()}
 	if c.User != rbac.Root || c.Only != nil {
-		resp.Grants = texts(c.Grants())
+		resp.Grants = grantStrings(c.Grants())
 	}
 	return resp, nil
 }
@@ -55,11 +55,11 @@ func (s *accessServer) Check(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	book, err := s.catalogue.Access(ctx)
+	snapshot, err := s.catalogue.Access(ctx)
 	if err != nil {
 		return nil, s.status(err)
 	}
-	allowed, because := book.Explain(r.User, need)
+	allowed, because := snapshot.Explain(r.User, need)
 	return &almanacv1.AccessCheckResponse{Allowed: allowed, Because: because}, nil
 }
 
@@ -90,19 +90,19 @@ func (s *accounts) ChangeAccess(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (pending string, err error) {
 	for {
-		book, err := s.catalogue.Access(ctx)
+		snapshot, err := s.catalogue.Access(ctx)
 		if err != nil {
 			return "", err
 		}
-		book.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
-		to := &wire.ChangeAccess{Rules: book.Rules}
+		snapshot.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
+		to := &wire.ChangeAccess{Rules: snapshot.Rules}
 		to.Rules.Changes++
 		if len(to.Rules.Secrets) == 0 { // so that all nodes know it by the time they know a password
-			to.Rules.Secrets = []rbac.Secret{newSecret(book.AsOfMS)}
+			to.Rules.Secrets = []rbac.Secret{newSecret(snapshot.AsOfMS)}
 		}
-		err = f(book, to)
+		err = f(snapshot, to)
 		if err == nil {
-			err = s.keeps(ctx, book, to)
+			err = s.checkLockout(ctx, snapshot, to)
 		}
 		if err != nil {
 			return "", err
@@ -118,22 +118,22 @@ func (s *accounts) ChangeAccess(
 	}
 }
 
-// keeps refuses a change that its caller could not take back, so that nobody locks the cluster for
+// checkLockout refuses a change that its caller could not take back, so that nobody locks the cluster for
 // good. Whoever switches access on can do it as root, if root has a password.
-func (s *accounts) keeps(ctx context.Context, book *rbac.Snapshot, to *wire.ChangeAccess) error {
+func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to *wire.ChangeAccess) error {
 	if !to.Rules.On {
 		return nil
 	}
-	after, err := to.Of(book)
-	if err != nil || s.guard.Keeps(ctx, after) {
+	after, err := to.Of(snapshot)
+	if err != nil || s.authorizer.Keeps(ctx, after) {
 		return err
 	}
-	if root := after.Users[rbac.Root]; !book.Rules.On && root != nil && len(root.Password) > 0 {
+	if root := after.Users[rbac.Root]; !snapshot.Rules.On && root != nil && len(root.Password) > 0 {
 		return nil
 	}
 	remedy := "prove by something that lasts that you may administer the cluster: almanac token add roots root " +
 		">FILE, then --token-file FILE"
-	was, _ := book.User(rbac.Root)
+	was, _ := snapshot.User(rbac.Root)
 	if root, _ := after.User(rbac.Root); root.Since != was.Since { // it would revoke a new token too
 		remedy = "authenticate with a password (--user root), or as another user that has admin"
 	}
@@ -141,15 +141,15 @@ func (s *accounts) keeps(ctx context.Context, book *rbac.Snapshot, to *wire.Chan
 		WithRemedy("%s", remedy)
 }
 
-func unknown(what, name string) error {
+func errNotFound(what, name string) error {
 	return fault.New(fault.NotFound, "%s %q does not exist", what, name).WithRemedy("see almanac %s list", what)
 }
 
-// roles refuses roles that do not exist.
-func roles(b *rbac.Snapshot, names []string) error {
+// checkRolesExist refuses roles that do not exist.
+func checkRolesExist(b *rbac.Snapshot, names []string) error {
 	for _, name := range names {
 		if b.Roles[name] == nil {
-			return unknown("role", name)
+			return errNotFound("role", name)
 		}
 	}
 	return nil
@@ -171,7 +171,7 @@ func (s *accessServer) CreateUser(
 		return nil, s.status(err)
 	}
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
-		if err := roles(b, u.Roles); err != nil {
+		if err := checkRolesExist(b, u.Roles); err != nil {
 			return err
 		}
 		return to.AddUser(b, u)
@@ -194,12 +194,12 @@ func (s *accessServer) AlterUser(
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) (err error) {
 		var exists bool
 		if u, exists = b.User(r.Name); !exists {
-			return unknown("user", r.Name)
+			return errNotFound("user", r.Name)
 		}
-		if u.Grants, err = changed(u.Grants, r.Grants, r.RemoveGrants); err != nil {
+		if u.Grants, err = editGrants(u.Grants, r.Grants, r.RemoveGrants); err != nil {
 			return err
 		}
-		if err := roles(b, r.Roles); err != nil {
+		if err := checkRolesExist(b, r.Roles); err != nil {
 			return err
 		}
 		u.Roles = sorted(slices.DeleteFunc(slices.Concat(u.Roles, r.Roles), func(name string) bool {
@@ -217,8 +217,8 @@ func (s *accessServer) AlterUser(
 	return &almanacv1.AlterUserResponse{User: userInfo(&u), Pending: pending}, err
 }
 
-// changed returns grants with some more and without some others.
-func changed(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
+// editGrants returns grants with some more and without some others.
+func editGrants(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 	gone, err := rbac.ParseAll(remove)
 	if err != nil {
 		return nil, err
@@ -247,7 +247,7 @@ func (s *accessServer) DeleteUser(
 ) (*almanacv1.DeleteUserResponse, error) {
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if _, exists := b.User(r.Name); !exists {
-			return unknown("user", r.Name)
+			return errNotFound("user", r.Name)
 		}
 		to.DeleteUser(b, r.Name)
 		return nil
@@ -275,10 +275,10 @@ func byName[T, M any](all map[string]*T, info func(*T) *M) (list []*M) {
 }
 
 func userInfo(u *rbac.User) *almanacv1.User {
-	return &almanacv1.User{Name: u.Name, Grants: texts(u.Grants), Roles: u.Roles}
+	return &almanacv1.User{Name: u.Name, Grants: grantStrings(u.Grants), Roles: u.Roles}
 }
 
-func texts(grants []rbac.Grant) (list []string) {
+func grantStrings(grants []rbac.Grant) (list []string) {
 	for _, g := range grants {
 		list = append(list, g.String())
 	}
@@ -310,10 +310,10 @@ func (s *accessServer) AlterRole(
 	var role rbac.Role
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) (err error) {
 		if b.Roles[r.Name] == nil {
-			return unknown("role", r.Name)
+			return errNotFound("role", r.Name)
 		}
 		role = *b.Roles[r.Name]
-		if role.Grants, err = changed(role.Grants, r.Grants, r.RemoveGrants); err != nil {
+		if role.Grants, err = editGrants(role.Grants, r.Grants, r.RemoveGrants); err != nil {
 			return err
 		}
 		to.PutRole(&role)
@@ -328,7 +328,7 @@ func (s *accessServer) DeleteRole(
 ) (*almanacv1.DeleteRoleResponse, error) {
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Roles[r.Name] == nil {
-			return unknown("role", r.Name)
+			return errNotFound("role", r.Name)
 		}
 		to.DeleteRole(b, r.Name)
 		return nil
@@ -348,7 +348,7 @@ func (s *accessServer) ListRoles(
 }
 
 func roleInfo(r *rbac.Role) *almanacv1.Role {
-	return &almanacv1.Role{Name: r.Name, Grants: texts(r.Grants)}
+	return &almanacv1.Role{Name: r.Name, Grants: grantStrings(r.Grants)}
 }
 
 // CreateToken implements almanacv1.AccessServer.
@@ -374,7 +374,7 @@ func (s *accessServer) CreateToken(
 	}
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if _, exists := b.User(t.User); !exists {
-			return unknown("user", t.User)
+			return errNotFound("user", t.User)
 		}
 		return to.AddToken(b, t)
 	})
@@ -390,7 +390,7 @@ func (s *accessServer) DeleteToken(
 ) (*almanacv1.DeleteTokenResponse, error) {
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Tokens[r.Name] == nil {
-			return unknown("token", r.Name)
+			return errNotFound("token", r.Name)
 		}
 		to.Delete = [][]byte{catalogue.TokenKey(r.Name)}
 		return nil
@@ -410,5 +410,5 @@ func (s *accessServer) ListTokens(
 }
 
 func tokenInfo(t *rbac.Token) *almanacv1.Token {
-	return &almanacv1.Token{Name: t.Name, User: t.User, EndMs: t.EndMS, Grants: texts(t.Grants)}
+	return &almanacv1.Token{Name: t.Name, User: t.User, EndMs: t.EndMS, Grants: grantStrings(t.Grants)}
 }

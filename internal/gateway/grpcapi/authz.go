@@ -16,31 +16,31 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// topical is a request about a topic.
-type topical interface{ GetTopic() string }
+// topicRequest is a request about a topic.
+type topicRequest interface{ GetTopic() string }
 
 // onTopic is the rule of calls that need an action on the topic that they name.
 func onTopic(a rbac.Action) auth.Rule {
-	return auth.Needs(func(r topical) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetTopic())}, nil })
+	return auth.Needs(func(r topicRequest) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetTopic())}, nil })
 }
 
-// naming is a request about something with a name.
-type naming interface{ GetName() string }
+// namedRequest is a request about something with a name.
+type namedRequest interface{ GetName() string }
 
 // onNamedTopic is onTopic for requests that call the topic by name alone.
 func onNamedTopic(a rbac.Action) auth.Rule {
-	return auth.Needs(func(r naming) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetName())}, nil })
+	return auth.Needs(func(r namedRequest) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetName())}, nil })
 }
 
 // onNamedKeyspace is the rule of calls that need an action on the keyspace that they name.
 func onNamedKeyspace(a rbac.Action) auth.Rule {
-	return auth.Needs(func(r naming) ([]rbac.Grant, error) {
+	return auth.Needs(func(r namedRequest) ([]rbac.Grant, error) {
 		return []rbac.Grant{rbac.OnKeyspace(a, spaceName(r.GetName()))}, nil
 	})
 }
 
-// selecting is a request about dead letters of a group.
-type selecting interface {
+// deadLetterRequest is a request about dead letters of a group.
+type deadLetterRequest interface {
 	GetSelect() *almanacv1.DeadLetterSelection
 }
 
@@ -68,7 +68,7 @@ var rules = map[string]auth.Rule{
 		return needsOf(r.GetKeyspace()).add(rbac.Read, r)
 	}),
 	almanacv1.KV_Scan_FullMethodName: auth.Needs(func(r *almanacv1.ScanRequest) ([]rbac.Grant, error) {
-		return needsOf(r.GetKeyspace()).add(rbac.Read, scanned(r))
+		return needsOf(r.GetKeyspace()).add(rbac.Read, scanRange(r))
 	}),
 	almanacv1.KV_Put_FullMethodName: auth.Needs(func(r *almanacv1.PutRequest) ([]rbac.Grant, error) {
 		return needsOf(r.GetKeyspace()).put(r), nil
@@ -114,7 +114,7 @@ var rules = map[string]auth.Rule{
 				case *almanacv1.TxnItem_Delete:
 					grants, err = needsOf(o.Delete.GetKeyspace()).delete(o.Delete)
 				case *almanacv1.TxnItem_Publish:
-					grants, err = publishing(o.Publish)
+					grants, err = publishGrants(o.Publish)
 				case *almanacv1.TxnItem_Cancel:
 					grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Cancel.GetTopic())}
 				case *almanacv1.TxnItem_Reschedule:
@@ -134,7 +134,7 @@ var rules = map[string]auth.Rule{
 	almanacv1.Events_DeleteTopic_FullMethodName:   onNamedTopic(rbac.Manage),
 	almanacv1.Events_DescribeTopic_FullMethodName: onNamedTopic(rbac.See),
 	almanacv1.Events_ListTopics_FullMethodName:    auth.Always(), // the answer has only those that the caller may see
-	almanacv1.Events_Publish_FullMethodName:       auth.Needs(publishing),
+	almanacv1.Events_Publish_FullMethodName:       auth.Needs(publishGrants),
 	almanacv1.Events_Cancel_FullMethodName:        onTopic(rbac.Publish),
 	almanacv1.Events_CancelWhere_FullMethodName:   onTopic(rbac.Publish),
 	almanacv1.Events_Reschedule_FullMethodName:    onTopic(rbac.Publish),
@@ -156,10 +156,10 @@ var rules = map[string]auth.Rule{
 	almanacv1.Groups_Delete_FullMethodName:   onTopic(rbac.Subscribe),
 	almanacv1.Groups_LastHour_FullMethodName: onTopic(rbac.Subscribe),
 
-	almanacv1.DeadLetters_List_FullMethodName:    ofLetters,
-	almanacv1.DeadLetters_Get_FullMethodName:     ofLetters,
-	almanacv1.DeadLetters_Redrive_FullMethodName: ofLetters,
-	almanacv1.DeadLetters_Purge_FullMethodName:   ofLetters,
+	almanacv1.DeadLetters_List_FullMethodName:    deadLetterRule,
+	almanacv1.DeadLetters_Get_FullMethodName:     deadLetterRule,
+	almanacv1.DeadLetters_Redrive_FullMethodName: deadLetterRule,
+	almanacv1.DeadLetters_Purge_FullMethodName:   deadLetterRule,
 
 	almanacv1.Keyspaces_Create_FullMethodName:   onNamedKeyspace(rbac.Manage),
 	almanacv1.Keyspaces_Alter_FullMethodName:    onNamedKeyspace(rbac.Manage),
@@ -168,60 +168,60 @@ var rules = map[string]auth.Rule{
 	almanacv1.Keyspaces_Describe_FullMethodName: onNamedKeyspace(rbac.See),
 	almanacv1.Keyspaces_List_FullMethodName:     auth.Always(), // the answer has only those that the caller may see
 
-	almanacv1.Backups_Begin_FullMethodName:          administering,
-	almanacv1.Backups_Chunk_FullMethodName:          administering,
-	almanacv1.Backups_End_FullMethodName:            administering,
-	almanacv1.Backups_Load_FullMethodName:           administering,
-	almanacv1.Cluster_Init_FullMethodName:           administering,
-	almanacv1.Cluster_Join_FullMethodName:           administering,
-	almanacv1.Cluster_Split_FullMethodName:          administering,
-	almanacv1.Cluster_Drain_FullMethodName:          administering,
-	almanacv1.Cluster_Undrain_FullMethodName:        administering,
-	almanacv1.Cluster_Remove_FullMethodName:         administering,
-	almanacv1.Cluster_Leave_FullMethodName:          administering,
-	almanacv1.Cluster_Move_FullMethodName:           administering,
-	almanacv1.Cluster_TransferLeader_FullMethodName: administering,
-	almanacv1.Cluster_CancelOperator_FullMethodName: administering,
-	almanacv1.Cluster_ChangeChain_FullMethodName:    administering,
-	almanacv1.Cluster_Set_FullMethodName:            administering,
-	almanacv1.Cluster_Status_FullMethodName:         viewing,
-	almanacv1.Cluster_Overview_FullMethodName:       viewing,
-	almanacv1.Cluster_Nodes_FullMethodName:          viewing,
-	almanacv1.Cluster_Ranges_FullMethodName:         viewing,
-	almanacv1.Cluster_Operators_FullMethodName:      viewing,
-	almanacv1.Cluster_Chains_FullMethodName:         viewing,
-	almanacv1.Cluster_Settings_FullMethodName:       viewing,
-	almanacv1.Cluster_Locks_FullMethodName:          viewing, // keys that the caller may not read are left out
-	almanacv1.Cluster_Routes_FullMethodName:         followingRoutes,
+	almanacv1.Backups_Begin_FullMethodName:          needsAdmin,
+	almanacv1.Backups_Chunk_FullMethodName:          needsAdmin,
+	almanacv1.Backups_End_FullMethodName:            needsAdmin,
+	almanacv1.Backups_Load_FullMethodName:           needsAdmin,
+	almanacv1.Cluster_Init_FullMethodName:           needsAdmin,
+	almanacv1.Cluster_Join_FullMethodName:           needsAdmin,
+	almanacv1.Cluster_Split_FullMethodName:          needsAdmin,
+	almanacv1.Cluster_Drain_FullMethodName:          needsAdmin,
+	almanacv1.Cluster_Undrain_FullMethodName:        needsAdmin,
+	almanacv1.Cluster_Remove_FullMethodName:         needsAdmin,
+	almanacv1.Cluster_Leave_FullMethodName:          needsAdmin,
+	almanacv1.Cluster_Move_FullMethodName:           needsAdmin,
+	almanacv1.Cluster_TransferLeader_FullMethodName: needsAdmin,
+	almanacv1.Cluster_CancelOperator_FullMethodName: needsAdmin,
+	almanacv1.Cluster_ChangeChain_FullMethodName:    needsAdmin,
+	almanacv1.Cluster_Set_FullMethodName:            needsAdmin,
+	almanacv1.Cluster_Status_FullMethodName:         needsView,
+	almanacv1.Cluster_Overview_FullMethodName:       needsView,
+	almanacv1.Cluster_Nodes_FullMethodName:          needsView,
+	almanacv1.Cluster_Ranges_FullMethodName:         needsView,
+	almanacv1.Cluster_Operators_FullMethodName:      needsView,
+	almanacv1.Cluster_Chains_FullMethodName:         needsView,
+	almanacv1.Cluster_Settings_FullMethodName:       needsView,
+	almanacv1.Cluster_Locks_FullMethodName:          needsView, // keys that the caller may not read are left out
+	almanacv1.Cluster_Routes_FullMethodName:         routesRule,
 
 	almanacv1.Access_WhoAmI_FullMethodName:      auth.Always(),
 	almanacv1.Access_Login_FullMethodName:       auth.Public,
-	almanacv1.Access_Check_FullMethodName:       administering,
-	almanacv1.Access_Set_FullMethodName:         administering,
-	almanacv1.Access_CreateUser_FullMethodName:  administering,
-	almanacv1.Access_AlterUser_FullMethodName:   administering,
-	almanacv1.Access_DeleteUser_FullMethodName:  administering,
-	almanacv1.Access_ListUsers_FullMethodName:   administering,
-	almanacv1.Access_CreateRole_FullMethodName:  administering,
-	almanacv1.Access_AlterRole_FullMethodName:   administering,
-	almanacv1.Access_DeleteRole_FullMethodName:  administering,
-	almanacv1.Access_ListRoles_FullMethodName:   administering,
-	almanacv1.Access_CreateToken_FullMethodName: administering,
-	almanacv1.Access_DeleteToken_FullMethodName: administering,
-	almanacv1.Access_ListTokens_FullMethodName:  administering,
+	almanacv1.Access_Check_FullMethodName:       needsAdmin,
+	almanacv1.Access_Set_FullMethodName:         needsAdmin,
+	almanacv1.Access_CreateUser_FullMethodName:  needsAdmin,
+	almanacv1.Access_AlterUser_FullMethodName:   needsAdmin,
+	almanacv1.Access_DeleteUser_FullMethodName:  needsAdmin,
+	almanacv1.Access_ListUsers_FullMethodName:   needsAdmin,
+	almanacv1.Access_CreateRole_FullMethodName:  needsAdmin,
+	almanacv1.Access_AlterRole_FullMethodName:   needsAdmin,
+	almanacv1.Access_DeleteRole_FullMethodName:  needsAdmin,
+	almanacv1.Access_ListRoles_FullMethodName:   needsAdmin,
+	almanacv1.Access_CreateToken_FullMethodName: needsAdmin,
+	almanacv1.Access_DeleteToken_FullMethodName: needsAdmin,
+	almanacv1.Access_ListTokens_FullMethodName:  needsAdmin,
 }
 
 var (
-	administering = auth.Always(rbac.OnCluster(rbac.Admin))
-	viewing       = auth.Always(rbac.OnCluster(rbac.View))
-	ofLetters     = auth.Needs(func(r selecting) ([]rbac.Grant, error) {
+	needsAdmin     = auth.Always(rbac.OnCluster(rbac.Admin))
+	needsView      = auth.Always(rbac.OnCluster(rbac.View))
+	deadLetterRule = auth.Needs(func(r deadLetterRequest) ([]rbac.Grant, error) {
 		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetSelect().GetTopic())}, nil
 	})
 )
 
-// followingRoutes is the rule of Routes. The response has the addresses of all nodes, but only the
+// routesRule is the rule of Routes. The response has the addresses of all nodes, but only the
 // ranges that the caller may see. A request that names a keyspace reveals whether it exists.
-func followingRoutes(ctx context.Context, request any) ([]rbac.Grant, error) {
+func routesRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	if name := request.(*almanacv1.RoutesRequest).GetKeyspace(); name != "" {
 		return []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}, nil
 	}
@@ -237,8 +237,8 @@ type keyNeeds struct {
 func needsOf(keyspace string) *keyNeeds { return &keyNeeds{keyspace: spaceName(keyspace)} }
 
 // add adds an action on the span that a request selects.
-func (n *keyNeeds) add(a rbac.Action, r spanned) ([]rbac.Grant, error) {
-	span, err := selected(r)
+func (n *keyNeeds) add(a rbac.Action, r spanRequest) ([]rbac.Grant, error) {
+	span, err := requestSpan(r)
 	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, span))
 	return n.grants, err
 }
@@ -300,13 +300,13 @@ func tooDeep() error {
 	return fault.New(fault.Invalid, "transactions are nested more than %d deep", mvcc.MaxDepth)
 }
 
-// judge judges a call that has come within a stream.
-func (s *kvServer) judge(ctx context.Context, method string, request any) error {
-	return s.guard.Authorize(ctx, method, rules[method], request)
+// authorize judges a call that has come within a stream.
+func (s *kvServer) authorize(ctx context.Context, method string, request any) error {
+	return s.authorizer.Authorize(ctx, method, rules[method], request)
 }
 
-// seen returns those of all for which the caller has the grant that each needs.
-func seen[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T) rbac.Grant) []T {
+// filterAuthorized returns those of all for which the caller has the grant that each needs.
+func filterAuthorized[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T) rbac.Grant) []T {
 	if g.Open() {
 		return all
 	}
@@ -319,10 +319,10 @@ func seen[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T)
 	return list
 }
 
-// visible returns the key at which a range begins or ends, or nothing if the caller may not read
+// visibleKey returns the key at which a range begins or ends, or nothing if the caller may not read
 // it.
-func (s *clusterServer) visible(ctx context.Context, keyspace string, bound []byte) []byte {
-	if keyspace == "" || len(bound) == 0 || s.guard.May(ctx, onKey(rbac.Read, keyspace, bound)) {
+func (s *clusterServer) visibleKey(ctx context.Context, keyspace string, bound []byte) []byte {
+	if keyspace == "" || len(bound) == 0 || s.authorizer.May(ctx, onKey(rbac.Read, keyspace, bound)) {
 		return bound // that of a topic's range is a partition
 	}
 	return nil
@@ -332,7 +332,7 @@ func (s *clusterServer) visible(ctx context.Context, keyspace string, bound []by
 // the part that he may read or write of a range whose ends he may not read. Calls about other keys
 // go through any node, and take longer.
 func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
-	c, err := s.guard.Caller(ctx)
+	c, err := s.authorizer.Caller(ctx)
 	if err != nil {
 		return nil
 	}
@@ -356,7 +356,7 @@ func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *alm
 	if c.May(see) != nil {
 		return nil
 	}
-	hidden := func(bound []byte) bool { return len(s.visible(ctx, r.Keyspace, bound)) < len(bound) }
+	hidden := func(bound []byte) bool { return len(s.visibleKey(ctx, r.Keyspace, bound)) < len(bound) }
 	startHidden, endHidden := hidden(r.Start), hidden(r.End)
 	if r.Topic != "" || !startHidden && !endHidden {
 		return r

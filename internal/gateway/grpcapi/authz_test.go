@@ -25,8 +25,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// granting returns a guard under which everybody has some grants.
-func granting(t *testing.T, grants ...string) *auth.Authorizer {
+// authorizerGranting returns a guard under which everybody has some grants.
+func authorizerGranting(t *testing.T, grants ...string) *auth.Authorizer {
 	t.Helper()
 	list, err := rbac.ParseAll(strings.Fields(strings.Join(grants, " ")))
 	if err != nil {
@@ -40,7 +40,7 @@ func granting(t *testing.T, grants ...string) *auth.Authorizer {
 	return g
 }
 
-func TestWhatCallsNeed(t *testing.T) {
+func TestRulesRequireExpectedGrants(t *testing.T) {
 	key := func(s string) []byte { return []byte(s) }
 	put := &almanacv1.PutRequest{Key: key("a")}
 	guarded := &almanacv1.PublishRequest{
@@ -139,7 +139,7 @@ func TestWhatCallsNeed(t *testing.T) {
 		{almanacv1.Cluster_Leave_FullMethodName, &almanacv1.LeaveRequest{}, "view", fault.Unauthenticated},
 		{almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, "admin", 0},
 	} {
-		if err := granting(t, x.grants).
+		if err := authorizerGranting(t, x.grants).
 			Authorize(t.Context(), x.method, rules[x.method], x.request); fault.KindOf(err) != x.want {
 			t.Errorf("%s %v with %s: %v", x.method, x.request, x.grants, err)
 		}
@@ -147,7 +147,7 @@ func TestWhatCallsNeed(t *testing.T) {
 }
 
 // Each rule takes the requests of its method.
-func TestEveryMethodHasItsRule(t *testing.T) {
+func TestEveryMethodHasMatchingRule(t *testing.T) {
 	seen := 0
 	protoregistry.GlobalFiles.RangeFilesByPackage("almanac.v1", func(file protoreflect.FileDescriptor) bool {
 		for i := range file.Services().Len() {
@@ -170,14 +170,14 @@ func TestEveryMethodHasItsRule(t *testing.T) {
 	}
 }
 
-func TestCallsWithinAStreamAreJudged(t *testing.T) {
+func TestStreamAuthorizesEachCall(t *testing.T) {
 	bothWays(t, func(t *testing.T, r *routes) {
-		r.read = func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
+		r.read = func(_ context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
 			return wire.ReadReply{
-				At: 3, Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{{Key: ask.Reads[0].Span.Start}}}},
+				At: 3, Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{{Key: req.Reads[0].Span.Start}}}},
 			}, nil
 		}
-		g := granting(t, "read:default/a")
+		g := authorizerGranting(t, "read:default/a")
 		conn := dial(t, New(with(r, Options{Cluster: testCluster, Node: node{}, Authorizer: g})))
 		stream, err := almanacv1.NewKVClient(conn).Stream(testContext(t))
 		if err != nil {
@@ -198,9 +198,9 @@ func TestCallsWithinAStreamAreJudged(t *testing.T) {
 
 // A call that waits for room in its stream is judged by the rights that its caller has once there
 // is some.
-func TestRightsGoWhileACallWaits(t *testing.T) {
+func TestStreamReauthorizesAfterWaiting(t *testing.T) {
 	bothWays(t, func(t *testing.T, r *routes) {
-		held, g := newGate("a"), granting(t, "read:default/*")
+		held, g := newGate("a"), authorizerGranting(t, "read:default/*")
 		conn := dial(t, New(with(held.behind(r),
 			Options{Cluster: testCluster, Node: node{}, Authorizer: g, Limits: Limits{StreamCalls: 1}})))
 		stream, err := almanacv1.NewKVClient(conn).Stream(testContext(t))
@@ -243,7 +243,7 @@ func TestRoutesShowOnlyWhatTheCallerMayRead(t *testing.T) {
 func seesRoutes(t *testing.T, ranges []base.RangeDescriptor, grants string, want ...string) {
 	t.Helper()
 	conn := dial(t, New(with(&routes{ranges: ranges},
-		Options{Cluster: testCluster, Node: node{}, Authorizer: granting(t, grants)})))
+		Options{Cluster: testCluster, Node: node{}, Authorizer: authorizerGranting(t, grants)})))
 	stream, err := almanacv1.NewClusterClient(conn).Routes(testContext(t), &almanacv1.RoutesRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -262,8 +262,8 @@ func seesRoutes(t *testing.T, ranges []base.RangeDescriptor, grants string, want
 }
 
 // Streams end when their callers may not have them any more.
-func TestStreamEndsWithItsRight(t *testing.T) {
-	g := granting(t, "subscribe:orders")
+func TestStreamEndsWhenPermissionIsRevoked(t *testing.T) {
+	g := authorizerGranting(t, "subscribe:orders")
 	conn := dial(t,
 		New(with(withSubscription(newSubscription(1)), Options{Cluster: testCluster, Node: node{}, Authorizer: g})))
 	stream, err := almanacv1.NewEventsClient(conn).Subscribe(testContext(t))

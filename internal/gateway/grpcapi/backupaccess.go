@@ -17,17 +17,17 @@ import (
 // addAccess adds the users and roles at a timestamp to a backup. It includes deleted users, whose
 // records revoke their certificates. It omits tokens and the secrets that sign logins.
 func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *almanacv1.BackupsBeginResponse) error {
-	book, err := s.backups.Access(ctx, at)
+	snapshot, err := s.backups.Access(ctx, at)
 	if err != nil {
 		return err
 	}
-	for _, users := range [...]map[string]*rbac.User{book.Users, book.Former} {
+	for _, users := range [...]map[string]*rbac.User{snapshot.Users, snapshot.Former} {
 		for _, name := range slices.Sorted(maps.Keys(users)) {
 			to.Users = append(to.Users, catalogue.UserTable.Encode(users[name]))
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(book.Roles)) {
-		to.Roles = append(to.Roles, catalogue.RoleTable.Encode(book.Roles[name]))
+	for _, name := range slices.Sorted(maps.Keys(snapshot.Roles)) {
+		to.Roles = append(to.Roles, catalogue.RoleTable.Encode(snapshot.Roles[name]))
 	}
 	return nil
 }
@@ -67,16 +67,16 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 		_, err := s.accounts.ChangeAccess(ctx, add)
 		return err
 	}
-	book, err := s.catalogue.Access(ctx)
+	snapshot, err := s.catalogue.Access(ctx)
 	if err != nil {
 		return err
 	}
-	to := &wire.ChangeAccess{Rules: book.Rules}
+	to := &wire.ChangeAccess{Rules: snapshot.Rules}
 	to.Rules.Changes++
-	if err := add(book, to); err != nil {
+	if err := add(snapshot, to); err != nil {
 		return err
 	}
-	return s.accounts.keeps(ctx, book, to)
+	return s.accounts.checkLockout(ctx, snapshot, to)
 }
 
 // restoreUsers adds the users of a backup to a change. It never changes root, who belongs to the

@@ -36,8 +36,8 @@ func (s *backupsServer) Begin(
 		return nil, s.status(err)
 	}
 	type found struct {
-		moment *backups.Snapshot
-		err    error
+		snapshot *backups.Snapshot
+		err      error
 	}
 	result := make(chan found, 1)
 	s.backups.Begin(ctx, without, func(m *backups.Snapshot, err error) { result <- found{m, err} })
@@ -45,7 +45,7 @@ func (s *backupsServer) Begin(
 	if f.err != nil {
 		return nil, s.status(s.backups.Explain(ctx, f.err))
 	}
-	m := f.moment
+	m := f.snapshot
 	resp := &almanacv1.BackupsBeginResponse{
 		Id: m.Number, Revision: uint64(m.At), PauseMs: uint32(m.Pause.Milliseconds()), ClusterId: s.cluster.String(),
 	}
@@ -138,8 +138,8 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 func (s *backupsServer) Chunk(
 	ctx context.Context, r *almanacv1.BackupsChunkRequest,
 ) (*almanacv1.BackupsChunkResponse, error) {
-	ask := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, NoThrottle: r.Hurry}
-	c, err := s.backups.Read(ctx, base.NodeID(r.NodeId), base.RangeID(r.RangeId), ask)
+	req := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, NoThrottle: r.Hurry}
+	c, err := s.backups.Read(ctx, base.NodeID(r.NodeId), base.RangeID(r.RangeId), req)
 	return &almanacv1.BackupsChunkResponse{Records: c.Records, Next: c.Next, Same: c.Same}, s.status(err)
 }
 

@@ -16,7 +16,7 @@ import (
 
 // Chains implements almanacv1.ClusterServer.
 func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) (*almanacv1.ChainsResponse, error) {
-	ask, of := &wire.PlacementRequest{Chain: base.RangeID(r.RangeId)}, catalogue.RangesSpan()
+	req, of := &wire.PlacementRequest{Chain: base.RangeID(r.RangeId)}, catalogue.RangesSpan()
 	var keyspace base.KeyspaceID
 	if r.Keyspace != "" {
 		k, err := keyspaceNamed(ctx, s.catalogue, r.Keyspace)
@@ -34,12 +34,12 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 		topic, of = t.ID, catalogue.RangesOf(t.Span())
 	}
 	if r.RangeId == 0 {
-		ask.Chains, ask.Of = true, of
-		if bytes.Compare(r.Page, ask.Of.Start) > 0 {
-			ask.Of.Start = r.Page
+		req.Chains, req.Of = true, of
+		if bytes.Compare(r.Page, req.Of.Start) > 0 {
+			req.Of.Start = r.Page
 		}
 	}
-	reply, err := s.catalogue.CallPlacement(ctx, ask)
+	reply, err := s.catalogue.CallPlacement(ctx, req)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -63,27 +63,27 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 func (s *clusterServer) ChangeChain(
 	ctx context.Context, r *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {
-	ask := &allocator.ChainOrder{Range: base.RangeID(r.RangeId), Loses: r.AcceptDataLoss, Dry: r.DryRun}
+	req := &allocator.ChainOrder{Range: base.RangeID(r.RangeId), Loses: r.AcceptDataLoss, Dry: r.DryRun}
 	nodes := make([]uint64, 1)
 	switch change := r.Change.(type) {
 	case *almanacv1.ChangeChainRequest_Reorder:
-		ask.Do, nodes = allocator.ReorderChain, change.Reorder.GetNodeIds()
+		req.Do, nodes = allocator.ReorderChain, change.Reorder.GetNodeIds()
 	case *almanacv1.ChangeChainRequest_Add:
-		ask.Do, nodes[0], ask.At = allocator.ExtendChain, change.Add, uint8(min(r.AddAt, math.MaxUint8))
+		req.Do, nodes[0], req.At = allocator.ExtendChain, change.Add, uint8(min(r.AddAt, math.MaxUint8))
 	case *almanacv1.ChangeChainRequest_Remove:
-		ask.Do, nodes[0] = allocator.ShortenChain, change.Remove
+		req.Do, nodes[0] = allocator.ShortenChain, change.Remove
 	case *almanacv1.ChangeChainRequest_Recover:
-		ask.Do, nodes[0] = allocator.RecoverChain, change.Recover
+		req.Do, nodes[0] = allocator.RecoverChain, change.Recover
 	case *almanacv1.ChangeChainRequest_Discard:
-		ask.Do, nodes[0] = allocator.DiscardChain, change.Discard
+		req.Do, nodes[0] = allocator.DiscardChain, change.Discard
 	default:
 		return nil, s.status(fault.New(fault.Invalid, "the request does not say what becomes of the chain").
 			WithRemedy("set one of the changes"))
 	}
 	for _, n := range nodes {
-		ask.Nodes = append(ask.Nodes, base.NodeID(n))
+		req.Nodes = append(req.Nodes, base.NodeID(n))
 	}
-	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{ChainOrder: ask})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{ChainOrder: req})
 	if err != nil {
 		return nil, s.status(err)
 	}

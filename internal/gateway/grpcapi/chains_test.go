@@ -21,17 +21,17 @@ func TestChains(t *testing.T) {
 		Range: 9, Replica: 1, ConfigEpoch: 8, Active: true, Effective: true, Last: 9, Saved: 8, Commit: 7, Applied: 6,
 	}
 	c := almanacv1.NewClusterClient(serve(t, r, Limits{}))
-	for _, ask := range []*almanacv1.ChainsRequest{
+	for _, req := range []*almanacv1.ChainsRequest{
 		{}, {Keyspace: "default"}, {RangeId: 9}, {RangeId: 9, Keyspace: "default"},
 	} {
-		list, err := c.Chains(testContext(t), ask)
+		list, err := c.Chains(testContext(t), req)
 		if err != nil || len(list.Chains) != 1 || len(list.Next) > 0 {
-			t.Fatalf("%v: %v, %v", ask, list, err)
+			t.Fatalf("%v: %v, %v", req, list, err)
 		}
 		x := list.Chains[0]
 		if x.RangeId != 9 || x.Keyspace != "default" || x.Epoch != 8 || x.Term != 7 || x.Head != 1 ||
 			x.Tail != 2 || x.Effective || x.State != allocator.ChainRepairing || x.WaitingFor == "" {
-			t.Errorf("%v: %v", ask, x)
+			t.Errorf("%v: %v", req, x)
 		}
 		head, out := x.Members[0], x.Members[2]
 		if head.Position != 1 || head.Role != "serving" || !head.Active || head.Dirty != 3 ||
@@ -86,11 +86,11 @@ func TestChains(t *testing.T) {
 		len(list.Chains) != 1 || list.Chains[0].Topic != "orders" || list.Chains[0].Keyspace != "" {
 		t.Errorf("%v, %v", list, err)
 	}
-	for ask, kind := range map[*almanacv1.ChainsRequest]fault.Kind{
+	for req, kind := range map[*almanacv1.ChainsRequest]fault.Kind{
 		{RangeId: 2}: fault.Invalid, {RangeId: 99}: fault.NotFound, {Keyspace: "x"}: fault.NotFound,
 		{Topic: "x"}: fault.NotFound,
 	} {
-		_, err := c.Chains(testContext(t), ask)
+		_, err := c.Chains(testContext(t), req)
 		wantReason(t, err, kind)
 	}
 }

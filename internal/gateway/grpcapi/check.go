@@ -39,8 +39,8 @@ func (l *Limits) checkBytes(n int) error {
 
 func (l *Limits) checkRequest(r proto.Message) error { return l.checkBytes(proto.Size(r)) }
 
-// spanned is a request that selects a span of keys.
-type spanned interface {
+// spanRequest is a request that selects a span of keys.
+type spanRequest interface {
 	GetKey() []byte
 	GetEnd() []byte
 	GetPrefix() bool
@@ -48,7 +48,7 @@ type spanned interface {
 }
 
 // span returns the logical span that a request selects.
-func (s space) span(r spanned) (base.Span, error) {
+func (s space) span(r spanRequest) (base.Span, error) {
 	for _, bound := range [...][]byte{r.GetKey(), r.GetEnd()} {
 		// The bound just after a key is that key with a zero byte appended, even for the longest
 		// key.
@@ -59,7 +59,7 @@ func (s space) span(r spanned) (base.Span, error) {
 			return base.Span{}, err
 		}
 	}
-	in, err := selected(r)
+	in, err := requestSpan(r)
 	if err != nil {
 		return base.Span{}, err
 	}
@@ -69,8 +69,8 @@ func (s space) span(r spanned) (base.Span, error) {
 	return keys.UserSpan(s.id, in.Start, in.End), nil
 }
 
-// selected returns the span of users' keys that a request selects.
-func selected(r spanned) (base.Span, error) {
+// requestSpan returns the span of users' keys that a request selects.
+func requestSpan(r spanRequest) (base.Span, error) {
 	key, end, named := r.GetKey(), r.GetEnd(), 0
 	for _, set := range [...]bool{len(end) > 0, r.GetPrefix(), r.GetToEnd()} {
 		if set {
@@ -101,12 +101,12 @@ func selected(r spanned) (base.Span, error) {
 
 // The limits of reads that may miss something.
 const (
-	mostStaleness = time.Hour
-	mostBehind    = 1000
+	maxStaleness      = time.Hour
+	maxVersionsBehind = 1000
 )
 
-// consistent is a request that says which state to read, and from where.
-type consistent interface {
+// readOptions is a request that says which state to read, and from where.
+type readOptions interface {
 	GetConsistency() almanacv1.Consistency
 	GetRevision() uint64
 	GetMaxStalenessMs() int64
@@ -116,7 +116,7 @@ type consistent interface {
 }
 
 // readRequest converts all of a request but its spans.
-func readRequest(r consistent) (ask wire.ReadRequest, err error) {
+func readRequest(r readOptions) (req wire.ReadRequest, err error) {
 	c, revision, staleness, behind := r.GetConsistency(), r.GetRevision(), r.GetMaxStalenessMs(),
 		r.GetMaxVersionsBehind()
 	if c == almanacv1.Consistency_CONSISTENCY_UNSPECIFIED {
@@ -138,45 +138,45 @@ func readRequest(r consistent) (ask wire.ReadRequest, err error) {
 		return invalid("use CONSISTENCY_VERSIONS, or leave max_versions_behind 0",
 			"max_versions_behind is set, and the read allows no missing versions")
 	}
-	ask = wire.ReadRequest{From: base.NodeID(r.GetFromNodeId()), Explain: r.GetExplain()}
+	req = wire.ReadRequest{From: base.NodeID(r.GetFromNodeId()), Explain: r.GetExplain()}
 	switch c {
 	case almanacv1.Consistency_CONSISTENCY_LINEARIZABLE:
-		ask.Newest = true
+		req.Newest = true
 	case almanacv1.Consistency_CONSISTENCY_AT:
 		if revision == 0 {
 			return invalid("set revision", "a read at a revision names none")
 		}
-		ask.At = base.Timestamp(revision)
+		req.At = base.Timestamp(revision)
 	case almanacv1.Consistency_CONSISTENCY_LOCAL:
-		ask.Local = true
+		req.Local = true
 	case almanacv1.Consistency_CONSISTENCY_BOUNDED:
-		if staleness < 1 || staleness > mostStaleness.Milliseconds() {
+		if staleness < 1 || staleness > maxStaleness.Milliseconds() {
 			return invalid("use 1 ms to 1 h", "a read can't be bounded by %d ms", staleness)
 		}
-		ask.Newest, ask.Age = true, time.Duration(staleness)*time.Millisecond
+		req.Newest, req.Age = true, time.Duration(staleness)*time.Millisecond
 	case almanacv1.Consistency_CONSISTENCY_VERSIONS:
-		if behind < 1 || behind > mostBehind {
-			return invalid(fmt.Sprintf("use 1 to %d", mostBehind), "a read can't be %d versions behind", behind)
+		if behind < 1 || behind > maxVersionsBehind {
+			return invalid(fmt.Sprintf("use 1 to %d", maxVersionsBehind), "a read can't be %d versions behind", behind)
 		}
-		ask.Newest, ask.Behind = true, behind
+		req.Newest, req.Behind = true, behind
 	default:
 		return invalid("use one that the API names", "consistency %d is unknown", c)
 	}
-	return ask, nil
+	return req, nil
 }
 
 // readInfo says how a read was served; nil if that was not asked for.
-func readInfo(ask *wire.ReadRequest, i *wire.ReadInfo) *almanacv1.ReadInfo {
+func readInfo(req *wire.ReadRequest, i *wire.ReadInfo) *almanacv1.ReadInfo {
 	if i == nil {
 		return nil
 	}
 	is := almanacv1.Consistency_CONSISTENCY_LINEARIZABLE
 	switch {
-	case ask.At != 0:
+	case req.At != 0:
 		is = almanacv1.Consistency_CONSISTENCY_AT
 	case i.Path == wire.PathClean && i.Behind > 0:
 		is = almanacv1.Consistency_CONSISTENCY_VERSIONS
-	case i.Path == wire.PathLocal && ask.Local:
+	case i.Path == wire.PathLocal && req.Local:
 		is = almanacv1.Consistency_CONSISTENCY_LOCAL
 	case i.Path == wire.PathLocal:
 		is = almanacv1.Consistency_CONSISTENCY_BOUNDED

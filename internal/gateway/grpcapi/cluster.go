@@ -25,24 +25,24 @@ type clusterServer struct {
 	almanacv1.UnsafeClusterServer
 	*errorEncoder
 	*keyResolver
-	events    Topics
-	catalogue Catalogue
-	node      Node
-	formation Bootstrapper
-	guard     *auth.Authorizer
-	inspector *diagnosis.Inspector
-	stopping  context.Context
-	table     routeTable
+	events       Topics
+	catalogue    Catalogue
+	node         Node
+	bootstrapper Bootstrapper
+	authorizer   *auth.Authorizer
+	inspector    *diagnosis.Inspector
+	stopping     context.Context
+	table        routeTable
 }
 
 // Init implements almanacv1.ClusterServer.
 func (s *clusterServer) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
-	return initCluster(ctx, s.formation, s.errorEncoder)
+	return initCluster(ctx, s.bootstrapper, s.errorEncoder)
 }
 
 // Join implements almanacv1.ClusterServer.
 func (s *clusterServer) Join(ctx context.Context, r *almanacv1.JoinRequest) (*almanacv1.JoinResponse, error) {
-	return joinCluster(ctx, s.formation, r, s.errorEncoder)
+	return joinCluster(ctx, s.bootstrapper, r, s.errorEncoder)
 }
 
 // Status implements almanacv1.ClusterServer.
@@ -69,7 +69,7 @@ func (s *clusterServer) Nodes(ctx context.Context, r *almanacv1.NodesRequest) (*
 	}
 	slices.SortFunc(resp.Nodes, func(a, b *almanacv1.Node) int { return cmp.Compare(a.NodeId, b.NodeId) })
 	resp.Total = uint32(len(resp.Nodes))
-	resp.Nodes = apimsg.First(behind(resp.Nodes, r.After, func(n **almanacv1.Node) uint64 { return (*n).NodeId }),
+	resp.Nodes = apimsg.First(itemsAfter(resp.Nodes, r.After, func(n **almanacv1.Node) uint64 { return (*n).NodeId }),
 		r.Limit)
 	return resp, nil
 }
@@ -79,9 +79,9 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	if r.Largest > 0 || len(r.RangeIds) > 0 {
 		return s.largest(ctx, r)
 	}
-	records, most := catalogue.RangesSpan(), int64(rangesAtOnce)
+	records, limit := catalogue.RangesSpan(), int64(maxRangesPerPage)
 	if r.Limit > 0 {
-		most = min(most, int64(r.Limit))
+		limit = min(limit, int64(r.Limit))
 	}
 	var keyspace base.KeyspaceID
 	if r.Keyspace != "" || r.Key != nil {
@@ -104,12 +104,12 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	var owned []byte // only the range that owns this logical key
 	if r.Key != nil {
 		owned = keys.User(keyspace, r.Key)
-		records.Start, most = catalogue.RangesAfter(owned).Start, 1
+		records.Start, limit = catalogue.RangesAfter(owned).Start, 1
 	}
 	if len(r.Page) > 0 {
 		records.Start = slices.MaxFunc([][]byte{records.Start, catalogue.RangesAfter(r.Page).Start}, bytes.Compare)
 	}
-	v, err := s.view(ctx, records, most)
+	v, err := s.view(ctx, records, limit)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -125,13 +125,13 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 		}
 		if all || (keyspace != 0 && d.Keyspace == keyspace) || (wanted != 0 && d.Topic == wanted) {
 			info := v.info(d)
-			info.Start, info.End = s.visible(ctx, info.Keyspace, info.Start), s.visible(ctx, info.Keyspace, info.End)
+			info.Start, info.End = s.visibleKey(ctx, info.Keyspace, info.Start), s.visibleKey(ctx, info.Keyspace, info.End)
 			if owned != nil {
-				if info.Why, err = s.why(ctx, v, d); err != nil {
+				if info.Why, err = s.explainPlacement(ctx, v, d); err != nil {
 					return nil, s.status(err)
 				}
 			}
-			if size += proto.Size(info); size > rangesBytes {
+			if size += proto.Size(info); size > maxRangePageBytes {
 				resp.Next = d.Span.Start
 				break
 			}
@@ -144,12 +144,12 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 // largest looks at all ranges, a page at a time, and returns the largest ones that the request
 // selects.
 func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
-	if r.Largest > rangesSorted || len(r.RangeIds) > rangesSorted {
+	if r.Largest > maxSortedRanges || len(r.RangeIds) > maxSortedRanges {
 		return nil, s.status(fault.New(fault.Invalid, "more than %d ranges are asked for, by size",
-			rangesSorted).WithRemedy("ask for fewer"))
+			maxSortedRanges).WithRemedy("ask for fewer"))
 	}
 	page := &almanacv1.RangesRequest{Keyspace: r.Keyspace, Topic: r.Topic, Key: r.Key, Page: r.Page}
-	most, resp := cmp.Or(int(r.Largest), rangesSorted), &almanacv1.RangesResponse{}
+	limit, resp := cmp.Or(int(r.Largest), maxSortedRanges), &almanacv1.RangesResponse{}
 	for {
 		part, err := s.Ranges(ctx, page)
 		if err != nil {
@@ -161,7 +161,7 @@ func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest)
 			}
 		}
 		slices.SortStableFunc(resp.Ranges, func(a, b *almanacv1.RangeInfo) int { return cmp.Compare(b.Bytes, a.Bytes) })
-		resp.Ranges = resp.Ranges[:min(most, len(resp.Ranges))]
+		resp.Ranges = resp.Ranges[:min(limit, len(resp.Ranges))]
 		if page.Page = part.Next; len(page.Page) == 0 {
 			return resp, nil
 		}
@@ -169,14 +169,14 @@ func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest)
 }
 
 const (
-	// rangesSorted is how many ranges an answer has at most that is sorted by size.
-	rangesSorted = 1000
-	// rangesAtOnce is how many ranges an answer names. A million of them would be too much for one
+	// maxSortedRanges is how many ranges an answer has at most that is sorted by size.
+	maxSortedRanges = 1000
+	// maxRangesPerPage is how many ranges an answer names. A million of them would be too much for one
 	// message.
-	rangesAtOnce = 4096
-	// rangesBytes is how much they take. The other half of what a client takes has room for the
+	maxRangesPerPage = 4096
+	// maxRangePageBytes is how much they take. The other half of what a client takes has room for the
 	// rest of the message.
-	rangesBytes = apimsg.DefaultRecvLimit / 2
+	maxRangePageBytes = apimsg.DefaultRecvLimit / 2
 )
 
 // Split implements almanacv1.ClusterServer.
@@ -221,7 +221,7 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 		}
 		return keys.Partition(base.PartitionID{Topic: t.ID, Partition: base.Partition(r.Partition)}), nil
 	}
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.resolve(ctx, r.Keyspace)
 	if err != nil {
 		return nil, err
 	}
@@ -233,7 +233,7 @@ type view struct {
 	ranges  []base.RangeDescriptor // by start
 	next    []byte                 // the end of the last of them, if there may be more
 	reports []wire.NodeReport
-	orderer map[base.RangeID]ordered
+	leaders map[base.RangeID]leaderReport
 	owners
 }
 
@@ -243,8 +243,8 @@ type owners struct {
 	keyspaces map[base.KeyspaceID]catalogue.Keyspace
 }
 
-// ordered is the latest report by the orderer of a range.
-type ordered struct {
+// leaderReport is the latest report by the orderer of a range.
+type leaderReport struct {
 	node      base.NodeID
 	term      uint64
 	bytes     uint64
@@ -256,7 +256,7 @@ type ordered struct {
 // view returns the ranges whose records are in a span, where they are, and to whom they belong.
 // Unless limit is 0, it returns at most so many.
 func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
-	v := &view{orderer: make(map[base.RangeID]ordered)}
+	v := &view{leaders: make(map[base.RangeID]leaderReport)}
 	var err error
 	if v.ranges, err = s.catalogue.Ranges(ctx, records, limit); err != nil {
 		return nil, err
@@ -272,7 +272,7 @@ func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64
 	}
 	v.reports = reply.Reports
 	for i := range v.reports {
-		v.hear(&v.reports[i])
+		v.addLeaders(&v.reports[i])
 	}
 	v.owners, err = s.owners(ctx)
 	return v, err
@@ -309,16 +309,16 @@ func keyspaceNamed(ctx context.Context, c Catalogue, name string) (*catalogue.Ke
 	return &all[i], nil
 }
 
-// hear notes which ranges a node orders, according to its report. If two nodes claim a range
+// addLeaders notes which ranges a node orders, according to its report. If two nodes claim a range
 // for a moment, the one with the higher term is right.
-func (v *view) hear(r *wire.NodeReport) {
+func (v *view) addLeaders(r *wire.NodeReport) {
 	if !r.Alive {
 		return
 	}
 	for i := range r.Heartbeat.Replicas {
 		rep := &r.Heartbeat.Replicas[i]
-		if known, ok := v.orderer[rep.Range]; rep.IsLeader && (!ok || rep.Term > known.term) {
-			v.orderer[rep.Range] = ordered{
+		if known, ok := v.leaders[rep.Range]; rep.IsLeader && (!ok || rep.Term > known.term) {
+			v.leaders[rep.Range] = leaderReport{
 				node:      r.Node.Node,
 				term:      rep.Term,
 				bytes:     rep.Bytes,
@@ -336,13 +336,13 @@ func (v *view) target(d *base.RangeDescriptor) uint32 {
 		return uint32(d.Target)
 	}
 	if d.Topic != 0 {
-		return target(v.topics[d.Topic].Replicas, len(v.reports))
+		return targetReplicas(v.topics[d.Topic].Replicas, len(v.reports))
 	}
-	return target(v.keyspaces[d.Keyspace].Replicas, len(v.reports))
+	return targetReplicas(v.keyspaces[d.Keyspace].Replicas, len(v.reports))
 }
 
 func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
-	o := v.orderer[d.Range]
+	o := v.leaders[d.Range]
 	info := &almanacv1.RangeInfo{
 		RangeId:        uint64(d.Range),
 		SpanEpoch:      d.SpanEpoch,

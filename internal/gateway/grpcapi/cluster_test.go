@@ -61,7 +61,7 @@ func threeNodes() *routes {
 	}
 }
 
-func TestRangesAsUsersWriteThem(t *testing.T) {
+func TestRangesReportUserKeysAsBounds(t *testing.T) {
 	c := almanacv1.NewClusterClient(serve(t, threeNodes(), Limits{}))
 	r, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{})
 	if err != nil {
@@ -112,14 +112,14 @@ func TestRangesAsUsersWriteThem(t *testing.T) {
 }
 
 // Large clusters have more ranges than one answer has room for, and ranges may begin at long keys.
-func TestRangesByPage(t *testing.T) {
+func TestRangesArePaginated(t *testing.T) {
 	for _, digits := range []int{6, 4000} {
 		t.Run(fmt.Sprintf("keys of %d bytes", digits), func(t *testing.T) { rangesByPage(t, digits) })
 	}
 }
 
 func rangesByPage(t *testing.T, digits int) {
-	r, many := threeNodes(), 2*rangesAtOnce+5
+	r, many := threeNodes(), 2*maxRangesPerPage+5
 	r.ranges = nil
 	at := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%0*d", digits, i)) }
 	for i := range many {
@@ -128,31 +128,31 @@ func rangesByPage(t *testing.T, digits int) {
 		})
 	}
 	c, seen := almanacv1.NewClusterClient(serve(t, r, Limits{})), 0
-	for ask := (&almanacv1.RangesRequest{Keyspace: "default"}); seen == 0 || len(ask.Page) > 0; {
-		answer, err := c.Ranges(testContext(t), ask, grpc.MaxCallRecvMsgSize(apimsg.DefaultRecvLimit))
-		if err != nil || len(answer.Ranges) > rangesAtOnce {
-			t.Fatalf("%d ranges in an answer, %v", len(answer.GetRanges()), err)
+	for req := (&almanacv1.RangesRequest{Keyspace: "default"}); seen == 0 || len(req.Page) > 0; {
+		respond, err := c.Ranges(testContext(t), req, grpc.MaxCallRecvMsgSize(apimsg.DefaultRecvLimit))
+		if err != nil || len(respond.Ranges) > maxRangesPerPage {
+			t.Fatalf("%d ranges in an answer, %v", len(respond.GetRanges()), err)
 		}
-		for _, g := range answer.Ranges {
+		for _, g := range respond.Ranges {
 			if seen++; g.RangeId != uint64(seen) {
 				t.Fatalf("range %d comes after %d others", g.RangeId, seen-1)
 			}
 		}
-		ask.Page = answer.Next
+		req.Page = respond.Next
 	}
 	if seen != many {
 		t.Errorf("%d of %d ranges", seen, many)
 	}
 	last := fmt.Appendf(nil, "%0*d", digits, many-1)
-	if answer, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Key: last}); err != nil ||
-		len(answer.Ranges) != 1 || answer.Ranges[0].RangeId != uint64(many) {
-		t.Errorf("the range of the last key: %v, %v", answer, err)
+	if respond, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Key: last}); err != nil ||
+		len(respond.Ranges) != 1 || respond.Ranges[0].RangeId != uint64(many) {
+		t.Errorf("the range of the last key: %v, %v", respond, err)
 	}
 }
 
 // The largest ranges come from all pages, and so do those that are named.
 func TestLargestRanges(t *testing.T) {
-	r, many := threeNodes(), 2*rangesAtOnce+5
+	r, many := threeNodes(), 2*maxRangesPerPage+5
 	r.ranges, r.reports = nil, r.reports[:1]
 	for i := range many {
 		start, end := keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i)), keys.User(base.DefaultKeyspace,
@@ -172,16 +172,16 @@ func TestLargestRanges(t *testing.T) {
 		{&almanacv1.RangesRequest{Largest: 2}, []uint64{uint64(many), 5}},
 		{&almanacv1.RangesRequest{RangeIds: []uint64{3, 5, 99999}}, []uint64{5, 3}},
 	} {
-		answer, err := c.Ranges(testContext(t), x.ask)
+		respond, err := c.Ranges(testContext(t), x.ask)
 		var got []uint64
-		for _, g := range answer.GetRanges() {
+		for _, g := range respond.GetRanges() {
 			got = append(got, g.RangeId)
 		}
 		if err != nil || !slices.Equal(got, x.want) {
 			t.Errorf("%v: ranges %v, %v, want %v", x.ask, got, err, x.want)
 		}
 	}
-	_, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Largest: rangesSorted + 1})
+	_, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Largest: maxSortedRanges + 1})
 	wantReason(t, err, fault.Invalid)
 }
 
@@ -221,7 +221,7 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-func TestStatusSaysWhatIsWrong(t *testing.T) {
+func TestStatusReportsProblems(t *testing.T) {
 	r := threeNodes()
 	c := almanacv1.NewClusterClient(serve(t, r, Limits{}))
 	st, err := c.Status(testContext(t), &almanacv1.StatusRequest{})
@@ -290,7 +290,7 @@ func TestUninitialized(t *testing.T) {
 }
 
 // A large cluster is surveyed in parts, and the sums are those of all.
-func TestSurveyInParts(t *testing.T) {
+func TestSurveySumsAllPages(t *testing.T) {
 	r, many := threeNodes(), 9_000
 	r.ranges = r.ranges[:2] // of topic orders
 	at := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i)) }

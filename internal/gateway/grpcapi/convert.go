@@ -22,15 +22,15 @@ type space struct {
 	id base.KeyspaceID
 }
 
-// in returns the keyspace of a request, by name. An empty name means the default one.
-func (s *keyResolver) in(ctx context.Context, name string) (space, error) {
+// resolve returns the keyspace of a request, by name. An empty name means the default one.
+func (s *keyResolver) resolve(ctx context.Context, name string) (space, error) {
 	id, err := s.keys.Keyspace(ctx, name)
 	return space{s, id}, err
 }
 
-// inAt is in for a read that must find the keyspace that had the name at a snapshot. It fails with
+// resolveAt is in for a read that must find the keyspace that had the name at a snapshot. It fails with
 // a conflict if the keyspace is newer. With snapshot 0 any keyspace matches.
-func (s *keyResolver) inAt(ctx context.Context, name string, snapshot uint64) (space, error) {
+func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {
 		err = fault.New(fault.Conflict, "keyspace %q was created at revision %d, after the snapshot at revision %d",

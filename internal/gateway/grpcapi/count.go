@@ -48,18 +48,18 @@ func (s *eventsServer) count(
 	case almanacv1.EventStep_EVENT_STEP_MINUTE:
 		c.StepMS, begin = time.Minute.Milliseconds(), func(ms int64) int64 { return ms }
 	case almanacv1.EventStep_EVENT_STEP_HOUR:
-		c.StepMS, begin = hourIn(zone, s.now()), func(ms int64) int64 {
+		c.StepMS, begin = hourStep(zone, s.now()), func(ms int64) int64 {
 			return ms - int64(time.UnixMilli(ms).In(zone).Minute())*time.Minute.Milliseconds()
 		}
 	case almanacv1.EventStep_EVENT_STEP_DAY:
-		c.StepMS, begin = hourIn(zone, s.now()), func(ms int64) int64 {
+		c.StepMS, begin = hourStep(zone, s.now()), func(ms int64) int64 {
 			y, m, d := time.UnixMilli(ms).In(zone).Date()
 			return time.Date(y, m, d, 0, 0, 0, 0, zone).UnixMilli()
 		}
 	default:
 		return nil, fault.New(fault.Invalid, "step %d is unknown", r.By)
 	}
-	steps, err := s.future.Count(ctx, r.Topic, c)
+	steps, err := s.timeline.Count(ctx, r.Topic, c)
 	if err != nil {
 		return nil, err
 	}
@@ -75,9 +75,9 @@ func (s *eventsServer) count(
 	return resp, nil
 }
 
-// hourIn returns the longest step in ms, up to an hour, whose multiples since 1970 are the
+// hourStep returns the longest step in ms, up to an hour, whose multiples since 1970 are the
 // beginnings of hours in a zone.
-func hourIn(zone *time.Location, now time.Time) int64 {
+func hourStep(zone *time.Location, now time.Time) int64 {
 	for _, t := range []time.Time{now, now.AddDate(0, 6, 0)} { // a few zones change by half an hour in summer
 		if _, offset := t.In(zone).Zone(); offset%3600 != 0 {
 			return (15 * time.Minute).Milliseconds()

@@ -16,24 +16,24 @@ type deadLettersServer struct {
 	almanacv1.UnsafeDeadLettersServer
 	*errorEncoder
 	groups   Groups
-	intake   *admission.MemoryLimiter
+	memory   *admission.MemoryLimiter
 	stopping context.Context
 }
 
 // List implements almanacv1.DeadLettersServer.
 func (s *deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream almanacv1.DeadLetters_ListServer) error {
-	admitted := s.intake.Begin()
+	admitted := s.memory.Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(3 * timeline.MaxPageBytes); err != nil { // as it is read, and a message
 		return s.status(err)
 	}
-	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
+	return s.withSelection(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		return s.groups.DeadLetters(ctx, l, int(r.Limit), func(p base.Partition, letters []timeline.DeadLetter) error {
 			resp := &almanacv1.DeadLettersListResponse{}
 			for i := range letters {
-				d := letter(p, &letters[i])
-				if most := int(r.PayloadBytes); most > 0 && len(d.Event.Payload) > most {
-					d.Event.Payload = d.Event.Payload[:most]
+				d := deadLetterMessage(p, &letters[i])
+				if limit := int(r.PayloadBytes); limit > 0 && len(d.Event.Payload) > limit {
+					d.Event.Payload = d.Event.Payload[:limit]
 				}
 				resp.Letters = append(resp.Letters, d)
 			}
@@ -47,12 +47,12 @@ func (s *deadLettersServer) Get(
 	ctx context.Context, r *almanacv1.DeadLettersGetRequest,
 ) (*almanacv1.DeadLettersGetResponse, error) {
 	resp := &almanacv1.DeadLettersGetResponse{}
-	err := s.selected(ctx, r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
+	err := s.withSelection(ctx, r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		if l.Number == nil {
 			return fault.New(fault.Invalid, "no dead letter is named").WithRemedy("name its partition and number")
 		}
 		err := s.groups.DeadLetters(ctx, l, 1, func(p base.Partition, letters []timeline.DeadLetter) error {
-			resp.Letter = letter(p, &letters[0])
+			resp.Letter = deadLetterMessage(p, &letters[0])
 			return nil
 		})
 		if err == nil && resp.Letter == nil {
@@ -68,12 +68,12 @@ func (s *deadLettersServer) Get(
 func (s *deadLettersServer) Redrive(
 	r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer,
 ) error {
-	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
-		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersRedriveResponse{Done: done}) }
+	return s.withSelection(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
+		progress := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersRedriveResponse{Done: done}) }
 		if r.DryRun {
-			return s.countLetters(ctx, l, tell)
+			return s.countLetters(ctx, l, progress)
 		}
-		return s.groups.Redrive(ctx, l, int(r.Rate), tell)
+		return s.groups.Redrive(ctx, l, int(r.Rate), progress)
 	})
 }
 
@@ -81,28 +81,28 @@ func (s *deadLettersServer) Redrive(
 func (s *deadLettersServer) Purge(
 	r *almanacv1.DeadLettersPurgeRequest, stream almanacv1.DeadLetters_PurgeServer,
 ) error {
-	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
-		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done}) }
+	return s.withSelection(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
+		progress := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done}) }
 		if r.DryRun {
-			return s.countLetters(ctx, l, tell)
+			return s.countLetters(ctx, l, progress)
 		}
-		return s.groups.Purge(ctx, l, tell)
+		return s.groups.Purge(ctx, l, progress)
 	})
 }
 
 // countLetters tells how many dead letters a change would concern, as the change would.
 func (s *deadLettersServer) countLetters(
-	ctx context.Context, l *events.DeadLetterSelection, tell func(uint64) error,
+	ctx context.Context, l *events.DeadLetterSelection, progress func(uint64) error,
 ) error {
 	n := 0
 	return s.groups.DeadLetters(ctx, l, 0, func(_ base.Partition, letters []timeline.DeadLetter) error {
 		n += len(letters)
-		return tell(uint64(n))
+		return progress(uint64(n))
 	})
 }
 
-// selected checks a selection and calls do with it. It ends ctx when the server stops.
-func (s *deadLettersServer) selected(
+// withSelection checks a selection and calls do with it. It ends ctx when the server stops.
+func (s *deadLettersServer) withSelection(
 	ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.DeadLetterSelection) error,
 ) error {
 	if m == nil {
@@ -129,7 +129,7 @@ func (s *deadLettersServer) selected(
 	return s.status(err)
 }
 
-func letter(p base.Partition, d *timeline.DeadLetter) *almanacv1.DeadLetter {
+func deadLetterMessage(p base.Partition, d *timeline.DeadLetter) *almanacv1.DeadLetter {
 	return &almanacv1.DeadLetter{
 		Partition:  uint32(p),
 		Number:     d.Number,

@@ -38,7 +38,7 @@ func (m *morgue) Purge(_ context.Context, _ *events.DeadLetterSelection, progres
 }
 
 // A dry run says how many dead letters a change would concern, and changes none.
-func TestChangesOfDeadLettersRunDry(t *testing.T) {
+func TestDeadLetterDryRunChangesNothing(t *testing.T) {
 	m := &morgue{}
 	c := almanacv1.NewDeadLettersClient(dial(t, New(with(&routes{}, Options{Node: node{}, Groups: m}))))
 	ctx, of := testContext(t), &almanacv1.DeadLetterSelection{Topic: "t", Group: "g", Error: new("no route")}
@@ -75,7 +75,7 @@ func TestChangesOfDeadLettersRunDry(t *testing.T) {
 }
 
 // A page that shows many letters need not load all of them whole.
-func TestPayloadsOfDeadLettersAreCut(t *testing.T) {
+func TestDeadLetterListTruncatesPayloads(t *testing.T) {
 	c := almanacv1.NewDeadLettersClient(dial(t, New(with(&routes{}, Options{Node: node{}, Groups: &morgue{}}))))
 	list, err := c.List(testContext(t), &almanacv1.DeadLettersListRequest{
 		Select: &almanacv1.DeadLetterSelection{Topic: "t", Group: "g"}, PayloadBytes: 3,

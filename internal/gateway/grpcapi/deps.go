@@ -32,7 +32,7 @@ type Keys interface {
 	// Guarding is Keyspace for the keys that guards of new events look at. It fails if a node of
 	// the cluster does not know guards.
 	Guarding(ctx context.Context, name string) (base.KeyspaceID, error)
-	Read(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error)
+	Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
 	// Compact gives up the history of a keyspace below a timestamp, or below the one that it
 	// returns if that is 0.
@@ -45,9 +45,9 @@ type Keys interface {
 	// Conflict if somebody wrote what it had read, and with ItemRefused if an item can't be done.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
 	// Reserve lets a transaction go first, and ReleaseReservation the others again.
-	Reserve(ctx context.Context, turn *txn.Reservation) (base.Timestamp, error)
-	ReleaseReservation(ctx context.Context, turn *txn.Reservation) error
-	BeginRead(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error)) bool
+	Reserve(ctx context.Context, reservation *txn.Reservation) (base.Timestamp, error)
+	ReleaseReservation(ctx context.Context, reservation *txn.Reservation) error
+	BeginRead(ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error)) bool
 	BeginTxn(
 		ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
 		done func(*mvcc.TxnResult, base.Timestamp, error),
@@ -64,7 +64,7 @@ type Events interface {
 	Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error)
 	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
 	// WithTxnItems calls commit with what some acts are to partitions, in their order.
-	WithTxnItems(ctx context.Context, by base.RequestID, acts []events.Op, commit func([]timeline.Item) error) error
+	WithTxnItems(ctx context.Context, by base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error) error
 	Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (subscriber.Subscription, error)
 }
 
@@ -98,7 +98,7 @@ type Backups interface {
 	Explain(ctx context.Context, err error) error
 	Catalogue(ctx context.Context, at base.Timestamp) ([]backups.Owner, error)
 	Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot, error)
-	Read(ctx context.Context, node base.NodeID, r base.RangeID, ask *wire.BackupRead) (wire.BackupRecords, error)
+	Read(ctx context.Context, node base.NodeID, r base.RangeID, req *wire.BackupRead) (wire.BackupRecords, error)
 	End(number uint64, nodes []base.NodeID)
 	Check(ctx context.Context, t *backups.Target, resumes bool) error
 	Make(ctx context.Context, t *backups.Target, resumes bool) error

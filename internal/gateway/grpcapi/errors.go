@@ -96,8 +96,8 @@ type errorEncoder struct {
 	topics    interface {
 		KnownTopic(base.TopicID) catalogue.Topic
 	}
-	addresses  interface{ ClientAddress(base.NodeID) string }
-	authorizer *auth.Authorizer
+	addresses     interface{ ClientAddress(base.NodeID) string }
+	accessControl *auth.Authorizer
 }
 
 // message converts an error for use inside a message. The text may quote bytes from a client
@@ -108,12 +108,12 @@ func (s *errorEncoder) message(err error) *almanacv1.Error {
 		Reason: f.Kind.String(), Remedy: strings.ToValidUTF8(remedy(f), "\uFFFD"), RangeId: uint64(f.Range),
 		RetryAfterMs: f.RetryAfterMS,
 	}
-	var r *refusedItem
+	var r *itemRejection
 	if errors.As(err, &r) {
 		detail.Refused = r.item
 	}
 	// else the ends of ranges are keys, which the caller may not be allowed to read
-	if s != nil && s.authorizer.Open() {
+	if s != nil && s.accessControl.Open() {
 		for i := range f.Routes {
 			r := s.route(&f.Routes[i])
 			if r.RangeId == detail.RangeId {
@@ -151,23 +151,23 @@ func (s *errorEncoder) route(d *base.RangeDescriptor) *almanacv1.Route {
 // status contains its message twice: as text, in which a byte may take three, and with the detail,
 // in base64.
 const (
-	messageBytes = 1 << 10 // of the message, and of the remedy
-	detailBytes  = 2 << 10 // of the detail, remedy included
+	maxMessageBytes = 1 << 10 // of the message, and of the remedy
+	maxDetailBytes  = 2 << 10 // of the detail, remedy included
 )
 
 // shorten makes an error fit into metadata. The routes in it only save the caller a question, so it
 // keeps as many as there is room for.
 func shorten(m *almanacv1.Error) {
 	d := m.Detail
-	m.Message, d.Remedy = brief(m.Message, messageBytes), brief(d.Remedy, messageBytes)
-	for len(d.Routes) > 0 && proto.Size(d) > detailBytes {
+	m.Message, d.Remedy = truncate(m.Message, maxMessageBytes), truncate(d.Remedy, maxMessageBytes)
+	for len(d.Routes) > 0 && proto.Size(d) > maxDetailBytes {
 		d.Routes = d.Routes[:len(d.Routes)-1]
 	}
 }
 
-// brief returns a text of at most so many bytes. It cuts longer ones between two characters, and
+// truncate returns a text of at most so many bytes. It cuts longer ones between two characters, and
 // marks that.
-func brief(text string, bytes int) string {
+func truncate(text string, bytes int) string {
 	const mark = "..."
 	if len(text) <= bytes {
 		return text

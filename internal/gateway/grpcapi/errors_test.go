@@ -38,7 +38,7 @@ func TestEveryKindHasACode(t *testing.T) {
 	}
 }
 
-func TestErrorsCarryWhatClientsMatchOn(t *testing.T) {
+func TestErrorsCarryCodeAndDetail(t *testing.T) {
 	a := New(with(&routes{}, Options{Node: node{}}))
 	f := fault.NotLeaderOf(7, 2).WithRemedy("ask node 2")
 	for name, err := range map[string]error{"itself": f, "wrapped": fmt.Errorf("while asking: %w", f)} {
@@ -58,7 +58,7 @@ func TestErrorsCarryWhatClientsMatchOn(t *testing.T) {
 }
 
 // An error about where keys are names the ranges, with bounds as clients know them.
-func TestErrorsNameRanges(t *testing.T) {
+func TestErrorsIncludeRoutes(t *testing.T) {
 	f := fault.NotLeaderOf(7, 2)
 	f.Routes = []base.RangeDescriptor{
 		{Range: 7, Keyspace: base.DefaultKeyspace, Span: keys.UserSpan(base.DefaultKeyspace, []byte("a"), []byte("m")),
@@ -78,7 +78,7 @@ func TestErrorsNameRanges(t *testing.T) {
 	}
 }
 
-func TestForeignErrors(t *testing.T) {
+func TestStatusConvertsNonFaultErrors(t *testing.T) {
 	a := (*errorEncoder)(nil)
 	for _, c := range []struct {
 		err  error

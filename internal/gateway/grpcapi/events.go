@@ -28,10 +28,10 @@ import (
 // services share it.
 type eventValidator struct {
 	*keyResolver
-	future    Timeline
-	catalogue Catalogue
-	guard     *auth.Authorizer
-	now       func() time.Time // the wall clock, to reject due times that are too far ahead
+	timeline   Timeline
+	catalogue  Catalogue
+	authorizer *auth.Authorizer
+	now        func() time.Time // the wall clock, to reject due times that are too far ahead
 }
 
 // eventsServer is the Events service.
@@ -42,7 +42,7 @@ type eventsServer struct {
 	events      Events
 	groups      Groups
 	node        Node
-	intake      *admission.MemoryLimiter
+	memory      *admission.MemoryLimiter
 	stopping    context.Context
 	subscribers subscriber.Options
 	receivers   receivers
@@ -128,8 +128,8 @@ func (s *eventsServer) ListTopics(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	all = seen(ctx, s.guard, all, func(t *catalogue.Topic) rbac.Grant { return rbac.OnTopic(rbac.See, t.Name) })
-	list, total := listed(r, all, func(t *catalogue.Topic) string { return t.Name })
+	all = filterAuthorized(ctx, s.authorizer, all, func(t *catalogue.Topic) rbac.Grant { return rbac.OnTopic(rbac.See, t.Name) })
+	list, total := paginate(r, all, func(t *catalogue.Topic) string { return t.Name })
 	resp := &almanacv1.ListTopicsResponse{Total: total}
 	if len(list) == 0 {
 		return resp, nil
@@ -163,7 +163,7 @@ func (s *eventsServer) DescribeTopic(
 func (s *eventsServer) AlterTopic(
 	ctx context.Context, r *almanacv1.AlterTopicRequest,
 ) (*almanacv1.AlterTopicResponse, error) {
-	ask := wire.AlterTopic{
+	req := wire.AlterTopic{
 		Name: r.Name, DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
 		LimitsChange: wire.LimitsChange{
 			MaxEventBytes: r.MaxEventBytes, MaxHorizonMS: r.MaxHorizonMs, DedupWindowMS: dedupWindow(r.DedupWindowMs),
@@ -173,13 +173,13 @@ func (s *eventsServer) AlterTopic(
 	}
 	if r.Replicas != nil {
 		n := int(*r.Replicas)
-		ask.Replicas = &n
+		req.Replicas = &n
 	}
 	var err error
-	if ask.Protocol, err = otherProtocol(r.Protocol); err != nil {
+	if req.Protocol, err = optionalProtocol(r.Protocol); err != nil {
 		return nil, s.status(err)
 	}
-	t, err := s.events.AlterTopic(ctx, ask)
+	t, err := s.events.AlterTopic(ctx, req)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -210,9 +210,9 @@ func (s *eventsServer) DeleteTopic(
 	return &almanacv1.DeleteTopicResponse{}, nil
 }
 
-// target returns how many replicas a range should have. It returns 0 if that depends on the
+// targetReplicas returns how many replicas a range should have. It returns 0 if that depends on the
 // number of nodes and this is unknown.
-func target(replicas, nodes int) uint32 {
+func targetReplicas(replicas, nodes int) uint32 {
 	if replicas > 0 {
 		return uint32(min(replicas, math.MaxInt32))
 	}
@@ -244,11 +244,11 @@ func topicInfo(v *diagnosis.Survey, t *catalogue.Topic) *almanacv1.Topic {
 		RateBytes:      l.RateBytes,
 	}
 	if v == nil {
-		to.Replicas = target(t.Replicas, 0)
+		to.Replicas = targetReplicas(t.Replicas, 0)
 		return to
 	}
 	sum := v.Of(0, t.ID)
-	to.Replicas, to.Ranges, to.RangesLeft, to.Bytes = target(t.Replicas, len(v.Nodes)), sum.Ranges, sum.Left, sum.Bytes
+	to.Replicas, to.Ranges, to.RangesLeft, to.Bytes = targetReplicas(t.Replicas, len(v.Nodes)), sum.Ranges, sum.Left, sum.Bytes
 	return to
 }
 
@@ -268,7 +268,7 @@ func (s *eventsServer) publish(ctx context.Context, r *almanacv1.PublishRequest)
 		return &almanacv1.PublishResponse{}, err
 	}
 	results, err := s.events.Publish(ctx, b)
-	return s.published(len(b.Events), results, err)
+	return s.publishResponse(len(b.Events), results, err)
 }
 
 // beginPublish publishes without waiting. It later calls done once with the answer; done must
@@ -285,14 +285,14 @@ func (s *eventsServer) beginPublish(
 		return false
 	}
 	return s.events.BeginPublish(ctx, timeout, b, func(results []events.Published, err error) {
-		done(s.published(len(b.Events), results, err))
+		done(s.publishResponse(len(b.Events), results, err))
 	})
 }
 
 // The bounds of an atomic request: its events travel as one.
 const (
-	atomicEvents = 1000
-	atomicBytes  = 1 << 20
+	maxAtomicEvents = 1000
+	maxAtomicBytes  = 1 << 20
 )
 
 // batch checks and converts a request.
@@ -301,18 +301,18 @@ func (s *eventsServer) batch(ctx context.Context, r *almanacv1.PublishRequest) (
 	if err := s.newEvents(ctx, r, &b); err != nil {
 		return b, err
 	}
-	if n, size := len(r.Events), proto.Size(r); r.Atomic && (n > atomicEvents || size > atomicBytes) {
+	if n, size := len(r.Events), proto.Size(r); r.Atomic && (n > maxAtomicEvents || size > maxAtomicBytes) {
 		return b, fault.New(fault.TooLarge, "an atomic request has %d events and %d bytes; the limits are %d and %d",
-			n, size, atomicEvents, atomicBytes).
+			n, size, maxAtomicEvents, maxAtomicBytes).
 			WithRemedy("publish fewer at once")
 	}
-	by, err := tryOf(r.RequestId)
+	by, err := attemptOf(r.RequestId)
 	b.Request = by.Request
 	return b, err
 }
 
-// published returns the answer to a publish request of count events.
-func (s *eventsServer) published(count int, results []events.Published, err error) (*almanacv1.PublishResponse, error) {
+// publishResponse returns the answer to a publish request of count events.
+func (s *eventsServer) publishResponse(count int, results []events.Published, err error) (*almanacv1.PublishResponse, error) {
 	if err != nil {
 		return nil, err
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
+func TestPublishRejectsInvalidEvents(t *testing.T) {
 	publish := func(_ string, list []timeline.NewEvent) ([]events.Published, error) {
 		return make([]events.Published, len(list)), nil
 	}
@@ -72,7 +72,7 @@ func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
 	}
 }
 
-func TestPublishAnswersEachEvent(t *testing.T) {
+func TestPublishReturnsResultPerEvent(t *testing.T) {
 	var got []timeline.NewEvent
 	events := almanacv1.NewEventsClient(
 		serve(t, &routes{publish: func(topic string, e []timeline.NewEvent) ([]events.Published, error) {
@@ -112,12 +112,12 @@ func TestPublishAnswersEachEvent(t *testing.T) {
 }
 
 func TestTopics(t *testing.T) {
-	var asked wire.CreateTopic
+	var wg wire.CreateTopic
 	r := &routes{
 		topics:  []catalogue.Topic{{ID: 4, Name: "a", Partitions: 2}, {ID: 5, Name: "b", Partitions: 8, Replicas: 2}},
 		reports: make([]wire.NodeReport, 3),
 		create: func(c wire.CreateTopic) (*wire.PlacementReply, error) {
-			asked = c
+			wg = c
 			t := &catalogue.Topic{ID: 6, Name: c.Name, Partitions: c.Partitions, Protocol: c.Protocol, Limits: c.Limits}
 			return &wire.PlacementReply{Topic: t, Created: true, Pending: "much"}, nil
 		},
@@ -126,7 +126,7 @@ func TestTopics(t *testing.T) {
 	made, err := events.CreateTopic(ctx, &almanacv1.CreateTopicRequest{Name: "c", Protocol: "chain", RetentionMs: 7})
 	if err != nil || !made.Created || made.Pending != "much" || made.Topic.Partitions != 8 ||
 		made.Topic.Protocol != "chain" || made.Topic.Replicas != 3 || made.Topic.RetentionMs != 7 ||
-		asked.Replicas != 0 {
+		wg.Replicas != 0 {
 		t.Fatal(made, err)
 	}
 	list, err := events.ListTopics(ctx, &almanacv1.ListTopicsRequest{})

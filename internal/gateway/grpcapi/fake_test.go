@@ -58,13 +58,13 @@ type routes struct {
 }
 
 func (r *routes) BeginRead(
-	ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error),
+	ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error),
 ) bool {
 	if r.begins {
 		go func() {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
-			done(r.read(ctx, ask))
+			done(r.read(ctx, req))
 		}()
 	}
 	return r.begins
@@ -90,8 +90,8 @@ func (r *routes) BeginTxn(
 	return r.begins
 }
 
-func (r *routes) Read(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
-	return r.read(ctx, ask)
+func (r *routes) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
+	return r.read(ctx, req)
 }
 
 // Scan finds one key in each of some pieces.
@@ -163,15 +163,15 @@ func (r *routes) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]
 
 // WithTxnItems puts everything into partition 7.
 func (r *routes) WithTxnItems(
-	_ context.Context, _ base.RequestID, acts []events.Op, commit func([]timeline.Item) error,
+	_ context.Context, _ base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error,
 ) error {
 	var items []timeline.Item
-	for _, a := range acts {
+	for _, a := range eventItems {
 		for range a.Len() {
 			items = append(items, timeline.Item{Partition: base.PartitionID{Partition: 7}})
 		}
 	}
-	r.acts = acts
+	r.acts = eventItems
 	return commit(items)
 }
 
@@ -259,31 +259,31 @@ func (r *routes) Keyspace(_ context.Context, name string) (base.KeyspaceID, erro
 	return 0, catalogue.UnknownKeyspace(name)
 }
 
-func (r *routes) CallPlacement(_ context.Context, ask *wire.PlacementRequest) (*wire.PlacementReply, error) {
-	r.asked = ask
+func (r *routes) CallPlacement(_ context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
+	r.asked = req
 	switch {
-	case ask.CreateKeyspace != nil:
+	case req.CreateKeyspace != nil:
 		return &wire.PlacementReply{Created: true}, r.broken
-	case ask.AlterKeyspace != nil:
+	case req.AlterKeyspace != nil:
 		return &wire.PlacementReply{Keyspace: &catalogue.Keyspace{ID: 300}}, r.broken
 	}
-	if ask.Split != nil {
-		r.split = ask.Split
+	if req.Split != nil {
+		r.split = req.Split
 		return &wire.PlacementReply{Halves: [2]base.RangeID{2, 30}}, r.broken
 	}
-	if ask.Survey {
-		return &wire.PlacementReply{Survey: r.view().Survey(ask.Of, 1000)}, r.broken
+	if req.Survey {
+		return &wire.PlacementReply{Survey: r.view().Survey(req.Of, 1000)}, r.broken
 	}
-	if ask.Chains {
-		list, next := r.view().Pass(1000).ChainStates(ask.Of)
+	if req.Chains {
+		list, next := r.view().Pass(1000).ChainStates(req.Of)
 		return &wire.PlacementReply{Chains: list, Next: next}, r.broken
 	}
-	if ask.ChainOrder != nil {
-		_, loses, err := r.view().Pass(1000).Order(ask.ChainOrder)
+	if req.ChainOrder != nil {
+		_, loses, err := r.view().Pass(1000).Order(req.ChainOrder)
 		return &wire.PlacementReply{Loses: loses}, err
 	}
-	if ask.Chain != 0 {
-		c, err := r.view().Pass(1000).ChainState(ask.Chain)
+	if req.Chain != 0 {
+		c, err := r.view().Pass(1000).ChainState(req.Chain)
 		return &wire.PlacementReply{Chains: []allocator.ChainState{c}}, err
 	}
 	return &wire.PlacementReply{

@@ -33,10 +33,10 @@ func addMessages(f *testing.F, messages ...proto.Message) {
 func refusing(t *testing.T) *routes {
 	refusal := fault.New(fault.Busy, "refused")
 	return &routes{
-		read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
+		read: func(_ context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
 			var again wire.ReadRequest
-			if err := again.Decode(ask.Append(nil)); err != nil {
-				t.Errorf("%+v was let through: %v", ask, err)
+			if err := again.Decode(req.Append(nil)); err != nil {
+				t.Errorf("%+v was let through: %v", req, err)
 			}
 			return wire.ReadReply{}, refusal
 		},
@@ -106,7 +106,7 @@ func FuzzStreamCall(f *testing.F) {
 		}
 		call.TimeoutMs = 0
 		kv := New(with(refusing(t), Options{Cluster: testCluster, Node: node{}})).kv
-		reply := kv.answer(t.Context(), (&admission.MemoryLimiter{}).Begin(), call)
+		reply := kv.execute(t.Context(), (&admission.MemoryLimiter{}).Begin(), call)
 		if r := reply.GetError().GetDetail().GetReason(); reply.GetError() != nil && r == fault.Internal.String() {
 			t.Errorf("%v: got %v", call, reply.GetError())
 		}
@@ -140,10 +140,10 @@ func FuzzPublish(f *testing.F) {
 // Clients keep tokens and bring them back, maybe to a later version.
 func FuzzToken(f *testing.F) {
 	m := events.Mark{Topic: 4, Place: timeline.Place{DueMS: 300, Partition: 3, Seq: 8}, EndMS: 500}
-	if got := token(m); !bytes.Equal(got, []byte{4, 0xac, 2, 3, 8, 0xf4, 3}) {
+	if got := resumeToken(m); !bytes.Equal(got, []byte{4, 0xac, 2, 3, 8, 0xf4, 3}) {
 		f.Errorf("the token of %+v is %x", m, got)
 	}
-	f.Add(token(m))
+	f.Add(resumeToken(m))
 	f.Add([]byte(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		m, err := markOf(b)
@@ -153,7 +153,7 @@ func FuzzToken(f *testing.F) {
 			}
 			return
 		}
-		if again, err := markOf(token(m)); len(b) > 0 && m.Place != timeline.EndOfList && (err != nil || again != m) {
+		if again, err := markOf(resumeToken(m)); len(b) > 0 && m.Place != timeline.EndOfList && (err != nil || again != m) {
 			t.Errorf("%x is %+v, then %+v, %v", b, m, again, err)
 		}
 	})

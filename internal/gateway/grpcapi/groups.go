@@ -64,7 +64,7 @@ func (s *groupsServer) List(
 ) (*almanacv1.GroupsListResponse, error) {
 	all, err := s.groups.List(ctx, r.Topic)
 	all = slices.DeleteFunc(all, func(g catalogue.Group) bool { return g.Deleted })
-	groups, total := listed(r, all, func(g *catalogue.Group) string { return g.Name })
+	groups, total := paginate(r, all, func(g *catalogue.Group) string { return g.Name })
 	resp := &almanacv1.GroupsListResponse{Total: total}
 	for i := range groups {
 		resp.Groups = append(resp.Groups, groupMessage(&groups[i]))

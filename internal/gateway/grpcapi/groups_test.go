@@ -32,7 +32,7 @@ func TestNacksAreChecked(t *testing.T) {
 	}
 }
 
-func TestStartsAreChecked(t *testing.T) {
+func TestGroupStartIsValidated(t *testing.T) {
 	at := func(due int64, seq uint64) *almanacv1.Position {
 		return &almanacv1.Position{DueMs: due, Sequence: seq}
 	}

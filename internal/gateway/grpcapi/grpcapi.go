@@ -123,14 +123,14 @@ func New(o Options) *Server {
 		o.MemoryLimiter = &admission.MemoryLimiter{}
 	}
 	stopping, stop := context.WithCancelCause(context.Background())
-	errs := &errorEncoder{keyspaces: o.Keys, topics: o.Events, addresses: o.Node, authorizer: o.Authorizer}
+	errs := &errorEncoder{keyspaces: o.Keys, topics: o.Events, addresses: o.Node, accessControl: o.Authorizer}
 	resolver := &keyResolver{keys: o.Keys, limits: &o.Limits}
 	validator := &eventValidator{
-		keyResolver: resolver, future: o.Timeline, catalogue: o.Catalogue, guard: o.Authorizer, now: time.Now,
+		keyResolver: resolver, timeline: o.Timeline, catalogue: o.Catalogue, authorizer: o.Authorizer, now: time.Now,
 	}
 	s := &Server{errorEncoder: errs, limits: &o.Limits, stop: stop}
 	s.accounts = &accounts{
-		catalogue: o.Catalogue, node: o.Node, guard: o.Authorizer, passwords: newPasswords(), now: time.Now,
+		catalogue: o.Catalogue, node: o.Node, authorizer: o.Authorizer, passwords: newPasswords(), now: time.Now,
 	}
 	s.transactions = &transactionsServer{
 		errorEncoder: errs, keyResolver: resolver, validator: validator, events: o.Events, catalogue: o.Catalogue,
@@ -141,7 +141,7 @@ func New(o Options) *Server {
 		events:         o.Events,
 		groups:         o.Groups,
 		node:           o.Node,
-		intake:         o.MemoryLimiter,
+		memory:         o.MemoryLimiter,
 		stopping:       stopping,
 	}
 	s.events.subscribers = subscriber.Options{
@@ -155,8 +155,8 @@ func New(o Options) *Server {
 	s.kv = &kvServer{
 		errorEncoder: errs,
 		keyResolver:  resolver,
-		guard:        o.Authorizer,
-		intake:       o.MemoryLimiter,
+		authorizer:   o.Authorizer,
+		memory:       o.MemoryLimiter,
 		stopping:     stopping,
 		oracle:       o.Node,
 		publisher:    s.events,
@@ -168,8 +168,8 @@ func New(o Options) *Server {
 		events:       o.Events,
 		catalogue:    o.Catalogue,
 		node:         o.Node,
-		formation:    o.Bootstrapper,
-		guard:        o.Authorizer,
+		bootstrapper: o.Bootstrapper,
+		authorizer:   o.Authorizer,
 		stopping:     stopping,
 	}
 	s.cluster.inspector = &diagnosis.Inspector{
@@ -183,11 +183,11 @@ func New(o Options) *Server {
 		Stopping:  stopping,
 	}
 	s.keyspaces = &keyspacesServer{
-		errorEncoder: errs, keys: o.Keys, catalogue: o.Catalogue, guard: o.Authorizer, limits: &o.Limits,
+		errorEncoder: errs, keys: o.Keys, catalogue: o.Catalogue, authorizer: o.Authorizer, limits: &o.Limits,
 	}
 	s.groups = &groupsServer{errorEncoder: errs, groups: o.Groups, catalogue: o.Catalogue, node: o.Node}
 	s.deadLetters = &deadLettersServer{
-		errorEncoder: errs, groups: o.Groups, intake: o.MemoryLimiter, stopping: stopping,
+		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,
 	}
 	s.backups = &backupsServer{
 		errorEncoder: errs, accounts: s.accounts, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster,
@@ -209,9 +209,9 @@ func errStopping() error { return fault.New(fault.Stopped, "the node is shutting
 // Register adds every service of the API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: s.guard, Rules: rules, AuditFields: auditFields, Status: s.Status,
+		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: rules, AuditFields: auditFields, Status: s.Status,
 	}
-	r = fitting{r, s.status}
+	r = sizeLimitRegistrar{r, s.status}
 	almanacv1.RegisterKVServer(r, s.kv)
 	almanacv1.RegisterTransactionsServer(r, s.transactions)
 	almanacv1.RegisterEventsServer(r, s.events)

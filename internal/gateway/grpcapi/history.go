@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	// mostVersions is how many versions of a key an answer may have, and someVersions how many it
+	// maxHistoryVersions is how many versions of a key an answer may have, and defaultHistoryVersions how many it
 	// has if the request does not say.
-	mostVersions = 1000
-	someVersions = 100
-	// versionsBytes is the size at which an answer ends: clients take 4 MiB, and a version may be
+	maxHistoryVersions     = 1000
+	defaultHistoryVersions = 100
+	// maxHistoryBytes is the size at which an answer ends: clients take 4 MiB, and a version may be
 	// large.
-	versionsBytes = 1 << 20
+	maxHistoryBytes = 1 << 20
 )
 
 // History implements almanacv1.KVServer.
@@ -27,31 +27,31 @@ func (s *kvServer) History(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 }
 
 func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*almanacv1.HistoryResponse, error) {
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.resolve(ctx, r.Keyspace)
 	if err != nil {
 		return nil, err
 	}
 	if err := s.limits.checkKey(r.Key); err != nil {
 		return nil, err
 	}
-	if r.Limit > mostVersions {
+	if r.Limit > maxHistoryVersions {
 		return nil, fault.New(fault.Invalid, "limit %d is above %d",
-			r.Limit, mostVersions).WithRemedy("ask for less, and go on with before_revision")
+			r.Limit, maxHistoryVersions).WithRemedy("ask for less, and go on with before_revision")
 	}
 	if r.BeforeRevision == 1 || r.BeforeRevision > uint64(base.MaxTimestamp) {
 		return nil, fault.New(fault.Invalid, "before_revision %d is no revision that a write had",
 			r.BeforeRevision).WithRemedy("use a revision that an answer returned")
 	}
-	o := mvcc.RangeOptions{History: true, Limit: someVersions, Bytes: versionsBytes}
+	o := mvcc.RangeOptions{History: true, Limit: defaultHistoryVersions, Bytes: maxHistoryBytes}
 	if r.Limit > 0 {
 		o.Limit = int64(r.Limit)
 	}
-	ask := wire.ReadRequest{Newest: r.BeforeRevision == 0, Reads: []wire.Read{{Span: in.point(r.Key), Options: o}}}
+	req := wire.ReadRequest{Newest: r.BeforeRevision == 0, Reads: []wire.Read{{Span: in.point(r.Key), Options: o}}}
 	if r.BeforeRevision > 0 {
-		ask.At = base.Timestamp(r.BeforeRevision) - 1
+		req.At = base.Timestamp(r.BeforeRevision) - 1
 	}
-	reply, err := s.keys.Read(ctx, ask)
-	res, _, err := single(&reply, err)
+	reply, err := s.keys.Read(ctx, req)
+	res, _, err := singleResult(&reply, err)
 	if err != nil {
 		return nil, err
 	}

@@ -22,10 +22,10 @@ import (
 type keyspacesServer struct {
 	almanacv1.UnsafeKeyspacesServer
 	*errorEncoder
-	keys      Keys
-	catalogue Catalogue
-	guard     *auth.Authorizer
-	limits    *Limits
+	keys       Keys
+	catalogue  Catalogue
+	authorizer *auth.Authorizer
+	limits     *Limits
 }
 
 // Create implements almanacv1.KeyspacesServer.
@@ -36,16 +36,16 @@ func (s *keyspacesServer) Create(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	ask := &wire.CreateKeyspace{Name: r.Name, Protocol: protocol, Replicas: int(r.Replicas), SplitBytes: r.SplitBytes,
+	req := &wire.CreateKeyspace{Name: r.Name, Protocol: protocol, Replicas: int(r.Replicas), SplitBytes: r.SplitBytes,
 		IfNotExists: r.IfNotExists,
 		Domains:     catalogue.Domains{In: r.In, LeadersIn: r.LeadersIn}, History: (*catalogue.History)(r.HistoryMs)}
-	if ask.Cuts, err = s.cuts(r.Ranges, r.SplitAt); err == nil {
-		err = ask.Check()
+	if req.Cuts, err = s.splitKeys(r.Ranges, r.SplitAt); err == nil {
+		err = req.Check()
 	}
 	if err != nil {
 		return nil, s.status(err)
 	}
-	made, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: ask})
+	made, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: req})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -66,8 +66,8 @@ func protocolOf(name string) (base.Protocol, error) {
 	return 0, fault.New(fault.Invalid, "there is no protocol %q", name).WithRemedy("use raft or chain")
 }
 
-// otherProtocol returns the protocol to which something changes; 0 if the name is absent.
-func otherProtocol(name *string) (base.Protocol, error) {
+// optionalProtocol returns the protocol to which something changes; 0 if the name is absent.
+func optionalProtocol(name *string) (base.Protocol, error) {
 	if name == nil {
 		return 0, nil
 	}
@@ -78,25 +78,25 @@ func otherProtocol(name *string) (base.Protocol, error) {
 func (s *keyspacesServer) Alter(
 	ctx context.Context, r *almanacv1.KeyspacesAlterRequest,
 ) (*almanacv1.KeyspacesAlterResponse, error) {
-	ask := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes,
+	req := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes,
 		DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
 		History:      (*catalogue.History)(r.HistoryMs)}
 	if r.Replicas != nil {
 		n := int(*r.Replicas)
-		ask.Replicas = &n
+		req.Replicas = &n
 	}
 	var err error
-	if ask.Protocol, err = otherProtocol(r.Protocol); err != nil {
+	if req.Protocol, err = optionalProtocol(r.Protocol); err != nil {
 		return nil, s.status(err)
 	}
-	cuts, err := s.cuts(r.Ranges, r.SplitAt)
+	cuts, err := s.splitKeys(r.Ranges, r.SplitAt)
 	if err == nil {
-		err = ask.Check()
+		err = req.Check()
 	}
 	if err != nil {
 		return nil, s.status(err)
 	}
-	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: ask})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: req})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -132,8 +132,8 @@ func (s *keyspacesServer) List(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	all = seen(ctx, s.guard, all, func(k *catalogue.Keyspace) rbac.Grant { return rbac.OnKeyspace(rbac.See, k.Name) })
-	list, total := listed(r, all, func(k *catalogue.Keyspace) string { return k.Name })
+	all = filterAuthorized(ctx, s.authorizer, all, func(k *catalogue.Keyspace) rbac.Grant { return rbac.OnKeyspace(rbac.See, k.Name) })
+	list, total := paginate(r, all, func(k *catalogue.Keyspace) string { return k.Name })
 	resp := &almanacv1.KeyspacesListResponse{Total: total}
 	for i := range list {
 		resp.Keyspaces = append(resp.Keyspaces, keyspaceInfo(v, &list[i]))
@@ -185,7 +185,7 @@ func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspac
 		Name:           k.Name,
 		KeyspaceId:     uint64(k.ID),
 		Protocol:       k.Protocol.String(),
-		Replicas:       target(k.Replicas, len(v.Nodes)),
+		Replicas:       targetReplicas(k.Replicas, len(v.Nodes)),
 		SplitBytes:     k.SplitBytes,
 		In:             k.In,
 		LeadersIn:      k.LeadersIn,
@@ -198,9 +198,9 @@ func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspac
 	}
 }
 
-// cuts returns the keys at which ranges should start besides the first one: those that a request
+// splitKeys returns the keys at which ranges should start besides the first one: those that a request
 // names, or those that share all possible keys evenly among n ranges.
-func (s *keyspacesServer) cuts(n uint32, at [][]byte) ([][]byte, error) {
+func (s *keyspacesServer) splitKeys(n uint32, at [][]byte) ([][]byte, error) {
 	switch {
 	case n > 0 && len(at) > 0:
 		return nil, fault.New(fault.Invalid, "ranges and split_at are both set").WithRemedy("set one of them")

@@ -13,7 +13,7 @@ import (
 )
 
 // Keys of another keyspace are converted there and back.
-func TestOtherKeyspace(t *testing.T) {
+func TestKeysRoundTripInNamedKeyspace(t *testing.T) {
 	var got *mvcc.Txn
 	r := &routes{txn: func(_ context.Context, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 		got = txn
@@ -84,12 +84,12 @@ func TestKeyspaces(t *testing.T) {
 	wantReason(t, err, fault.Invalid)
 }
 
-func TestCuts(t *testing.T) {
+func TestSplitKeys(t *testing.T) {
 	s := New(with(&routes{}, Options{Node: node{}}))
 	for n, want := range map[uint32]string{
 		0: `[]`, 1: `[]`, 2: `["\x80"]`, 3: `["UU" "\xaa\xaa"]`, 4: `["@" "\x80" "\xc0"]`,
 	} {
-		if cuts, err := s.keyspaces.cuts(n, nil); err != nil || fmt.Sprintf("%q", cuts) != want {
+		if cuts, err := s.keyspaces.splitKeys(n, nil); err != nil || fmt.Sprintf("%q", cuts) != want {
 			t.Errorf("%d ranges: %q, %v; not %s", n, cuts, err, want)
 		}
 	}

@@ -20,10 +20,10 @@ type kvServer struct {
 	almanacv1.UnsafeKVServer
 	*errorEncoder
 	*keyResolver
-	oracle   interface{ OracleTime() int64 }
-	guard    *auth.Authorizer
-	intake   *admission.MemoryLimiter
-	stopping context.Context
+	oracle     interface{ OracleTime() int64 }
+	authorizer *auth.Authorizer
+	memory     *admission.MemoryLimiter
+	stopping   context.Context
 	// A KV stream also multiplexes publishes and transactions.
 	publisher *eventsServer
 	txns      *transactionsServer
@@ -60,28 +60,28 @@ func (s *kvServer) Txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 }
 
 func (s *kvServer) get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.GetResponse, error) {
-	in, err := s.inAt(ctx, r.Keyspace, snapshotOf(r))
+	in, err := s.resolveAt(ctx, r.Keyspace, snapshotOf(r))
 	if err != nil {
 		return nil, err
 	}
 	if err := s.limits.checkKey(r.Key); err != nil {
 		return nil, err
 	}
-	ask, err := readRequest(r)
+	req, err := readRequest(r)
 	if err != nil {
 		return nil, err
 	}
-	ask.Reads = []wire.Read{{Span: in.point(r.Key)}}
-	reply, err := s.keys.Read(ctx, ask)
-	return getResponse(&ask, &reply, err)
+	req.Reads = []wire.Read{{Span: in.point(r.Key)}}
+	reply, err := s.keys.Read(ctx, req)
+	return getResponse(&req, &reply, err)
 }
 
-func getResponse(ask *wire.ReadRequest, reply *wire.ReadReply, err error) (*almanacv1.GetResponse, error) {
-	res, revision, err := single(reply, err)
+func getResponse(req *wire.ReadRequest, reply *wire.ReadReply, err error) (*almanacv1.GetResponse, error) {
+	res, revision, err := singleResult(reply, err)
 	if err != nil {
 		return nil, err
 	}
-	resp := &almanacv1.GetResponse{Revision: uint64(revision), Info: readInfo(ask, reply.Info)}
+	resp := &almanacv1.GetResponse{Revision: uint64(revision), Info: readInfo(req, reply.Info)}
 	if len(res.KVs) > 0 {
 		resp.Kv = keyValue(&res.KVs[0])
 	}
@@ -97,18 +97,18 @@ func (s *kvServer) beginGet(
 	if !known || s.limits.checkKey(r.Key) != nil {
 		return false
 	}
-	ask, err := readRequest(r)
-	if err != nil || !ask.Newest || ask.From != 0 || ask.Explain {
+	req, err := readRequest(r)
+	if err != nil || !req.Newest || req.From != 0 || req.Explain {
 		return false
 	}
-	ask.Reads = []wire.Read{{Span: space{s.keyResolver, id}.point(r.Key)}}
-	return s.keys.BeginRead(ctx, timeout, ask, func(reply wire.ReadReply, err error) {
+	req.Reads = []wire.Read{{Span: space{s.keyResolver, id}.point(r.Key)}}
+	return s.keys.BeginRead(ctx, timeout, req, func(reply wire.ReadReply, err error) {
 		done(getResponse(nil, &reply, err))
 	})
 }
 
 func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almanacv1.RangeResponse, error) {
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.resolve(ctx, r.Keyspace)
 	if err != nil {
 		return nil, err
 	}
@@ -116,31 +116,31 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	if err != nil {
 		return nil, err
 	}
-	ask, err := readRequest(r)
+	req, err := readRequest(r)
 	if err != nil {
 		return nil, err
 	}
-	ask.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
-	reply, err := s.keys.Read(ctx, ask)
-	if err == nil && ask.Newest && reply.At < max(1, reply.GCThreshold) {
+	req.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
+	reply, err := s.keys.Read(ctx, req)
+	if err == nil && req.Newest && reply.At < max(1, reply.GCThreshold) {
 		// Nobody has written to the range since its history was collected. The caller may read more
 		// at this revision, so it gets one that has a history.
-		ask.Newest, ask.Age, ask.Behind = false, 0, 0
-		reply, err = s.keys.Read(ctx, ask)
+		req.Newest, req.Age, req.Behind = false, 0, 0
+		reply, err = s.keys.Read(ctx, req)
 	}
-	res, revision, err := single(&reply, err)
+	res, revision, err := singleResult(&reply, err)
 	if err != nil {
 		return nil, err
 	}
 	resp := rangeResponse(&res, revision)
-	resp.Info = readInfo(&ask, reply.Info)
+	resp.Info = readInfo(&req, reply.Info)
 	return resp, nil
 }
 
-// single returns the result of the only read in a reply, and the revision of the state that it
+// singleResult returns the result of the only read in a reply, and the revision of the state that it
 // read. A read of the newest versions needs no timestamp of its own: its revision is the last stamp
 // of the range, or the revision of the newest version that it found if that is higher.
-func single(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
+func singleResult(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
 	if err != nil {
 		return mvcc.RangeResult{}, 0, err
 	}
@@ -155,7 +155,7 @@ func single(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp,
 }
 
 func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1.PutResponse, error) {
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.resolve(ctx, r.Keyspace)
 	if err != nil {
 		return nil, err
 	}
@@ -163,7 +163,7 @@ func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1
 	if err != nil {
 		return nil, err
 	}
-	return putAnswer(r, txn)(s.keys.Txn(ctx, by, txn))
+	return putResponder(r, txn)(s.keys.Txn(ctx, by, txn))
 }
 
 // beginPut starts a put without waiting. See beginGet.
@@ -178,14 +178,14 @@ func (s *kvServer) beginPut(
 	if err != nil {
 		return false
 	}
-	answer := putAnswer(r, txn)
+	respond := putResponder(r, txn)
 	return s.keys.BeginTxn(ctx, timeout, by, txn, func(res *mvcc.TxnResult, revision base.Timestamp, err error) {
-		done(answer(res, revision, err))
+		done(respond(res, revision, err))
 	})
 }
 
 func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.RequestAttempt, error) {
-	by, err := tryOf(r.RequestId)
+	by, err := attemptOf(r.RequestId)
 	if err != nil {
 		return nil, by, err
 	}
@@ -209,8 +209,8 @@ func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.RequestAttempt, 
 	return txn, by, nil
 }
 
-// tryOf converts a request id; a write may have none.
-func tryOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
+// attemptOf converts a request id; a write may have none.
+func attemptOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
 	if id == nil {
 		return base.RequestAttempt{}, nil
 	}
@@ -221,13 +221,13 @@ func tryOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
 	return base.RequestAttempt{Request: base.RequestID{Client: id.ClientId, Number: id.Number}, IsRetry: id.Again}, nil
 }
 
-// putAnswer returns a function that converts the result of a put's transaction.
-func putAnswer(
+// putResponder returns a function that converts the result of a put's transaction.
+func putResponder(
 	r *almanacv1.PutRequest, txn *mvcc.Txn,
 ) func(*mvcc.TxnResult, base.Timestamp, error) (*almanacv1.PutResponse, error) {
 	return func(res *mvcc.TxnResult, revision base.Timestamp, err error) (*almanacv1.PutResponse, error) {
 		if err == nil {
-			err = fits(txn, res)
+			err = checkResultShape(txn, res)
 		}
 		switch {
 		case err != nil:
@@ -243,7 +243,7 @@ func putAnswer(
 }
 
 func (s *kvServer) delete(ctx context.Context, r *almanacv1.DeleteRequest) (*almanacv1.DeleteResponse, error) {
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.resolve(ctx, r.Keyspace)
 	if err != nil {
 		return nil, err
 	}
@@ -259,7 +259,7 @@ func (s *kvServer) delete(ctx context.Context, r *almanacv1.DeleteRequest) (*alm
 }
 
 func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1.TxnResponse, error) {
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.resolve(ctx, r.Keyspace)
 	if err != nil {
 		return nil, err
 	}
@@ -273,7 +273,7 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 	if err := mvcc.Validate(txn); err != nil {
 		return nil, err
 	}
-	if onlyReads(txn) {
+	if isReadOnly(txn) {
 		results, at, err := s.keys.Range(ctx, txn.Then, 0, false)
 		if err != nil {
 			return nil, err
@@ -291,9 +291,9 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 	return txnResponse(res, revision)
 }
 
-// onlyReads says whether a transaction contains only unconditional reads. The server can do
+// isReadOnly says whether a transaction contains only unconditional reads. The server can do
 // those at one timestamp, without the log.
-func onlyReads(txn *mvcc.Txn) bool {
+func isReadOnly(txn *mvcc.Txn) bool {
 	if len(txn.Compares) > 0 {
 		return false
 	}
@@ -309,19 +309,19 @@ func onlyReads(txn *mvcc.Txn) bool {
 func (s *kvServer) commit(
 	ctx context.Context, id *almanacv1.RequestId, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
-	by, err := tryOf(id)
+	by, err := attemptOf(id)
 	if err != nil {
 		return nil, 0, err
 	}
 	res, revision, err := s.keys.Txn(ctx, by, txn)
 	if err == nil {
-		err = fits(txn, res)
+		err = checkResultShape(txn, res)
 	}
 	return res, revision, err
 }
 
-// fits checks that a result matches its transaction.
-func fits(txn *mvcc.Txn, res *mvcc.TxnResult) error {
+// checkResultShape checks that a result matches its transaction.
+func checkResultShape(txn *mvcc.Txn, res *mvcc.TxnResult) error {
 	ops := txn.Then
 	if res != nil && !res.Succeeded {
 		ops = txn.Else

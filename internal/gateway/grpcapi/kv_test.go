@@ -19,14 +19,14 @@ import (
 func logical(key string) []byte { return keys.User(base.DefaultKeyspace, []byte(key)) }
 
 func TestReadsByConsistency(t *testing.T) {
-	var asked wire.ReadRequest
+	var wg wire.ReadRequest
 	kv := mvcc.KeyValue{Key: logical("k"), Value: []byte("v"), CreateRevision: 3, ModRevision: 4, Version: 2}
 	kvs := almanacv1.NewKVClient(serve(t,
-		&routes{read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
-			asked = ask
-			asked.Reads = nil
+		&routes{read: func(_ context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
+			wg = req
+			wg.Reads = nil
 			return wire.ReadReply{
-				At: cmp.Or(ask.At, 100), Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{kv}, Count: 9, More: true}},
+				At: cmp.Or(req.At, 100), Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{kv}, Count: 9, More: true}},
 			}, nil
 		}}, Limits{}))
 	newest := wire.ReadRequest{Newest: true}
@@ -65,7 +65,7 @@ func TestReadsByConsistency(t *testing.T) {
 			get, getErr := kvs.Get(testContext(t), &almanacv1.GetRequest{
 				Key: []byte("k"), Consistency: c.consistency, Revision: c.revision, MaxStalenessMs: c.staleness,
 				MaxVersionsBehind: c.behind})
-			askedGet := asked
+			askedGet := wg
 			scan, scanErr := kvs.Range(testContext(t), &almanacv1.RangeRequest{
 				Key: []byte("k"), Consistency: c.consistency, Revision: c.revision, MaxStalenessMs: c.staleness,
 				MaxVersionsBehind: c.behind})
@@ -78,9 +78,9 @@ func TestReadsByConsistency(t *testing.T) {
 				t.Fatal(getErr, scanErr)
 			}
 			want := cmp.Or(c.revision, 100)
-			if !reflect.DeepEqual(askedGet, c.ask) || !reflect.DeepEqual(asked, c.ask) || get.Revision != want ||
+			if !reflect.DeepEqual(askedGet, c.ask) || !reflect.DeepEqual(wg, c.ask) || get.Revision != want ||
 				scan.Revision != want {
-				t.Fatalf("asked %+v and %+v, revisions %d and %d", askedGet, asked, get.Revision, scan.Revision)
+				t.Fatalf("asked %+v and %+v, revisions %d and %d", askedGet, wg, get.Revision, scan.Revision)
 			}
 			if string(get.Kv.Key) != "k" || get.Kv.Version != 2 || string(scan.Kvs[0].Key) != "k" ||
 				scan.Count != 9 || !scan.More {
@@ -92,10 +92,10 @@ func TestReadsByConsistency(t *testing.T) {
 
 // A client may read more at the revision of an answer. So that has a history, although nobody has
 // written for long.
-func TestRangeWithoutLateWrites(t *testing.T) {
+func TestRangeReturnsRevisionAboveGCThreshold(t *testing.T) {
 	kvs := almanacv1.NewKVClient(serve(t,
-		&routes{read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
-			if ask.Newest {
+		&routes{read: func(_ context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
+			if req.Newest {
 				return wire.ReadReply{At: 7, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil
 			}
 			return wire.ReadReply{At: 100, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil

@@ -23,35 +23,35 @@ func (s *groupsServer) LastHour(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	told := make([]*wire.GroupHour, len(reply.Reports))
-	var asked sync.WaitGroup
+	hours := make([]*wire.GroupHour, len(reply.Reports))
+	var wg sync.WaitGroup
 	for i := range reply.Reports {
 		if n := &reply.Reports[i]; n.Alive {
-			asked.Go(func() {
-				told[i], _ = s.node.GroupHour(ctx, n.Node.Node, &wire.GroupHourRequest{Topic: r.Topic, Group: r.Group})
+			wg.Go(func() {
+				hours[i], _ = s.node.GroupHour(ctx, n.Node.Node, &wire.GroupHourRequest{Topic: r.Topic, Group: r.Group})
 			})
 		}
 	}
-	asked.Wait()
-	return &almanacv1.GroupsLastHourResponse{Minutes: together(told)}, nil
+	wg.Wait()
+	return &almanacv1.GroupsLastHourResponse{Minutes: mergeHours(hours)}, nil
 }
 
-// together adds up what nodes have told. It ends with the last minute that has ended at each of
+// mergeHours adds up what nodes have told. It ends with the last minute that has ended at each of
 // them, unless one is far behind. A node that did not answer adds nothing.
-func together(told []*wire.GroupHour) []*almanacv1.GroupMinute {
-	told = slices.DeleteFunc(told, func(h *wire.GroupHour) bool { return h == nil || len(h.Minutes) == 0 })
-	if len(told) == 0 {
+func mergeHours(hours []*wire.GroupHour) []*almanacv1.GroupMinute {
+	hours = slices.DeleteFunc(hours, func(h *wire.GroupHour) bool { return h == nil || len(h.Minutes) == 0 })
+	if len(hours) == 0 {
 		return nil
 	}
-	last := slices.MaxFunc(told, func(a, b *wire.GroupHour) int { return cmp.Compare(a.Minute, b.Minute) }).Minute
-	if slices.ContainsFunc(told, func(h *wire.GroupHour) bool { return h.Minute == last-1 }) {
+	last := slices.MaxFunc(hours, func(a, b *wire.GroupHour) int { return cmp.Compare(a.Minute, b.Minute) }).Minute
+	if slices.ContainsFunc(hours, func(h *wire.GroupHour) bool { return h.Minute == last-1 }) {
 		last--
 	}
 	list := make([]*almanacv1.GroupMinute, 60)
 	for i := range list {
 		list[i] = &almanacv1.GroupMinute{StartMs: (last - int64(len(list)-1-i)) * time.Minute.Milliseconds()}
 	}
-	for _, h := range told {
+	for _, h := range hours {
 		for i, m := range h.Minutes {
 			late := last - h.Minute + int64(len(h.Minutes)-1-i)
 			if late < 0 || late >= int64(len(list)) {

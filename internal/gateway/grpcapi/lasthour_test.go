@@ -8,7 +8,7 @@ import (
 )
 
 // What nodes did in a minute adds up, whichever of them ended it first.
-func TestHoursOfNodesAddUp(t *testing.T) {
+func TestMergeHoursSumsNodesByMinute(t *testing.T) {
 	hour := func(last int64, minutes ...wire.GroupMinute) *wire.GroupHour {
 		return &wire.GroupHour{Minute: last, Minutes: minutes}
 	}
@@ -21,7 +21,7 @@ func TestHoursOfNodesAddUp(t *testing.T) {
 		"one is behind": {[]*wire.GroupHour{hour(100, a, a), hour(99, b, b)}, "1 0 9 50, 4 2 9 70, 5940000"},
 		"one is silent": {[]*wire.GroupHour{hour(100, a, a), hour(50, b)}, "3 2 0 70, 3 2 0 70, 6000000"},
 	} {
-		got := together(x.told)
+		got := mergeHours(x.told)
 		text := ""
 		for _, m := range got[len(got)-2:] {
 			text += fmt.Sprintf("%d %d %d %d, ", m.Delivered, m.Acked, m.Lag, m.LatenessMs)
@@ -30,7 +30,7 @@ func TestHoursOfNodesAddUp(t *testing.T) {
 			t.Errorf("%s: %s, want %s", name, text, x.want)
 		}
 	}
-	if got := together([]*wire.GroupHour{nil, hour(3)}); got != nil {
+	if got := mergeHours([]*wire.GroupHour{nil, hour(3)}); got != nil {
 		t.Errorf("nobody remembers the group: %v", got)
 	}
 }

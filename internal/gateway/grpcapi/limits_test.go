@@ -11,7 +11,7 @@ import (
 
 // The answer to an event that came too fast says when to try again, in gRPC and in the JSON of
 // HTTP, and so does the status of a call.
-func TestErrorsSayWhenToTryAgain(t *testing.T) {
+func TestErrorsCarryRetryAfter(t *testing.T) {
 	a := New(with(&routes{}, Options{Node: node{}}))
 	f := fault.New(fault.RateLimited, "too fast")
 	f.RetryAfterMS = 300

@@ -14,7 +14,7 @@ import (
 
 // Locks implements almanacv1.ClusterServer.
 func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
-	ask := &wire.LocksRequest{
+	req := &wire.LocksRequest{
 		Range:  base.RangeID(r.RangeId),
 		Before: base.MaxTimestamp,
 		Limit:  min(cmp.Or(r.Limit, diagnosis.MaxLocks), diagnosis.MaxLocks),
@@ -24,23 +24,23 @@ func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*
 		if err != nil {
 			return nil, s.status(err)
 		}
-		ask.Spans = append(ask.Spans, keys.KeyspaceSpan(k.ID))
+		req.Spans = append(req.Spans, keys.KeyspaceSpan(k.ID))
 	}
 	if r.Topic != "" {
 		t, err := topicNamed(ctx, s.events, r.Topic)
 		if err != nil {
 			return nil, s.status(err)
 		}
-		ask.Spans = append(ask.Spans, t.Span())
+		req.Spans = append(req.Spans, t.Span())
 	}
-	if len(ask.Spans) == 0 {
-		ask.Spans = []base.Span{{}}
+	if len(req.Spans) == 0 {
+		req.Spans = []base.Span{{}}
 	}
 	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil, s.status(err)
 	}
-	found, err := s.inspector.Locks(ctx, reply.Reports, ask)
+	found, err := s.inspector.Locks(ctx, reply.Reports, req)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -64,7 +64,7 @@ func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*
 		}
 		if in, key, err := keys.DecodeUser(l.Key); err == nil {
 			x.Keyspace = names.keyspaces[in].Name
-			x.Key = s.visible(ctx, x.Keyspace, key)
+			x.Key = s.visibleKey(ctx, x.Keyspace, key)
 		}
 		for _, id := range l.WaitsFor {
 			x.WaitsFor = append(x.WaitsFor, uint64(id))

@@ -23,18 +23,18 @@ type locked struct {
 
 func (*locked) OracleTime() int64 { return 60_000 }
 
-func (n *locked) Locks(_ context.Context, at base.NodeID, ask *wire.LocksRequest) (*wire.Locks, error) {
+func (n *locked) Locks(_ context.Context, at base.NodeID, req *wire.LocksRequest) (*wire.Locks, error) {
 	if at == 2 {
 		return nil, fault.New(fault.Unavailable, "node 2 did not answer in time")
 	}
-	n.asked = ask
-	list := slices.DeleteFunc(slices.Clone(n.locks[at]), func(l wire.Lock) bool { return l.At >= ask.Before })
+	n.asked = req
+	list := slices.DeleteFunc(slices.Clone(n.locks[at]), func(l wire.Lock) bool { return l.At >= req.Before })
 	return &wire.Locks{List: list, Total: uint64(len(list))}, nil
 }
 
-func (n *locked) Parts(_ context.Context, at base.NodeID, ask *wire.PartsRequest) (*wire.Parts, error) {
-	told := &wire.Parts{List: make([]wire.Part, len(ask.Parts))}
-	for i, p := range ask.Parts {
+func (n *locked) Parts(_ context.Context, at base.NodeID, req *wire.PartsRequest) (*wire.Parts, error) {
+	told := &wire.Parts{List: make([]wire.Part, len(req.Parts))}
+	for i, p := range req.Parts {
 		told.List[i] = n.knows[string(p.Anchor)]
 	}
 	return told, nil

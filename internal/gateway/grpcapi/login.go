@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	// loginLasts is how long a login counts, and loginMost the most that a client can ask for.
-	loginLasts = time.Hour
-	loginMost  = 8 * time.Hour
-	// secretLasts is how long a secret signs logins. What it has signed ends long before the second
+	// defaultLoginLifetime is how long a login counts, and maxLoginLifetime the most that a client can ask for.
+	defaultLoginLifetime = time.Hour
+	maxLoginLifetime     = 8 * time.Hour
+	// secretRotationInterval is how long a secret signs logins. What it has signed ends long before the second
 	// secret after it.
-	secretLasts = 24 * time.Hour
+	secretRotationInterval = 24 * time.Hour
 
 	// renewTimeout bounds how long a login waits for a new secret. Placement would otherwise wait
 	// up to a minute for a node that is down.
@@ -36,41 +36,41 @@ const (
 
 	// After a wrong password, the same user must wait at the same address: a second, then twice as
 	// long each time.
-	firstPause, longestPause = time.Second, time.Minute
-	mostPauses               = 10_000
+	initialBackoff, maxBackoff = time.Second, time.Minute
+	maxBackoffEntries          = 10_000
 )
 
 // passwords compares passwords, two at a time, because that takes a processor's time on purpose.
 type passwords struct {
-	working chan struct{}
-	unknown func() []byte // a hash of no password, so that unknown users take as long
+	slots     chan struct{}
+	dummyHash func() []byte // a hash of no password, so that unknown users take as long
 
-	mu     sync.Mutex
-	pauses map[attempt]pause
+	mu       sync.Mutex
+	backoffs map[loginSource]backoff
 }
 
-type attempt struct{ user, host string }
+type loginSource struct{ user, host string }
 
-type pause struct {
+type backoff struct {
 	until time.Time
 	next  time.Duration
 }
 
 func newPasswords() *passwords {
 	return &passwords{
-		working: make(chan struct{}, 2), pauses: make(map[attempt]pause),
-		unknown: sync.OnceValue(func() []byte {
+		slots: make(chan struct{}, 2), backoffs: make(map[loginSource]backoff),
+		dummyHash: sync.OnceValue(func() []byte {
 			hash, _ := bcrypt.GenerateFromPassword([]byte(rand.Text()), bcrypt.DefaultCost)
 			return hash
 		}),
 	}
 }
 
-// turn waits until a password may be worked on. done must be called afterwards.
-func (p *passwords) turn(ctx context.Context) (done func(), err error) {
+// acquire waits until a password may be worked on. done must be called afterwards.
+func (p *passwords) acquire(ctx context.Context) (done func(), err error) {
 	select {
-	case p.working <- struct{}{}:
-		return func() { <-p.working }, nil
+	case p.slots <- struct{}{}:
+		return func() { <-p.slots }, nil
 	case <-ctx.Done():
 		return nil, fault.New(fault.Busy, "too many people log in at the same time").WithRemedy("try again in a moment")
 	}
@@ -86,7 +86,7 @@ func (p *passwords) hash(ctx context.Context, password string) ([]byte, error) {
 		return nil, fault.New(fault.TooLarge, "the password has %d bytes",
 			len(password)).WithRemedy("use one of up to %d", maxPasswordBytes)
 	}
-	done, err := p.turn(ctx)
+	done, err := p.acquire(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -94,11 +94,11 @@ func (p *passwords) hash(ctx context.Context, password string) ([]byte, error) {
 	return bcrypt.GenerateFromPassword([]byte(password), bcrypt.DefaultCost)
 }
 
-// paused refuses a user at an address who must wait after a wrong password.
-func (p *passwords) paused(by attempt, now time.Time) error {
+// checkBackoff refuses a user at an address who must wait after a wrong password.
+func (p *passwords) checkBackoff(by loginSource, now time.Time) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	wait := p.pauses[by].until.Sub(now)
+	wait := p.backoffs[by].until.Sub(now)
 	if wait <= 0 {
 		return nil
 	}
@@ -109,22 +109,22 @@ func (p *passwords) paused(by attempt, now time.Time) error {
 }
 
 // check says whether a password is that of a user. u is nil if there is no such user.
-func (p *passwords) check(ctx context.Context, u *rbac.User, by attempt, password string, now time.Time) error {
+func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, password string, now time.Time) error {
 	if len(by.user) > rbac.MaxNameBytes { // no user has such a name, and pauses would keep it in memory
 		return wrongPassword(by.user)
 	}
-	if err := p.paused(by, now); err != nil {
+	if err := p.checkBackoff(by, now); err != nil {
 		return err
 	}
-	done, err := p.turn(ctx)
+	done, err := p.acquire(ctx)
 	if err != nil {
 		return err
 	}
 	defer done()
-	if err := p.paused(by, now); err != nil { // others have guessed while this one waited
+	if err := p.checkBackoff(by, now); err != nil { // others have guessed while this one waited
 		return err
 	}
-	hash := p.unknown()
+	hash := p.dummyHash()
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
@@ -134,19 +134,19 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by attempt, passwor
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !wrong {
-		delete(p.pauses, by)
+		delete(p.backoffs, by)
 		return nil
 	}
-	last := p.pauses[by].next
-	if len(p.pauses) >= mostPauses {
-		for other, pause := range p.pauses {
-			if pause.until.Before(now) || len(p.pauses) >= mostPauses {
-				delete(p.pauses, other)
+	last := p.backoffs[by].next
+	if len(p.backoffs) >= maxBackoffEntries {
+		for other, pause := range p.backoffs {
+			if pause.until.Before(now) || len(p.backoffs) >= maxBackoffEntries {
+				delete(p.backoffs, other)
 			}
 		}
 	}
-	next := min(max(2*last, firstPause), longestPause)
-	p.pauses[by] = pause{until: now.Add(next), next: next}
+	next := min(max(2*last, initialBackoff), maxBackoff)
+	p.backoffs[by] = backoff{until: now.Add(next), next: next}
 	return wrongPassword(by.user)
 }
 
@@ -162,59 +162,59 @@ func wrongPassword(user string) error {
 
 // Login implements almanacv1.AccessServer.
 func (s *accessServer) Login(ctx context.Context, r *almanacv1.LoginRequest) (*almanacv1.LoginResponse, error) {
-	if r.LastsMs < 0 || r.LastsMs > loginMost.Milliseconds() { // checked in ms: a Duration can overflow
+	if r.LastsMs < 0 || r.LastsMs > maxLoginLifetime.Milliseconds() { // checked in ms: a Duration can overflow
 		return nil, s.status(fault.New(fault.Invalid, "a login can't last for %d ms", r.LastsMs).
-			WithRemedy("ask for a positive lifetime of up to %v", loginMost))
+			WithRemedy("ask for a positive lifetime of up to %v", maxLoginLifetime))
 	}
-	lasts := cmp.Or(time.Duration(r.LastsMs)*time.Millisecond, loginLasts)
-	proof, err := s.LogIn(ctx, r.User, r.Password, lasts)
-	return &almanacv1.LoginResponse{Token: proof, LastsMs: lasts.Milliseconds()}, s.status(err)
+	lifetime := cmp.Or(time.Duration(r.LastsMs)*time.Millisecond, defaultLoginLifetime)
+	token, err := s.LogIn(ctx, r.User, r.Password, lifetime)
+	return &almanacv1.LoginResponse{Token: token, LastsMs: lifetime.Milliseconds()}, s.status(err)
 }
 
 // LogInForAnHour is LogIn for clients that cannot say how long it should last.
 func (s *accounts) LogInForAnHour(ctx context.Context, user, password string) (string, error) {
-	return s.LogIn(ctx, user, password, loginLasts)
+	return s.LogIn(ctx, user, password, defaultLoginLifetime)
 }
 
 // LogIn returns a token that proves a user for some time, if the password is his.
-func (s *accounts) LogIn(ctx context.Context, user, password string, lasts time.Duration) (string, error) {
-	token, err := s.logIn(ctx, user, password, lasts)
+func (s *accounts) LogIn(ctx context.Context, user, password string, lifetime time.Duration) (string, error) {
+	token, err := s.logIn(ctx, user, password, lifetime)
 	method, ok := grpc.Method(ctx)
 	if !ok { // over HTTP
 		method = almanacv1.Access_Login_FullMethodName
 	}
-	s.guard.LoggedIn(ctx, method, user, err)
+	s.authorizer.LoggedIn(ctx, method, user, err)
 	return token, err
 }
 
-func (s *accounts) logIn(ctx context.Context, user, password string, lasts time.Duration) (string, error) {
-	book, err := s.loginRecords(ctx, user)
+func (s *accounts) logIn(ctx context.Context, user, password string, lifetime time.Duration) (string, error) {
+	snapshot, err := s.loginRecords(ctx, user)
 	if err != nil {
 		return "", err
 	}
-	by := attempt{user: user}
+	by := loginSource{user: user}
 	if p, ok := peer.FromContext(ctx); ok {
 		by.host, _, _ = net.SplitHostPort(p.Addr.String())
 	}
-	if err := s.passwords.check(ctx, book.Users[user], by, password, s.now()); err != nil {
+	if err := s.passwords.check(ctx, snapshot.Users[user], by, password, s.now()); err != nil {
 		return "", err
 	}
 	now := cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
-	checked := *book // the token must end with the password that was checked, even if that has just changed
-	if checked.Rules.Secrets, err = s.loginSecrets(ctx, book.Rules, now); err != nil {
+	checked := *snapshot // the token must end with the password that was checked, even if that has just changed
+	if checked.Rules.Secrets, err = s.loginSecrets(ctx, snapshot.Rules, now); err != nil {
 		return "", err
 	}
-	return auth.Sign(&checked, user, now, lasts)
+	return auth.Sign(&checked, user, now, lifetime)
 }
 
 // loginRecords returns the records against which to check a password. While access control is
 // enabled, it uses the node's own copy: root can then log in without a quorum, and an
 // unauthenticated caller cannot make the cluster read all records.
 func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapshot, error) {
-	if s.guard.Open() {
+	if s.authorizer.Open() {
 		return s.catalogue.Access(ctx)
 	}
-	return s.guard.Records(ctx, user)
+	return s.authorizer.Records(ctx, user)
 }
 
 // loginSecrets returns the secrets for auth.Sign, and adds a new one to the cluster's if that is
@@ -222,7 +222,7 @@ func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapsho
 // the next login tries again.
 func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) ([]rbac.Secret, error) {
 	old := rules.Secrets
-	if len(old) > 0 && now-old[0].MadeMS <= secretLasts.Milliseconds() {
+	if len(old) > 0 && now-old[0].MadeMS <= secretRotationInterval.Milliseconds() {
 		return old, nil
 	}
 	to := &wire.ChangeAccess{Rules: rules}

@@ -15,15 +15,15 @@ import (
 
 // Whoever guesses must wait longer each time. Nobody else does, and an unknown user is no
 // different.
-func TestGuessersWait(t *testing.T) {
+func TestPasswordCheckBacksOffAfterFailure(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
 	if err != nil {
 		t.Fatal(err)
 	}
 	p, ann, now := newPasswords(), &rbac.User{Name: "ann", Password: hash}, time.Unix(1000, 0)
-	here, there := attempt{"ann", "here"}, attempt{"ann", "there"}
+	here, there := loginSource{"ann", "here"}, loginSource{"ann", "there"}
 	for i, x := range []struct {
-		by       attempt
+		by       loginSource
 		u        *rbac.User
 		password string
 		later    time.Duration
@@ -36,8 +36,8 @@ func TestGuessersWait(t *testing.T) {
 		{here, ann, "wrong", time.Millisecond, fault.Unauthenticated},
 		{here, ann, "right", time.Second, fault.RateLimited},
 		{here, ann, "right", time.Second, 0},
-		{attempt{"bob", "here"}, nil, "right", 0, fault.Unauthenticated},
-		{attempt{"bob", "here"}, nil, "right", 0, fault.RateLimited},
+		{loginSource{"bob", "here"}, nil, "right", 0, fault.Unauthenticated},
+		{loginSource{"bob", "here"}, nil, "right", 0, fault.RateLimited},
 	} {
 		now = now.Add(x.later)
 		if err := p.check(t.Context(), x.u, x.by, x.password, now); fault.KindOf(err) != x.want {
@@ -47,7 +47,7 @@ func TestGuessersWait(t *testing.T) {
 }
 
 // Many guesses at once are no way around the pause after a wrong one.
-func TestManyGuessesAtOnce(t *testing.T) {
+func TestPasswordBackoffAppliesToConcurrentGuesses(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
 	if err != nil {
 		t.Fatal(err)
@@ -57,22 +57,22 @@ func TestManyGuessesAtOnce(t *testing.T) {
 	var guesses sync.WaitGroup
 	for range 100 {
 		guesses.Go(func() {
-			if fault.KindOf(p.check(t.Context(), ann, attempt{"ann", "here"}, "wrong", now)) == fault.Unauthenticated {
+			if fault.KindOf(p.check(t.Context(), ann, loginSource{"ann", "here"}, "wrong", now)) == fault.Unauthenticated {
 				compared.Add(1)
 			}
 		})
 	}
 	guesses.Wait()
-	if n := compared.Load(); n < 1 || n > int64(cap(p.working)) {
+	if n := compared.Load(); n < 1 || n > int64(cap(p.slots)) {
 		t.Errorf("%d of 100 guesses were compared with the password", n)
 	}
-	if err := p.check(t.Context(), ann, attempt{"ann", "there"}, "right", now); err != nil {
+	if err := p.check(t.Context(), ann, loginSource{"ann", "there"}, "right", now); err != nil {
 		t.Errorf("the user himself, elsewhere: %v", err)
 	}
 }
 
 // bcrypt would ignore what is beyond.
-func TestAPasswordHas72BytesAtMost(t *testing.T) {
+func TestPasswordIsLimitedTo72Bytes(t *testing.T) {
 	for n, want := range map[int]fault.Kind{72: 0, 73: fault.TooLarge} {
 		if _, err := newPasswords().hash(t.Context(), strings.Repeat("x", n)); fault.KindOf(err) != want {
 			t.Errorf("%d bytes: %v", n, err)
@@ -86,7 +86,7 @@ func TestPasswordCheckAcceptsHashWithByteOrderMark(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := p.check(t.Context(), &rbac.User{Password: hash}, attempt{user: "ann"}, "pens", time.Now()); err != nil {
+	if err := p.check(t.Context(), &rbac.User{Password: hash}, loginSource{user: "ann"}, "pens", time.Now()); err != nil {
 		t.Error(err)
 	}
 }
@@ -98,11 +98,11 @@ func TestPasswordCheckRejectsOversizedInput(t *testing.T) {
 		t.Fatal(err)
 	}
 	p, now := newPasswords(), time.Unix(1000, 0)
-	err = p.check(t.Context(), nil, attempt{strings.Repeat("n", rbac.MaxNameBytes+1), "here"}, "wrong", now)
-	if fault.KindOf(err) != fault.Unauthenticated || len(p.pauses) > 0 {
-		t.Errorf("a long name: %v, and %d names are kept", err, len(p.pauses))
+	err = p.check(t.Context(), nil, loginSource{strings.Repeat("n", rbac.MaxNameBytes+1), "here"}, "wrong", now)
+	if fault.KindOf(err) != fault.Unauthenticated || len(p.backoffs) > 0 {
+		t.Errorf("a long name: %v, and %d names are kept", err, len(p.backoffs))
 	}
-	err = p.check(t.Context(), &rbac.User{Name: "ann", Password: hash}, attempt{"ann", "here"}, password+"more", now)
+	err = p.check(t.Context(), &rbac.User{Name: "ann", Password: hash}, loginSource{"ann", "here"}, password+"more", now)
 	if fault.KindOf(err) != fault.Unauthenticated {
 		t.Errorf("the password with a suffix: %v", err)
 	}

@@ -36,7 +36,7 @@ type idle struct{ *Server }
 
 // Register implements registrar.
 func (s idle) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.guard, Rules: rules, Status: s.Status}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.authorizer, Rules: rules, Status: s.Status}
 	almanacv1.RegisterKVServer(r, almanacv1.UnimplementedKVServer{})
 	almanacv1.RegisterTransactionsServer(r, almanacv1.UnimplementedTransactionsServer{})
 	almanacv1.RegisterEventsServer(r, almanacv1.UnimplementedEventsServer{})
@@ -50,7 +50,7 @@ func (s idle) Register(r grpc.ServiceRegistrar) {
 
 // Each method that needs something lets through whoever proves that he has it, and nobody else,
 // over gRPC, over HTTP and, if it may be called there, within KV.Stream.
-func TestEveryMethodWantsProof(t *testing.T) {
+func TestEveryMethodEnforcesAccessControl(t *testing.T) {
 	g := auth.New(auth.Options{
 		Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 10 }, Validity: time.Minute,
 	})
@@ -84,29 +84,29 @@ func TestEveryMethodWantsProof(t *testing.T) {
 		}
 		half, cut := halves(needs)
 		g.Install(bookOf(needs, half), 1)
-		for proof, want := range map[string]codes.Code{
+		for token, want := range map[string]codes.Code{
 			"": codes.Unauthenticated, "unknown": codes.Unauthenticated, "ended": codes.Unauthenticated,
 			"other": codes.PermissionDenied, "half": codes.PermissionDenied, "right": codes.Unimplemented,
 			"root": codes.Unimplemented,
 		} {
-			if proof == "half" && !cut {
+			if token == "half" && !cut {
 				continue
 			}
 			check := func(way string, got codes.Code) {
 				if made[way]++; got != want {
-					t.Errorf("%s %s, with the proof %q: %v, want %v", method, way, proof, got, want)
+					t.Errorf("%s %s, with the proof %q: %v, want %v", method, way, token, got, want)
 				}
 			}
 			if !m.IsStreamingClient() {
-				check("over gRPC", overGRPC(t, idling, proof, method, request))
-				check("over HTTP", overHTTP(t, pages, proof, method, request))
+				check("over gRPC", overGRPC(t, idling, token, method, request))
+				check("over HTTP", overHTTP(t, pages, token, method, request))
 			} else if want != codes.Unimplemented { // it is judged once the service reads its first message
-				check("over gRPC", overGRPC(t, conn, proof, method, request))
+				check("over gRPC", overGRPC(t, conn, token, method, request))
 			}
 			if f := within[m.Input().FullName()]; f != nil && want != codes.Unimplemented {
 				call := &almanacv1.StreamCall{Id: 1}
 				call.ProtoReflect().Set(f, protoreflect.ValueOfMessage(request.ProtoReflect()))
-				check("within KV.Stream", refusal(t, conn, showing(proof), call))
+				check("within KV.Stream", refusal(t, conn, showing(token), call))
 			}
 		}
 	}
@@ -151,10 +151,10 @@ func showing(token string) metadata.MD {
 }
 
 // overGRPC makes a call, and returns how it ends.
-func overGRPC(t *testing.T, conn *grpc.ClientConn, proof, method string, request proto.Message) codes.Code {
+func overGRPC(t *testing.T, conn *grpc.ClientConn, token, method string, request proto.Message) codes.Code {
 	t.Helper()
 	both := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
-	stream, err := conn.NewStream(metadata.NewOutgoingContext(testContext(t), showing(proof)), both, method)
+	stream, err := conn.NewStream(metadata.NewOutgoingContext(testContext(t), showing(token)), both, method)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -166,7 +166,7 @@ func overGRPC(t *testing.T, conn *grpc.ClientConn, proof, method string, request
 }
 
 // overHTTP makes a call, and returns the code of its answer.
-func overHTTP(t *testing.T, s http.Handler, proof, method string, request proto.Message) codes.Code {
+func overHTTP(t *testing.T, s http.Handler, token, method string, request proto.Message) codes.Code {
 	t.Helper()
 	body, err := protojson.Marshal(request)
 	if err != nil {
@@ -175,8 +175,8 @@ func overHTTP(t *testing.T, s http.Handler, proof, method string, request proto.
 	r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, method, strings.NewReader(string(body)))
 	r.Header.Set("Content-Type", "application/json")
 	r.Header.Set("Accept", "application/x-ndjson") // for those that answer with a stream
-	if proof != "" {
-		r.Header.Set("Authorization", "Bearer "+proof)
+	if token != "" {
+		r.Header.Set("Authorization", "Bearer "+token)
 	}
 	w := httptest.NewRecorder()
 	s.ServeHTTP(w, r)
@@ -193,9 +193,9 @@ func overHTTP(t *testing.T, s http.Handler, proof, method string, request proto.
 }
 
 // refusal makes a call within KV.Stream, and returns why it is refused.
-func refusal(t *testing.T, conn *grpc.ClientConn, proof metadata.MD, call *almanacv1.StreamCall) codes.Code {
+func refusal(t *testing.T, conn *grpc.ClientConn, token metadata.MD, call *almanacv1.StreamCall) codes.Code {
 	t.Helper()
-	stream, err := almanacv1.NewKVClient(conn).Stream(metadata.NewOutgoingContext(testContext(t), proof))
+	stream, err := almanacv1.NewKVClient(conn).Stream(metadata.NewOutgoingContext(testContext(t), token))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,19 +17,19 @@ func (s *clusterServer) Drain(ctx context.Context, r *almanacv1.DrainRequest) (*
 	if r.OnlyLeaders {
 		do = wire.DrainLeaders
 	}
-	n, err := s.orderNode(ctx, r.NodeId, do)
+	n, err := s.changeNode(ctx, r.NodeId, do)
 	return &almanacv1.DrainResponse{Node: n}, err
 }
 
 // Undrain implements almanacv1.ClusterServer.
 func (s *clusterServer) Undrain(ctx context.Context, r *almanacv1.UndrainRequest) (*almanacv1.UndrainResponse, error) {
-	n, err := s.orderNode(ctx, r.NodeId, wire.Undrain)
+	n, err := s.changeNode(ctx, r.NodeId, wire.Undrain)
 	return &almanacv1.UndrainResponse{Node: n}, err
 }
 
 // Remove implements almanacv1.ClusterServer.
 func (s *clusterServer) Remove(ctx context.Context, r *almanacv1.RemoveRequest) (*almanacv1.RemoveResponse, error) {
-	n, err := s.orderNode(ctx, r.NodeId, wire.RemoveNode)
+	n, err := s.changeNode(ctx, r.NodeId, wire.RemoveNode)
 	return &almanacv1.RemoveResponse{Node: n}, err
 }
 
@@ -40,15 +40,15 @@ func (s *clusterServer) Leave(ctx context.Context, r *almanacv1.LeaveRequest) (*
 		return nil, s.status(fault.New(fault.Invalid, "node %d is to leave, and this is node %d", r.NodeId, own).
 			WithRemedy("ask node %d itself", r.NodeId))
 	}
-	n, err := s.orderNode(ctx, own, wire.DrainNode)
+	n, err := s.changeNode(ctx, own, wire.DrainNode)
 	if err == nil && n.State == string(allocator.Drained) {
-		n, err = s.orderNode(ctx, own, wire.RemoveNode)
+		n, err = s.changeNode(ctx, own, wire.RemoveNode)
 	}
 	return &almanacv1.LeaveResponse{Node: n}, err
 }
 
-// orderNode has placement carry out an order about a node, and returns the node's state.
-func (s *clusterServer) orderNode(ctx context.Context, id uint64, do wire.NodeVerb) (*almanacv1.Node, error) {
+// changeNode has placement carry out an order about a node, and returns the node's state.
+func (s *clusterServer) changeNode(ctx context.Context, id uint64, do wire.NodeVerb) (*almanacv1.Node, error) {
 	reply, err := s.catalogue.CallPlacement(ctx,
 		&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: base.NodeID(id), Do: do}})
 	if err != nil {

@@ -41,9 +41,9 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 	return g.Append(nil), nil
 }
 
-// publishing returns what a publish needs: to publish in the topic, and to read what guards look
+// publishGrants returns what a publish needs: to publish in the topic, and to read what guards look
 // at.
-func publishing(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
+func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	grants := []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}
 	for _, e := range r.GetEvents() {
 		if e.GetOnlyIf() == nil {
@@ -79,14 +79,14 @@ func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Liste
 			}
 		}
 		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
-		denied := func(need rbac.Grant) bool { return !s.guard.May(ctx, need) }
+		denied := func(need rbac.Grant) bool { return !s.authorizer.May(ctx, need) }
 		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
 			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf))) // the length of its values is secret too
 			continue
 		}
 		list[i].OnlyIf.Keyspace = names[g.Keyspace]
 		for j := range g.Compares {
-			list[i].OnlyIf.Compares = append(list[i].OnlyIf.Compares, compared(&g.Compares[j]))
+			list[i].OnlyIf.Compares = append(list[i].OnlyIf.Compares, compareMessage(&g.Compares[j]))
 		}
 	}
 	return list, nil
@@ -106,10 +106,10 @@ func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 // move chooses when the guard is evaluated, so it needs what publishing the guard needs. method is
 // for the audit log.
 func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
-	if s.guard.Open() {
+	if s.authorizer.Open() {
 		return nil
 	}
-	found, err := s.future.Find(ctx, topic, ref)
+	found, err := s.timeline.Find(ctx, topic, ref)
 	if err != nil || found == nil || len(found.OnlyIf) == 0 {
 		return err
 	}
@@ -121,7 +121,7 @@ func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string
 	if err != nil {
 		return err
 	}
-	err = s.guard.Authorize(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
+	err = s.authorizer.Authorize(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
 	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
 		// The original error names the missing grant, and with it a key of the guard.
 		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").
@@ -152,7 +152,7 @@ func (s *eventValidator) nameOf(ctx context.Context, id base.KeyspaceID) (string
 	return fmt.Sprintf("deleted keyspace %d", id), err
 }
 
-func compared(c *mvcc.Compare) *almanacv1.Compare {
+func compareMessage(c *mvcc.Compare) *almanacv1.Compare {
 	to := &almanacv1.Compare{
 		Key:      keys.UserKey(c.Span.Start),
 		Target:   almanacv1.Compare_Target(c.Target),

@@ -34,9 +34,9 @@ type watched struct {
 	counted chan struct{} // ends the counts of topic slow
 }
 
-func (w *watched) CallPlacement(ctx context.Context, ask *wire.PlacementRequest) (*wire.PlacementReply, error) {
+func (w *watched) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	w.asked.Add(1)
-	return w.routes.CallPlacement(ctx, ask)
+	return w.routes.CallPlacement(ctx, req)
 }
 
 func (w *watched) Stats(_ context.Context, n base.NodeID) (*wire.Stats, error) {
@@ -242,8 +242,8 @@ func TestOverviewIsBounded(t *testing.T) {
 
 // In a cluster with 10,000 ranges, 1,000 topics and 1,000 nodes, what the pages ask for stays
 // small, and few questions make it.
-func TestLargeClustersHaveSmallAnswers(t *testing.T) {
-	const most = 100 << 10 // bytes
+func TestResponsesStaySmallInLargeClusters(t *testing.T) {
+	const limit = 100 << 10 // bytes
 	w, c, _ := overviewed(t)
 	w.ranges, w.reports = nil, nil
 	for i := range 1000 {
@@ -266,7 +266,7 @@ func TestLargeClustersHaveSmallAnswers(t *testing.T) {
 	}
 	begun := w.asked.Load()
 	o, err := c.Overview(testContext(t), &almanacv1.OverviewRequest{})
-	if err != nil || proto.Size(o) > most || len(o.Nodes) != diagnosis.MaxOverviewNodes ||
+	if err != nil || proto.Size(o) > limit || len(o.Nodes) != diagnosis.MaxOverviewNodes ||
 		o.Nodes[0].Node.NodeId != 2 ||
 		o.Status.NodesTotal != 1000 {
 		t.Errorf("an overview of %d bytes with %d nodes, %v", proto.Size(o), len(o.GetNodes()), err)
@@ -276,18 +276,18 @@ func TestLargeClustersHaveSmallAnswers(t *testing.T) {
 		!slices.ContainsFunc(o.Problems, more) {
 		t.Errorf("%d problems", n)
 	}
-	if asked := w.asked.Load() - begun; asked > 500+60 { // living nodes, parts of the ranges, topics
-		t.Errorf("an overview takes %d questions", asked)
+	if wg := w.asked.Load() - begun; wg > 500+60 { // living nodes, parts of the ranges, topics
+		t.Errorf("an overview takes %d questions", wg)
 	}
 	large, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Largest: 10})
-	if err != nil || len(large.Ranges) != 10 || large.Ranges[0].RangeId != 9999 || proto.Size(large) > most {
+	if err != nil || len(large.Ranges) != 10 || large.Ranges[0].RangeId != 9999 || proto.Size(large) > limit {
 		t.Errorf("%v, %v", large, err)
 	}
 }
 
 // A problem has what it names as fields, whether this node or placement found it. An older
 // placement names nothing, and nobody reads its sentences for numbers.
-func TestProblemsNameThings(t *testing.T) {
+func TestProblemsCarryStructuredIDs(t *testing.T) {
 	w, c, _ := overviewed(t)
 	w.problems = []wire.Problem{
 		{Text: "node 2 is being drained: 4 ranges still have replicas there", Nodes: []base.NodeID{2}},

@@ -53,7 +53,7 @@ func TestListsHavePages(t *testing.T) {
 	// Each returns how many things a page has, how many there are in all, and where the next page
 	// begins.
 	var page []byte
-	for name, ask := range map[string]func(limit uint32, after string) (n int, total uint32, last string){
+	for name, req := range map[string]func(limit uint32, after string) (n int, total uint32, last string){
 		"topics": func(limit uint32, after string) (int, uint32, string) {
 			a, err := events.ListTopics(ctx, &almanacv1.ListTopicsRequest{Contains: "hING", After: after, Limit: limit})
 			if err != nil {
@@ -91,12 +91,12 @@ func TestListsHavePages(t *testing.T) {
 			return len(a.Ranges), many, "next"
 		},
 	} {
-		if n, total, _ := ask(0, ""); n != many || total != many {
+		if n, total, _ := req(0, ""); n != many || total != many {
 			t.Errorf("%s: %d of %d without a limit", name, n, total)
 		}
 		after := ""
 		for _, want := range []int{rows, rows, many - 2*rows} {
-			n, total, last := ask(rows, after)
+			n, total, last := req(rows, after)
 			if n != want || total != many {
 				t.Errorf("%s: a page has %d of %d, want %d", name, n, total, want)
 			}

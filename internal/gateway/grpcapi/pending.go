@@ -30,7 +30,7 @@ func (s *eventsServer) get(ctx context.Context, r *almanacv1.EventsGetRequest) (
 	if err != nil {
 		return nil, err
 	}
-	found, err := s.future.Find(ctx, r.Topic, &ref)
+	found, err := s.timeline.Find(ctx, r.Topic, &ref)
 	if err != nil {
 		return nil, err
 	}
@@ -138,18 +138,18 @@ func (s *eventsServer) list(
 	if err != nil {
 		return err
 	}
-	admitted := s.intake.Begin()
+	admitted := s.memory.Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as it is read, merged, and a message
 		return err
 	}
 	list := timeline.List{Filter: filter, From: from.Place, Events: int(r.Limit)}
-	return s.future.List(ctx, r.Topic, nil, from, list, func(found []timeline.Listed, next events.Mark) error {
+	return s.timeline.List(ctx, r.Topic, nil, from, list, func(found []timeline.Listed, next events.Mark) error {
 		list, err := s.storedEvents(ctx, found...)
 		if err != nil {
 			return err
 		}
-		return send(&almanacv1.EventsListResponse{Events: list, Token: token(next), GoneMs: next.GoneMS})
+		return send(&almanacv1.EventsListResponse{Events: list, Token: resumeToken(next), GoneMs: next.GoneMS})
 	})
 }
 
@@ -181,8 +181,8 @@ func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
 	return to, nil
 }
 
-// token returns what a client needs to go on with a list; nil if it is over.
-func token(m events.Mark) []byte {
+// resumeToken returns what a client needs to go on with a list; nil if it is over.
+func resumeToken(m events.Mark) []byte {
 	if m.Place == timeline.EndOfList {
 		return nil
 	}
@@ -216,15 +216,15 @@ func (s *eventsServer) Cancel(
 func (s *eventsServer) cancel(
 	ctx context.Context, r *almanacv1.EventsCancelRequest,
 ) (*almanacv1.EventsCancelResponse, error) {
-	refs, err := s.cancelled(r)
+	refs, err := s.cancelRefs(r)
 	if err != nil {
 		return nil, err
 	}
-	by, err := tryOf(r.RequestId)
+	by, err := attemptOf(r.RequestId)
 	if err != nil {
 		return nil, err
 	}
-	changed, err := s.future.Cancel(ctx, by.Request, r.Topic, refs)
+	changed, err := s.timeline.Cancel(ctx, by.Request, r.Topic, refs)
 	if err != nil {
 		return nil, err
 	}
@@ -235,8 +235,8 @@ func (s *eventsServer) cancel(
 	return resp, nil
 }
 
-// cancelled checks a request and returns the events that it names.
-func (s *eventValidator) cancelled(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
+// cancelRefs checks a request and returns the events that it names.
+func (s *eventValidator) cancelRefs(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, err
 	}
@@ -285,14 +285,14 @@ func (s *eventsServer) cancelWhere(
 	if err != nil {
 		return err
 	}
-	admitted := s.intake.Begin()
+	admitted := s.memory.Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
 		return err
 	}
-	return s.future.CancelWhere(ctx, r.Topic, from, filter, r.DryRun, func(n events.Cancels, next events.Mark) error {
+	return s.timeline.CancelWhere(ctx, r.Topic, from, filter, r.DryRun, func(n events.Cancels, next events.Mark) error {
 		return send(&almanacv1.EventsCancelWhereResponse{
-			Cancelled: n.Cancelled, Withdrawn: n.Withdrawn, HandedOut: n.HandedOut, Token: token(next),
+			Cancelled: n.Cancelled, Withdrawn: n.Withdrawn, HandedOut: n.HandedOut, Token: resumeToken(next),
 		})
 	})
 }
@@ -317,26 +317,26 @@ func (s *eventsServer) Reschedule(
 func (s *eventsServer) reschedule(
 	ctx context.Context, r *almanacv1.EventsRescheduleRequest,
 ) (*almanacv1.EventsRescheduleResponse, error) {
-	ref, to, err := s.moved(r)
+	ref, to, err := s.moveOf(r)
 	if err == nil {
 		err = s.authorizeMove(ctx, almanacv1.Events_Reschedule_FullMethodName, r.Topic, &ref)
 	}
 	if err != nil {
 		return nil, err
 	}
-	by, err := tryOf(r.RequestId)
+	by, err := attemptOf(r.RequestId)
 	if err != nil {
 		return nil, err
 	}
-	c, err := s.future.Move(ctx, by.Request, r.Topic, &ref, to)
+	c, err := s.timeline.Move(ctx, by.Request, r.Topic, &ref, to)
 	if err != nil {
 		return nil, err
 	}
 	return &almanacv1.EventsRescheduleResponse{Result: eventChange(&c)}, nil
 }
 
-// moved checks a request and returns the event that it names, and where that goes.
-func (s *eventValidator) moved(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to timeline.Move, err error) {
+// moveOf checks a request and returns the event that it names, and where that goes.
+func (s *eventValidator) moveOf(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to timeline.Move, err error) {
 	if err = catalogue.CheckName("topic", r.Topic); err != nil {
 		return ref, to, err
 	}

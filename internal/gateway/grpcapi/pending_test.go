@@ -39,10 +39,10 @@ func (f *table) Cancel(_ context.Context, _ base.RequestID, _ string, refs []eve
 
 func (f *table) CancelWhere(
 	_ context.Context, _ string, from events.Mark, filter timeline.Filter, dry bool,
-	told func(events.Cancels, events.Mark) error,
+	progress func(events.Cancels, events.Mark) error,
 ) error {
 	f.from, f.list.Filter = from, filter
-	return told(events.Cancels{Cancelled: 5, Withdrawn: 1, HandedOut: 2},
+	return progress(events.Cancels{Cancelled: 5, Withdrawn: 1, HandedOut: 2},
 		events.Mark{Topic: 4, Place: timeline.EndOfList})
 }
 
@@ -140,7 +140,7 @@ func TestGetEvent(t *testing.T) {
 func TestListEvents(t *testing.T) {
 	f := &table{event: timeline.Listed{State: timeline.Due, Event: timeline.Event{Flags: timeline.FlagCancelled}}}
 	client := serveFuture(t, f)
-	ask := func(r *almanacv1.EventsListRequest) (*almanacv1.EventsListResponse, error) {
+	req := func(r *almanacv1.EventsListRequest) (*almanacv1.EventsListResponse, error) {
 		stream, err := client.List(testContext(t), r)
 		if err != nil {
 			t.Fatal(err)
@@ -151,7 +151,7 @@ func TestListEvents(t *testing.T) {
 		States: almanacv1.EventStates_EVENT_STATES_ALL, FromMs: 1, ToMs: 2, IdPrefix: "i", OrderingKey: []byte("k"),
 		Headers: []*almanacv1.Header{{Name: "h"}},
 	}
-	got, err := ask(&almanacv1.EventsListRequest{Topic: "t", Filter: filter, Limit: 7})
+	got, err := req(&almanacv1.EventsListRequest{Topic: "t", Filter: filter, Limit: 7})
 	if err != nil || len(got.Events) != 1 || got.Events[0].State != almanacv1.EventState_EVENT_STATE_CANCELLED {
 		t.Fatal(got, err)
 	}
@@ -159,7 +159,7 @@ func TestListEvents(t *testing.T) {
 		l.ToMS != 2 || l.IDPrefix != "i" || string(l.OrderingKey) != "k" || len(l.Headers) != 1 || l.Events != 7 {
 		t.Errorf("asked for %+v", l)
 	}
-	if _, err = ask(&almanacv1.EventsListRequest{Topic: "t", Token: got.Token}); err != nil || f.from.Topic != 4 ||
+	if _, err = req(&almanacv1.EventsListRequest{Topic: "t", Token: got.Token}); err != nil || f.from.Topic != 4 ||
 		f.from.Place != (timeline.Place{DueMS: 9, Partition: 3, Seq: 8}) || f.list.States != timeline.Pending {
 		t.Errorf("goes on at %+v with %+v, %v", f.from, f.list, err)
 	}
@@ -171,7 +171,7 @@ func TestListEvents(t *testing.T) {
 		"end before begin": {Topic: "t", Filter: &almanacv1.EventFilter{FromMs: 5, ToMs: 5}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := ask(r)
+			_, err := req(r)
 			wantReason(t, err, fault.Invalid)
 		})
 	}
@@ -239,19 +239,19 @@ func TestCancelAndReschedule(t *testing.T) {
 func TestCancelWhere(t *testing.T) {
 	f := new(table)
 	client := serveFuture(t, f)
-	ask := func(r *almanacv1.EventsCancelWhereRequest) (*almanacv1.EventsCancelWhereResponse, error) {
+	req := func(r *almanacv1.EventsCancelWhereRequest) (*almanacv1.EventsCancelWhereResponse, error) {
 		stream, err := client.CancelWhere(testContext(t), r)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return stream.Recv()
 	}
-	got, err := ask(&almanacv1.EventsCancelWhereRequest{Topic: "t", Filter: &almanacv1.EventFilter{IdPrefix: "i"}})
+	got, err := req(&almanacv1.EventsCancelWhereRequest{Topic: "t", Filter: &almanacv1.EventFilter{IdPrefix: "i"}})
 	if err != nil || got.Cancelled != 5 || got.Withdrawn != 1 || got.HandedOut != 2 || len(got.Token) != 0 ||
 		f.list.IDPrefix != "i" {
 		t.Errorf("%v, %v with %+v", got, err, f.list)
 	}
-	if _, err := ask(&almanacv1.EventsCancelWhereRequest{Topic: "t", All: true}); err != nil {
+	if _, err := req(&almanacv1.EventsCancelWhereRequest{Topic: "t", All: true}); err != nil {
 		t.Error(err)
 	}
 	for name, r := range map[string]*almanacv1.EventsCancelWhereRequest{
@@ -262,7 +262,7 @@ func TestCancelWhere(t *testing.T) {
 		"token": {Topic: "t", All: true, Token: []byte{1}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := ask(r)
+			_, err := req(r)
 			wantReason(t, err, fault.Invalid)
 		})
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// why says in sentences why the replicas of a range are where they are, and what will become of it.
-func (s *clusterServer) why(ctx context.Context, v *view, d *base.RangeDescriptor) ([]string, error) {
+// explainPlacement says in sentences why the replicas of a range are where they are, and what will become of it.
+func (s *clusterServer) explainPlacement(ctx context.Context, v *view, d *base.RangeDescriptor) ([]string, error) {
 	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Operators: true})
 	if err != nil {
 		return nil, err
@@ -35,7 +35,7 @@ func (s *clusterServer) why(ctx context.Context, v *view, d *base.RangeDescripto
 	if domains.LeadersIn != "" {
 		policy += ", and leaders in " + domains.LeadersIn
 	}
-	list := []string{policy, v.spread(d), split}
+	list := []string{policy, v.describeLocations(d), split}
 	for _, o := range reply.Operators {
 		if o.Range == d.Range {
 			list = append(list, "its replicas change because "+o.Reason)
@@ -44,8 +44,8 @@ func (s *clusterServer) why(ctx context.Context, v *view, d *base.RangeDescripto
 	return list, nil
 }
 
-// spread says where the nodes of a range are.
-func (v *view) spread(d *base.RangeDescriptor) string {
+// describeLocations says where the nodes of a range are.
+func (v *view) describeLocations(d *base.RangeDescriptor) string {
 	at := make(map[base.NodeID]base.Locality)
 	for _, r := range v.reports {
 		at[r.Node.Node] = r.Locality

@@ -11,7 +11,7 @@ import (
 )
 
 // A range says why it is where it is, if somebody asks for its key.
-func TestWhy(t *testing.T) {
+func TestRangesExplainPlacement(t *testing.T) {
 	r := threeNodes()
 	for i := range r.reports {
 		r.reports[i].Locality = base.Locality("zone=" + string(rune('a'+i)))

@@ -7,7 +7,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-func TestStatusNamesTheProblemsOfTheOverview(t *testing.T) {
+func TestStatusAndOverviewReportSameProblems(t *testing.T) {
 	_, c, _ := overviewed(t)
 	overview, err := c.Overview(testContext(t), &almanacv1.OverviewRequest{})
 	if err != nil {

@@ -18,13 +18,13 @@ import (
 )
 
 const (
-	// receiveWait is how long a Receive waits for the first event if the client does not say it,
-	// and longestWait the most that it can say.
-	receiveWait = 20 * time.Second
-	longestWait = time.Minute
-	// receiveMore is how long it then waits for further events: the ranges of a topic do not answer
+	// defaultReceiveWait is how long a Receive waits for the first event if the client does not say it,
+	// and maxReceiveWait the most that it can say.
+	defaultReceiveWait = 20 * time.Second
+	maxReceiveWait     = time.Minute
+	// receiveLingerDelay is how long it then waits for further events: the ranges of a topic do not answer
 	// at the same moment.
-	receiveMore = 20 * time.Millisecond
+	receiveLingerDelay = 20 * time.Millisecond
 )
 
 // membership is a group of a topic, by name.
@@ -108,7 +108,7 @@ func (x *receivers) end() {
 
 // Receive implements almanacv1.EventsServer.
 func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
-	ctx, done := s.guard.Watch(ctx, almanacv1.Events_Receive_FullMethodName, rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
+	ctx, done := s.authorizer.Watch(ctx, almanacv1.Events_Receive_FullMethodName, rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
 	resp, err := s.receive(ctx, r)
 	if denied := done(); denied != nil { // events that were already taken are redelivered after their ack deadline
 		return nil, s.status(denied)
@@ -117,13 +117,13 @@ func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 }
 
 func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
-	most, wait := int(max(r.Max, 1)), receiveWait
+	limit, wait := int(max(r.Max, 1)), defaultReceiveWait
 	if r.WaitMs != nil {
 		wait = time.Duration(*r.WaitMs) * time.Millisecond
 	}
-	if most > apimsg.MaxDeliveries || wait < 0 || wait > longestWait {
-		return nil, fault.New(fault.Invalid, "nobody can wait %v for %d events at once", wait, most).
-			WithRemedy("ask for up to %d events, and wait up to %v", apimsg.MaxDeliveries, longestWait)
+	if limit > apimsg.MaxDeliveries || wait < 0 || wait > maxReceiveWait {
+		return nil, fault.New(fault.Invalid, "nobody can wait %v for %d events at once", wait, limit).
+			WithRemedy("ask for up to %d events, and wait up to %v", apimsg.MaxDeliveries, maxReceiveWait)
 	}
 	m := membership{r.Topic, r.Group}
 	member := s.receivers.take(m)
@@ -137,10 +137,10 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 			}
 			member = &receiver{Subscription: sub}
 		}
-		batch, err := s.collect(ctx, member, most, wait)
+		batch, err := s.collect(ctx, member, limit, wait)
 		if err == nil {
 			s.receivers.put(m, member)
-			return received(batch, member.Group().ID), nil
+			return receiveResponse(batch, member.Group().ID), nil
 		}
 		member.Close()
 		if fresh || fault.KindOf(err) != fault.NotFound { // else topic or group were deleted since the last call
@@ -152,12 +152,12 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 
 // collect waits for deliveries to a member. Those that it returns are with the client from then on.
 func (s *eventsServer) collect(
-	ctx context.Context, member *receiver, most int, wait time.Duration,
+	ctx context.Context, member *receiver, limit int, wait time.Duration,
 ) (batch []wire.Delivery, err error) {
-	member.SetDemand(most)
+	member.SetDemand(limit)
 	defer member.SetDemand(0)
 	size, until := 0, time.Now().Add(wait)
-	for len(batch) < most && size < apimsg.MaxDeliveryBytes {
+	for len(batch) < limit && size < apimsg.MaxDeliveryBytes {
 		waiting, cancel := context.WithDeadline(ctx, until)
 		unwatch := context.AfterFunc(s.stopping, cancel)
 		more, err := member.Next(waiting)
@@ -167,7 +167,7 @@ func (s *eventsServer) collect(
 		switch {
 		case len(more) > 0:
 			member.Taken(len(more))
-			until = time.Now().Add(receiveMore)
+			until = time.Now().Add(receiveLingerDelay)
 		case err == nil: // the group was paused, or goes on
 		case len(batch) > 0 || over && ctx.Err() == nil && s.stopping.Err() == nil:
 			return batch, nil
@@ -184,8 +184,8 @@ func (s *eventsServer) collect(
 	return batch, nil
 }
 
-// received returns the answer with deliveries. Each has an id.
-func received(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
+// receiveResponse returns the answer with deliveries. Each has an id.
+func receiveResponse(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
 	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
 	for i := range list {
 		list[i].Id = idOf(&batch[i], to).String()

@@ -45,9 +45,9 @@ func TestReceive(t *testing.T) {
 		for i := range 5 {
 			sub.feed <- due(1, uint64(i))
 		}
-		ask := &almanacv1.ReceiveRequest{Topic: "orders", Group: "g", Max: 3}
+		req := &almanacv1.ReceiveRequest{Topic: "orders", Group: "g", Max: 3}
 		for _, want := range []int{3, 2, 0} { // the last answer comes when the time to wait is over
-			got, err := s.events.receive(t.Context(), ask)
+			got, err := s.events.receive(t.Context(), req)
 			if err != nil || len(got.Events) != want || sub.credit != 0 {
 				t.Fatalf("got %v, %v, and %d credits are left; want %d events", got, err, sub.credit, want)
 			}

@@ -25,12 +25,12 @@ func (s *eventsServer) replay(
 		return err
 	}
 	if r.Follow {
-		if err := s.follow(ctx, r.Topic, from, what, send); err != errEnough {
+		if err := s.follow(ctx, r.Topic, from, what, send); err != errCountReached {
 			return err
 		}
 		return nil
 	}
-	admitted := s.intake.Begin()
+	admitted := s.memory.Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
 		return err
@@ -38,15 +38,15 @@ func (s *eventsServer) replay(
 	if r.Group != "" {
 		return s.groups.Replay(ctx, r.Topic, r.Group, from, what, int(r.Rate),
 			func(done uint64, next events.Mark) error {
-				return send(&almanacv1.EventsReplayResponse{Done: done, Token: token(next), GoneMs: next.GoneMS})
+				return send(&almanacv1.EventsReplayResponse{Done: done, Token: resumeToken(next), GoneMs: next.GoneMS})
 			})
 	}
-	return s.future.Replay(ctx, r.Topic, from, what, func(found []timeline.Listed, next events.Mark) error {
+	return s.timeline.Replay(ctx, r.Topic, from, what, func(found []timeline.Listed, next events.Mark) error {
 		list, err := s.storedEvents(ctx, found...)
 		if err != nil {
 			return err
 		}
-		return send(&almanacv1.EventsReplayResponse{Events: list, Token: token(next), GoneMs: next.GoneMS})
+		return send(&almanacv1.EventsReplayResponse{Events: list, Token: resumeToken(next), GoneMs: next.GoneMS})
 	})
 }
 

@@ -25,7 +25,7 @@ func (f *table) Replay(
 func TestReplay(t *testing.T) {
 	f := &table{event: timeline.Listed{State: timeline.Due}}
 	client := serveFuture(t, f)
-	ask := func(r *almanacv1.EventsReplayRequest) (*almanacv1.EventsReplayResponse, error) {
+	req := func(r *almanacv1.EventsReplayRequest) (*almanacv1.EventsReplayResponse, error) {
 		stream, err := client.Replay(testContext(t), r)
 		if err != nil {
 			t.Fatal(err)
@@ -37,7 +37,7 @@ func TestReplay(t *testing.T) {
 		Topic: "t", Filter: &almanacv1.EventFilter{IdPrefix: "i"}, Partition: &three,
 		Position: &almanacv1.Position{DueMs: 5, Sequence: 6}, Count: 7, Speed: 0.5,
 	}
-	got, err := ask(r)
+	got, err := req(r)
 	if err != nil || len(got.Events) != 1 {
 		t.Fatal(got, err)
 	}
@@ -46,7 +46,7 @@ func TestReplay(t *testing.T) {
 		t.Errorf("asked for %+v from %+v", r, f.from)
 	}
 	r.Token = got.Token
-	if _, err = ask(r); err != nil ||
+	if _, err = req(r); err != nil ||
 		f.from != (events.Mark{Topic: 4, Place: timeline.Place{DueMS: 9, Partition: 3, Seq: 8}, EndMS: 77}) {
 		t.Errorf("goes on at %+v, %v", f.from, err)
 	}
@@ -66,7 +66,7 @@ func TestReplay(t *testing.T) {
 		"follow up to a time":          {Topic: "t", Follow: true, Filter: &almanacv1.EventFilter{ToMs: 5}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := ask(r)
+			_, err := req(r)
 			wantReason(t, err, fault.Invalid)
 		})
 	}
@@ -121,7 +121,7 @@ func TestFollow(t *testing.T) {
 }
 
 // One that wants a number of events gets no more.
-func TestFollowCounts(t *testing.T) {
+func TestFollowStopsAtCount(t *testing.T) {
 	stream, err := serveFuture(t, &falls{}).
 		Replay(testContext(t), &almanacv1.EventsReplayRequest{Topic: "t", Follow: true, Count: 2})
 	if err != nil {

@@ -12,32 +12,32 @@ import (
 
 // Turn implements almanacv1.TransactionsServer.
 func (s *transactionsServer) Turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
-	resp, err := s.turn(ctx, r)
+	resp, err := s.reserve(ctx, r)
 	return resp, s.status(err)
 }
 
-func (s *transactionsServer) turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
+func (s *transactionsServer) reserve(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
 	if err := s.limits.checkRequest(r); err != nil {
 		return nil, err
 	}
-	turn, err := s.turnOf(ctx, r)
+	reservation, err := s.reservationOf(ctx, r)
 	if err != nil {
 		return nil, err
 	}
 	if r.GetEnd() {
-		return &almanacv1.TurnResponse{}, s.keys.ReleaseReservation(ctx, turn)
+		return &almanacv1.TurnResponse{}, s.keys.ReleaseReservation(ctx, reservation)
 	}
-	at, err := s.keys.Reserve(ctx, turn)
+	at, err := s.keys.Reserve(ctx, reservation)
 	return &almanacv1.TurnResponse{Snapshot: uint64(at)}, err
 }
 
-// turnOf converts a request for a turn.
-func (s *transactionsServer) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Reservation, error) {
-	by, err := tryOf(r.GetRequestId())
+// reservationOf converts a request for a turn.
+func (s *transactionsServer) reservationOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Reservation, error) {
+	by, err := attemptOf(r.GetRequestId())
 	if err != nil {
 		return nil, err
 	}
-	first, err := tryOf(r.GetFirst())
+	first, err := attemptOf(r.GetFirst())
 	if err != nil {
 		return nil, err
 	}
@@ -56,9 +56,9 @@ func (s *transactionsServer) turnOf(ctx context.Context, r *almanacv1.TurnReques
 			r.GetSnapshot()).
 			WithRemedy("use the one that Begin returned")
 	}
-	turn := &txn.Reservation{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}
-	if turn.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
-		turn.Reads, err = s.readSet(ctx, r.GetReads(), turn.Snapshot)
+	reservation := &txn.Reservation{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}
+	if reservation.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
+		reservation.Reads, err = s.readSet(ctx, r.GetReads(), reservation.Snapshot)
 	}
-	return turn, err
+	return reservation, err
 }

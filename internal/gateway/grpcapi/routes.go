@@ -13,38 +13,38 @@ import (
 )
 
 const (
-	// routesEvery is how often a node looks for changed routes while clients follow them.
-	routesEvery = time.Second
-	// routeTakes is the time between two looks for each range. The system range's leader sends
+	// routePollInterval is how often a node looks for changed routes while clients follow them.
+	routePollInterval = time.Second
+	// refreshDelayPerRange is the time between two looks for each range. The system range's leader sends
 	// about 120 bytes a range, to every node. A client whose routes are outdated goes through
 	// another node.
-	routeTakes = time.Millisecond
-	// routesAtOnce is the number of routes in a response, and routeKeys how many bytes their bounds
+	refreshDelayPerRange = time.Millisecond
+	// maxRoutesPerResponse is the number of routes in a response, and maxRouteKeyBytes how many bytes their bounds
 	// have about.
-	routesAtOnce = 1000
-	routeKeys    = 1 << 20
+	maxRoutesPerResponse = 1000
+	maxRouteKeyBytes     = 1 << 20
 )
 
 // routeTable is where all ranges are, as this node last saw it. All clients that follow it share
 // one look.
 type routeTable struct {
-	mu     sync.Mutex
-	seen   time.Time
-	err    error              // of the last look
-	routes []*almanacv1.Route // by key. A route that does not change stays the same object, and so does the list
-	nodes  []*almanacv1.Node  // by id; the same holds
+	mu       sync.Mutex
+	loadedAt time.Time
+	err      error              // of the last look
+	routes   []*almanacv1.Route // by key. A route that does not change stays the same object, and so does the list
+	nodes    []*almanacv1.Node  // by id; the same holds
 }
 
-// look returns the table, which the caller must not change.
-func (t *routeTable) look(ctx context.Context, s *clusterServer) ([]*almanacv1.Route, []*almanacv1.Node, error) {
+// load returns the table, which the caller must not change.
+func (t *routeTable) load(ctx context.Context, s *clusterServer) ([]*almanacv1.Route, []*almanacv1.Node, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if time.Since(t.seen) < max(routesEvery/2, time.Duration(len(t.routes))*routeTakes) {
+	if time.Since(t.loadedAt) < max(routePollInterval/2, time.Duration(len(t.routes))*refreshDelayPerRange) {
 		return t.routes, t.nodes, t.err
 	}
 	v, err := s.view(ctx, catalogue.RangesSpan(), 0)
 	if t.err = err; ctx.Err() == nil { // else only this caller has gone
-		t.seen = time.Now()
+		t.loadedAt = time.Now()
 	}
 	if err != nil {
 		return nil, nil, err
@@ -87,19 +87,19 @@ func (t *routeTable) look(ctx context.Context, s *clusterServer) ([]*almanacv1.R
 
 // Routes implements almanacv1.ClusterServer.
 func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Cluster_RoutesServer) error {
-	if _, err := s.in(stream.Context(), r.Keyspace); err != nil {
+	if _, err := s.resolve(stream.Context(), r.Keyspace); err != nil {
 		return s.status(err)
 	}
-	follower := follower{keyspace: r.Keyspace, known: make(map[uint64]*almanacv1.Route)}
-	tick := time.NewTicker(routesEvery)
+	watcher := routeWatcher{keyspace: r.Keyspace, known: make(map[uint64]*almanacv1.Route)}
+	tick := time.NewTicker(routePollInterval)
 	defer tick.Stop()
 	for {
-		routes, nodes, err := s.table.look(stream.Context(), s)
-		if err != nil && follower.nodes == nil {
+		routes, nodes, err := s.table.load(stream.Context(), s)
+		if err != nil && watcher.nodes == nil {
 			return s.status(err)
 		}
 		if err == nil { // else the system range has no leader, and what the client knows has to do
-			if err := follower.tell(s.visibleRoutes(stream.Context(), routes), nodes, stream.Send); err != nil {
+			if err := watcher.sendChanges(s.visibleRoutes(stream.Context(), routes), nodes, stream.Send); err != nil {
 				return err
 			}
 		}
@@ -113,16 +113,16 @@ func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Clus
 	}
 }
 
-// follower is a client that follows the routes.
-type follower struct {
+// routeWatcher is a client that follows the routes.
+type routeWatcher struct {
 	keyspace string                      // empty: all
 	known    map[uint64]*almanacv1.Route // by range: what it was told
 	nodes    []*almanacv1.Node
 	routes   []*almanacv1.Route // the table that known is from
 }
 
-// tell sends the difference between the table and what the client knows.
-func (f *follower) tell(
+// sendChanges sends the difference between the table and what the client knows.
+func (f *routeWatcher) sendChanges(
 	routes []*almanacv1.Route, nodes []*almanacv1.Node, send func(*almanacv1.RoutesResponse) error,
 ) error {
 	first := f.nodes == nil
@@ -143,7 +143,7 @@ func (f *follower) tell(
 			}
 			f.known[r.RangeId] = r
 			bytes += len(r.Start) + len(r.End)
-			if m.Changed = append(m.Changed, r); len(m.Changed) == routesAtOnce || bytes > routeKeys {
+			if m.Changed = append(m.Changed, r); len(m.Changed) == maxRoutesPerResponse || bytes > maxRouteKeyBytes {
 				if err := send(m); err != nil {
 					return err
 				}

@@ -16,23 +16,23 @@ import (
 )
 
 // A follower gets the whole table, in several responses if it is large, and then what changes.
-func TestRoutesAreFollowed(t *testing.T) {
+func TestRoutesSendsTableThenChanges(t *testing.T) {
 	r := &routes{reports: []wire.NodeReport{{Node: base.NodeDescriptor{Node: 1, Address: "one:7400"}, Alive: true}}}
 	key := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%05d", i)) }
-	for i := range routesAtOnce + 10 {
+	for i := range maxRoutesPerResponse + 10 {
 		r.ranges = append(r.ranges, base.RangeDescriptor{
 			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, SpanEpoch: 1,
 			Span: base.Span{Start: key(i), End: key(i + 1)},
 		})
 	}
 	s := New(with(r, Options{Node: node{}}))
-	f := follower{known: make(map[uint64]*almanacv1.Route)}
+	f := routeWatcher{known: make(map[uint64]*almanacv1.Route)}
 	follow := func() (got []*almanacv1.RoutesResponse) {
 		t.Helper()
-		s.cluster.table.seen = time.Time{}
-		list, nodes, err := s.cluster.table.look(t.Context(), s.cluster)
+		s.cluster.table.loadedAt = time.Time{}
+		list, nodes, err := s.cluster.table.load(t.Context(), s.cluster)
 		if err == nil {
-			err = f.tell(list, nodes, func(m *almanacv1.RoutesResponse) error { got = append(got, m); return nil })
+			err = f.sendChanges(list, nodes, func(m *almanacv1.RoutesResponse) error { got = append(got, m); return nil })
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -40,7 +40,7 @@ func TestRoutesAreFollowed(t *testing.T) {
 		return got
 	}
 	first := follow()
-	if len(first) != 2 || len(first[0].Changed) != routesAtOnce || first[0].Complete || len(first[1].Changed) != 10 ||
+	if len(first) != 2 || len(first[0].Changed) != maxRoutesPerResponse || first[0].Complete || len(first[1].Changed) != 10 ||
 		!first[1].Complete ||
 		len(first[0].Nodes) != 1 || string(first[0].Changed[1].Start) != "00001" {
 		t.Fatalf("%d responses", len(first))
@@ -59,12 +59,12 @@ func TestRoutesAreFollowed(t *testing.T) {
 
 // Routes between long keys come in messages that every client takes.
 func TestRoutesBetweenLongKeys(t *testing.T) {
-	list := make([]*almanacv1.Route, routesAtOnce-1)
+	list := make([]*almanacv1.Route, maxRoutesPerResponse-1)
 	for i := range list {
 		list[i] = &almanacv1.Route{RangeId: uint64(i + 1), Start: make([]byte, 4<<10), End: make([]byte, 4<<10)}
 	}
-	f, got := follower{known: make(map[uint64]*almanacv1.Route)}, 0
-	if err := f.tell(list, nil, func(m *almanacv1.RoutesResponse) error {
+	f, got := routeWatcher{known: make(map[uint64]*almanacv1.Route)}, 0
+	if err := f.sendChanges(list, nil, func(m *almanacv1.RoutesResponse) error {
 		if got += len(m.Changed); proto.Size(m) > 4<<20 {
 			t.Errorf("a response of %d bytes", proto.Size(m))
 		}
@@ -100,16 +100,16 @@ func TestRoutesOfAKeyspace(t *testing.T) {
 }
 
 // Followers that wait for a look that fails do not each try again, one after the other.
-func TestAFailedLookAtRoutesIsShared(t *testing.T) {
+func TestRouteTableCachesFailedRefresh(t *testing.T) {
 	r := &routes{broken: fault.New(fault.Unavailable, "no leader")}
 	s := New(with(r, Options{Node: node{}}))
 	gone, leave := context.WithCancel(t.Context())
 	leave()
-	if _, _, err := s.cluster.table.look(gone, s.cluster); err == nil || !s.cluster.table.seen.IsZero() {
+	if _, _, err := s.cluster.table.load(gone, s.cluster); err == nil || !s.cluster.table.loadedAt.IsZero() {
 		t.Errorf("what a caller gets that has gone holds for others: %v", err)
 	}
 	for range 2 {
-		if _, _, err := s.cluster.table.look(t.Context(), s.cluster); err == nil {
+		if _, _, err := s.cluster.table.load(t.Context(), s.cluster); err == nil {
 			t.Error("a look succeeded, or was made again at once")
 		}
 		r.broken = nil

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	defaultChunk = 256 << 10
-	mostChunk    = 4 << 20
+	defaultChunkBytes = 256 << 10
+	maxChunkBytes     = 4 << 20
 )
 
 // Scan implements almanacv1.KVServer.
@@ -39,16 +39,16 @@ func (s *kvServer) scanAll(
 	if err != nil {
 		return err
 	}
-	chunk := min(int(r.ChunkBytes), mostChunk)
+	chunk := min(int(r.ChunkBytes), maxChunkBytes)
 	if chunk == 0 {
-		chunk = defaultChunk
+		chunk = defaultChunkBytes
 	}
-	admitted := s.intake.Begin()
+	admitted := s.memory.Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(4 * chunk); err != nil { // two chunks, as they are read and as messages
 		return err
 	}
-	chunks := make(chan piece)
+	chunks := make(chan scanChunk)
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
 		defer close(chunks)
@@ -57,7 +57,7 @@ func (s *kvServer) scanAll(
 		}
 		return s.keys.Scan(ctx, span, o, func(at base.Timestamp, kvs []mvcc.KeyValue) error {
 			select {
-			case chunks <- piece{at, kvs}:
+			case chunks <- scanChunk{at, kvs}:
 				return nil
 			case <-ctx.Done():
 				return ctx.Err()
@@ -69,7 +69,7 @@ func (s *kvServer) scanAll(
 			// A chunk ends with the key that reaches its size. If that makes it too large for some
 			// clients, the key gets a message of its own.
 			if last := len(c.kvs) - 1; last > 0 && c.size() > apimsg.DefaultRecvLimit {
-				if err := send(piece{c.at, c.kvs[:last]}.response()); err != nil {
+				if err := send(scanChunk{c.at, c.kvs[:last]}.response()); err != nil {
 					return err
 				}
 				c.kvs = c.kvs[last:]
@@ -83,24 +83,24 @@ func (s *kvServer) scanAll(
 	return group.Wait()
 }
 
-// piece is a part of the answer to a scan.
-type piece struct {
+// scanChunk is a part of the answer to a scan.
+type scanChunk struct {
 	at  base.Timestamp
 	kvs []mvcc.KeyValue
 }
 
 // size returns the most bytes that the message of a piece has.
-func (p piece) size() int {
-	size := mostFrame // for the message itself
+func (p scanChunk) size() int {
+	size := maxKeyValueOverhead // for the message itself
 	for i := range p.kvs {
-		size += len(p.kvs[i].Key) + len(p.kvs[i].Value) + mostFrame
+		size += len(p.kvs[i].Key) + len(p.kvs[i].Value) + maxKeyValueOverhead
 	}
 	return size
 }
 
 // response encodes the keys itself and adds them as unknown fields, which look the same on the
 // wire. Conversion and gRPC's encoding would take several times as long.
-func (p piece) response() *almanacv1.ScanResponse {
+func (p scanChunk) response() *almanacv1.ScanResponse {
 	b := make([]byte, 0, p.size())
 	for i := range p.kvs {
 		b = appendKeyValue(b, 2, &p.kvs[i])
@@ -110,9 +110,9 @@ func (p piece) response() *almanacv1.ScanResponse {
 	return r
 }
 
-// mostFrame is the most that an encoded KeyValue has besides key and value: seven tags, three
+// maxKeyValueOverhead is the most that an encoded KeyValue has besides key and value: seven tags, three
 // lengths, four numbers.
-const mostFrame = 7 + 3*5 + 4*10
+const maxKeyValueOverhead = 7 + 3*5 + 4*10
 
 // appendKeyValue appends an encoded KeyValue as a field of the message around it.
 func appendKeyValue(b []byte, field protowire.Number, kv *mvcc.KeyValue) []byte {
@@ -133,7 +133,7 @@ func appendKeyValue(b []byte, field protowire.Number, kv *mvcc.KeyValue) []byte 
 }
 
 func (s *kvServer) scanSpan(ctx context.Context, r *almanacv1.ScanRequest) (base.Span, error) {
-	in, err := s.inAt(ctx, r.Keyspace, snapshotOf(r))
+	in, err := s.resolveAt(ctx, r.Keyspace, snapshotOf(r))
 	if err != nil {
 		return base.Span{}, err
 	}
@@ -141,10 +141,10 @@ func (s *kvServer) scanSpan(ctx context.Context, r *almanacv1.ScanRequest) (base
 		return base.Span{}, fault.New(fault.Invalid, "%d is no revision",
 			r.Revision).WithRemedy("use a revision that a read or write returned")
 	}
-	return in.span(scanned(r))
+	return in.span(scanRange(r))
 }
 
-// scanned returns a request for what a scan reads.
-func scanned(r *almanacv1.ScanRequest) *almanacv1.RangeRequest {
+// scanRange returns a request for what a scan reads.
+func scanRange(r *almanacv1.ScanRequest) *almanacv1.RangeRequest {
 	return &almanacv1.RangeRequest{Key: r.GetStart(), End: r.GetEnd(), ToEnd: len(r.GetEnd()) == 0}
 }

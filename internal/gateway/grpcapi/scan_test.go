@@ -23,7 +23,7 @@ func TestScan(t *testing.T) {
 				t.Fatal(chunk, err)
 			}
 			for _, kv := range chunk.Kvs {
-				if string(kv.Key) != "k" || kv.ModRevision != mostChunk {
+				if string(kv.Key) != "k" || kv.ModRevision != maxChunkBytes {
 					t.Errorf("got %v", kv)
 				}
 			}

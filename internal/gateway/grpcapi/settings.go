@@ -29,9 +29,9 @@ func (s *clusterServer) Set(ctx context.Context, r *almanacv1.SetRequest) (*alma
 }
 
 func (s *clusterServer) settings(
-	ctx context.Context, ask *wire.PlacementRequest,
+	ctx context.Context, req *wire.PlacementRequest,
 ) (list []*almanacv1.Setting, err error) {
-	reply, err := s.catalogue.CallPlacement(ctx, ask)
+	reply, err := s.catalogue.CallPlacement(ctx, req)
 	if err != nil {
 		return nil, s.status(err)
 	}

@@ -77,7 +77,7 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	if i < 0 {
 		return nil, fault.New(fault.NotFound, "topic %q has no group %q", r.Topic, r.Group)
 	}
-	x := settling{topic: topic.ID, group: groups[i].ID, batches: make(map[settledLane]*settledBatch)}
+	x := settleBatcher{topic: topic.ID, group: groups[i].ID, batches: make(map[settleBatchKey]*settledBatch)}
 	resp := &almanacv1.SettleResponse{Results: make([]*almanacv1.Settled, len(r.Settlements))}
 	for i, m := range r.Settlements {
 		resp.Results[i] = &almanacv1.Settled{}
@@ -87,10 +87,10 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	}
 	for _, b := range x.order {
 		outcomes, err := s.events.Settle(ctx, []timeline.SettleBatch{b.SettleBatch})
-		if err == nil && len(outcomes) != len(b.of) {
-			err = fault.New(fault.UnknownOutcome, "%d events got %d answers", len(b.of), len(outcomes))
+		if err == nil && len(outcomes) != len(b.indexes) {
+			err = fault.New(fault.UnknownOutcome, "%d events got %d answers", len(b.indexes), len(outcomes))
 		}
-		for i, at := range b.of {
+		for i, at := range b.indexes {
 			if err != nil {
 				resp.Results[at].Error = s.message(err)
 			} else {
@@ -101,27 +101,27 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	return resp, nil
 }
 
-// settling sorts the settlements of a request.
-type settling struct {
+// settleBatcher sorts the settlements of a request.
+type settleBatcher struct {
 	topic   base.TopicID
 	group   base.GroupID
-	batches map[settledLane]*settledBatch
+	batches map[settleBatchKey]*settledBatch
 	order   []*settledBatch
 }
 
-// settledLane is what the settlements of one batch have in common.
-type settledLane struct {
+// settleBatchKey is what the settlements of one batch have in common.
+type settleBatchKey struct {
 	partition  base.Partition
 	generation uint64
-	refused    bool
+	nack       bool
 }
 
 type settledBatch struct {
 	timeline.SettleBatch
-	of []int // which settlements of the request they are
+	indexes []int // which settlements of the request they are
 }
 
-func (x *settling) add(i int, m *almanacv1.Settlement) error {
+func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {
 	id, err := parseDeliveryID(m.GetId())
 	if err != nil {
 		return err
@@ -130,14 +130,14 @@ func (x *settling) add(i int, m *almanacv1.Settlement) error {
 		return fault.New(fault.Invalid, "the delivery is one to another group, or of another topic").
 			WithRemedy("name the topic and the group from which the event came")
 	}
-	lane := settledLane{id.partition.Partition, id.generation, m.Error != nil || m.DelayMs != nil}
-	b := x.batches[lane]
+	key := settleBatchKey{id.partition.Partition, id.generation, m.Error != nil || m.DelayMs != nil}
+	b := x.batches[key]
 	if b == nil {
 		b = &settledBatch{
 			SettleBatch: timeline.SettleBatch{Partition: id.partition, Group: id.group, Generation: id.generation},
 		}
 	}
-	if lane.refused {
+	if key.nack {
 		at := &almanacv1.Position{DueMs: id.position.DueMS, Sequence: id.position.Seq}
 		failures, err := apimsg.Failures(&almanacv1.Nack{
 			Positions: []*almanacv1.Position{at},
@@ -152,8 +152,8 @@ func (x *settling) add(i int, m *almanacv1.Settlement) error {
 	} else {
 		b.Acks, b.Attempts = append(b.Acks, id.position), append(b.Attempts, id.attempt)
 	}
-	if b.of = append(b.of, i); len(b.of) == 1 {
-		x.batches[lane] = b
+	if b.indexes = append(b.indexes, i); len(b.indexes) == 1 {
+		x.batches[key] = b
 		x.order = append(x.order, b)
 	}
 	return nil

@@ -11,7 +11,7 @@ import (
 
 // A stopping node answers the calls that it has begun. The test accepts either result for the
 // waiting call, because that depends on timing.
-func TestStopAnswersWhatWasTaken(t *testing.T) { bothWays(t, testStopAnswersWhatWasTaken) }
+func TestStopCompletesAcceptedCalls(t *testing.T) { bothWays(t, testStopAnswersWhatWasTaken) }
 
 func testStopAnswersWhatWasTaken(t *testing.T, r *routes) {
 	g := newGate("a", "b")

@@ -22,13 +22,13 @@ import (
 
 // These are the limits of a frame of replies.
 const (
-	frameReplies = 512
-	frameBytes   = 1 << 20
+	maxFrameReplies = 512
+	maxFrameBytes   = 1 << 20
 )
 
-// heldCalls is how many calls the reader begins at most before it sends the replies to those that
+// maxCallsPerBatch is how many calls the reader begins at most before it sends the replies to those that
 // are done.
-const heldCalls = 64
+const maxCallsPerBatch = 64
 
 // kvStream is a KV stream. Its reader goroutine reads frames. It only begins calls that need no
 // waiting, which are most gets and puts. It passes the others to workers. There are never more
@@ -42,51 +42,51 @@ const heldCalls = 64
 // all replies that others add meanwhile. Sending may block. While the reader begins the calls of a
 // frame, it holds back all replies, so that those to calls that are done at once share a frame.
 type kvStream struct {
-	kv     *kvServer
-	stream almanacv1.KV_StreamServer
-	intake *admission.MemoryLimiter // this stream's share of the node's memory for requests
-	work   chan *almanacv1.StreamCall
-	most   int // largest reply that the client takes, in bytes
+	kv            *kvServer
+	stream        almanacv1.KV_StreamServer
+	memory        *admission.MemoryLimiter // this stream's share of the node's memory for requests
+	work          chan *almanacv1.StreamCall
+	maxReplyBytes int // largest reply that the client takes, in bytes
 
-	mu      sync.Mutex
-	room    sync.Cond // signals that calls or bytes fell, or that err or ending was set
-	replies []reply   // replies to send
-	time    int64     // the oracle's time to send; 0: none
-	sending bool
-	holding bool  // the reader will send the replies that others leave
-	calls   int   // number in flight
-	bytes   int   // size of the calls in flight and their replies
-	idle    int   // number of workers that wait for a call
-	err     error // why the stream is broken; then replies are dropped
-	ending  bool  // begin no more calls
+	mu       sync.Mutex
+	changed  sync.Cond // signals that calls or bytes fell, or that err or ending was set
+	replies  []reply   // replies to send
+	oracleMS int64     // the oracle's time to send; 0: none
+	sending  bool
+	holding  bool  // the reader will send the replies that others leave
+	calls    int   // number in flight
+	bytes    int   // size of the calls in flight and their replies
+	idle     int   // number of workers that wait for a call
+	err      error // why the stream is broken; then replies are dropped
+	ending   bool  // begin no more calls
 }
 
 // reply is the reply to a call, with its size.
 type reply struct {
-	message *almanacv1.StreamReply
-	own     int // size of the reply
-	held    int // size of the reply and its request
-	call    *admission.Call
+	message   *almanacv1.StreamReply
+	size      int // size of the reply
+	totalSize int // size of the reply and its request
+	call      *admission.Call
 }
 
 // Stream implements almanacv1.KVServer.
 func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
-	most, _, err := apimsg.RecvLimit(stream.Context())
+	limit, _, err := apimsg.RecvLimit(stream.Context())
 	if err != nil {
 		return s.status(err)
 	}
 	k := &kvStream{
-		kv:     s,
-		stream: stream,
-		intake: s.intake.Part(),
-		work:   make(chan *almanacv1.StreamCall, s.limits.StreamCalls),
-		most:   most,
+		kv:            s,
+		stream:        stream,
+		memory:        s.memory.Part(),
+		work:          make(chan *almanacv1.StreamCall, s.limits.StreamCalls),
+		maxReplyBytes: limit,
 	}
-	k.room.L = &k.mu
+	k.changed.L = &k.mu
 	stop := context.AfterFunc(stream.Context(), func() { k.fail(stream.Context().Err()) })
 	defer stop()
-	tell := time.NewTimer(k.tell()) // the first frame tells the time
-	defer tell.Stop()
+	timer := time.NewTimer(k.sendOracleTime()) // the first frame tells the time
+	defer timer.Stop()
 	read := make(chan error, 1)
 	go func() {
 		defer close(k.work)
@@ -94,8 +94,8 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	}()
 	for {
 		select {
-		case <-tell.C:
-			tell.Reset(k.tell())
+		case <-timer.C:
+			timer.Reset(k.sendOracleTime())
 		case err := <-read:
 			k.drain()
 			if err == nil {
@@ -109,15 +109,15 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	}
 }
 
-// tell tells the client the oracle's time, for its request ids, and returns when to do so again.
-func (k *kvStream) tell() time.Duration {
+// sendOracleTime tells the client the oracle's time, for its request ids, and returns when to do so again.
+func (k *kvStream) sendOracleTime() time.Duration {
 	now := k.kv.oracle.OracleTime()
 	if now == 0 { // the node has just started, or the system range has no leader
 		return 50 * time.Millisecond
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.time = now
+	k.oracleMS = now
 	if !k.sending && !k.holding {
 		k.sending = true
 		k.send()
@@ -131,9 +131,9 @@ func (k *kvStream) drain() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.ending = true
-	k.room.Broadcast()
+	k.changed.Broadcast()
 	for k.calls > 0 {
-		k.room.Wait()
+		k.changed.Wait()
 	}
 }
 
@@ -149,7 +149,7 @@ func (k *kvStream) read() error {
 			k.fail(err)
 			return err
 		}
-		for calls := range slices.Chunk(frame.GetCalls(), heldCalls) {
+		for calls := range slices.Chunk(frame.GetCalls(), maxCallsPerBatch) {
 			if err := k.start(calls); err != nil {
 				return err
 			}
@@ -159,7 +159,7 @@ func (k *kvStream) read() error {
 
 // start begins some calls, and then sends the replies to those that are done.
 func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
-	ctx := k.kv.guard.Found(k.stream.Context()) // it may wait
+	ctx := k.kv.authorizer.Found(k.stream.Context()) // it may wait
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.holding = true
@@ -171,10 +171,10 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 		waited := !k.holding
 		k.mu.Unlock()
 		if waited { // and meanwhile he may have lost rights
-			ctx = k.kv.guard.Found(k.stream.Context())
+			ctx = k.kv.authorizer.Found(k.stream.Context())
 		}
 		if !k.begin(ctx, call) {
-			k.hand(call)
+			k.submitToWorker(call)
 		}
 		k.mu.Lock()
 	}
@@ -185,12 +185,12 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 // meanwhile, so that the reader can go on. mu is held.
 func (k *kvStream) release() {
 	k.holding = false
-	if k.sending || !k.waits() {
+	if k.sending || !k.hasPending() {
 		return
 	}
 	k.sending = true
 	k.sendFrame()
-	if k.sending = k.waits(); k.sending {
+	if k.sending = k.hasPending(); k.sending {
 		go k.sendLater()
 	}
 }
@@ -203,7 +203,7 @@ func (k *kvStream) admit(weight int) error {
 		if k.holding {
 			k.release() // which makes room
 		} else {
-			k.room.Wait()
+			k.changed.Wait()
 		}
 	}
 	if k.err != nil {
@@ -223,13 +223,13 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 	if timeout < router.ShortestBegun {
 		return false
 	}
-	admitted := k.intake.Begin()
+	admitted := k.memory.Begin()
 	if err := admitted.Hold(callBytes + 2*weight(call)); err != nil {
 		k.complete(call, admitted, &almanacv1.StreamReply{}, err)
 		return true
 	}
 	ctx, begun := admission.With(ctx, admitted), false
-	if err := k.kv.judgeCall(ctx, call); err != nil && !plant.On(plant.BegunUnchecked) {
+	if err := k.kv.authorizeCall(ctx, call); err != nil && !plant.On(plant.BegunUnchecked) {
 		k.complete(call, admitted, &almanacv1.StreamReply{}, err)
 		return true
 	}
@@ -266,8 +266,8 @@ func (k *kvStream) complete(call *almanacv1.StreamCall, admitted *admission.Call
 	}
 }
 
-// hand passes a call to a worker.
-func (k *kvStream) hand(call *almanacv1.StreamCall) {
+// submitToWorker passes a call to a worker.
+func (k *kvStream) submitToWorker(call *almanacv1.StreamCall) {
 	k.mu.Lock()
 	spawn := k.idle == 0
 	if !spawn {
@@ -283,8 +283,8 @@ func (k *kvStream) hand(call *almanacv1.StreamCall) {
 // serve is a worker. It answers calls until the stream ends.
 func (k *kvStream) serve() {
 	for call := range k.work {
-		admitted := k.intake.Begin()
-		k.finish(call, admitted, k.kv.answer(k.stream.Context(), admitted, call))
+		admitted := k.memory.Begin()
+		k.finish(call, admitted, k.kv.execute(k.stream.Context(), admitted, call))
 	}
 }
 
@@ -303,13 +303,13 @@ func (k *kvStream) finish(call *almanacv1.StreamCall, admitted *admission.Call, 
 func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m *almanacv1.StreamReply) bool {
 	m.Id = call.GetId()
 	own := replyWeight(m)
-	if own > k.most {
+	if own > k.maxReplyBytes {
 		m.Response = &almanacv1.StreamReply_Error{
-			Error: k.kv.message(apimsg.TooLarge("the call was carried out, but its answer", own, k.most)),
+			Error: k.kv.message(apimsg.TooLarge("the call was carried out, but its answer", own, k.maxReplyBytes)),
 		}
 		own = replyWeight(m)
 	}
-	k.replies = append(k.replies, reply{message: m, own: own, held: own + weight(call), call: admitted})
+	k.replies = append(k.replies, reply{message: m, size: own, totalSize: own + weight(call), call: admitted})
 	k.bytes += own
 	if k.sending || k.holding {
 		return false
@@ -331,20 +331,20 @@ func (k *kvStream) send() {
 	k.mu.Unlock()
 	runtime.Gosched() // lets calls that are about to finish join the frame
 	k.mu.Lock()
-	for k.waits() && !k.holding {
+	for k.hasPending() && !k.holding {
 		k.sendFrame()
 	}
 	k.sending = false
 }
 
-// waits says whether there is anything to send. mu is held.
-func (k *kvStream) waits() bool { return len(k.replies) > 0 || k.time != 0 }
+// hasPending says whether there is anything to send. mu is held.
+func (k *kvStream) hasPending() bool { return len(k.replies) > 0 || k.oracleMS != 0 }
 
 // sendFrame sends one frame of replies. mu is held, but not meanwhile.
 func (k *kvStream) sendFrame() {
 	batch := k.take()
-	frame := &almanacv1.StreamResponse{OracleMs: k.time, Replies: make([]*almanacv1.StreamReply, len(batch))}
-	k.time = 0
+	frame := &almanacv1.StreamResponse{OracleMs: k.oracleMS, Replies: make([]*almanacv1.StreamReply, len(batch))}
+	k.oracleMS = 0
 	if k.err == nil {
 		k.mu.Unlock()
 		for i := range batch {
@@ -357,18 +357,18 @@ func (k *kvStream) sendFrame() {
 		}
 	}
 	for i := range batch {
-		k.bytes -= batch[i].held
+		k.bytes -= batch[i].totalSize
 		batch[i].call.Leave()
 	}
 	k.calls -= len(batch)
-	k.room.Broadcast()
+	k.changed.Broadcast()
 }
 
 // take returns the replies for the next frame. mu is held.
 func (k *kvStream) take() []reply {
 	n, size := 0, 0
-	for n < len(k.replies) && n < frameReplies && (n == 0 || size+k.replies[n].own <= frameBytes) {
-		size += k.replies[n].own
+	for n < len(k.replies) && n < maxFrameReplies && (n == 0 || size+k.replies[n].size <= maxFrameBytes) {
+		size += k.replies[n].size
 		n++
 	}
 	batch := k.replies[:n:n]
@@ -384,7 +384,7 @@ func (k *kvStream) fail(err error) {
 	if k.err == nil {
 		k.err = err
 	}
-	k.room.Broadcast()
+	k.changed.Broadcast()
 }
 
 func (k *kvStream) failure() error {
@@ -404,8 +404,8 @@ func callTimeout(call *almanacv1.StreamCall) time.Duration {
 	return maxTimeout
 }
 
-// answer runs a call and returns its reply.
-func (s *kvServer) answer(
+// execute runs a call and returns its reply.
+func (s *kvServer) execute(
 	ctx context.Context, admitted *admission.Call, call *almanacv1.StreamCall,
 ) *almanacv1.StreamReply {
 	if err := admitted.Hold(callBytes + 2*weight(call)); err != nil {
@@ -418,7 +418,7 @@ func (s *kvServer) answer(
 		defer cancel()
 	}
 	reply := &almanacv1.StreamReply{}
-	err := s.judgeCall(ctx, call)
+	err := s.authorizeCall(ctx, call)
 	if err != nil {
 		reply.Response = &almanacv1.StreamReply_Error{Error: s.message(err)}
 		return reply
@@ -454,7 +454,7 @@ func (s *kvServer) answer(
 		reply.Response = &almanacv1.StreamReply_Commit{Commit: resp}
 	case *almanacv1.StreamCall_Turn:
 		var resp *almanacv1.TurnResponse
-		resp, err = s.txns.turn(ctx, r.Turn)
+		resp, err = s.txns.reserve(ctx, r.Turn)
 		reply.Response = &almanacv1.StreamReply_Turn{Turn: resp}
 	case *almanacv1.StreamCall_Publish:
 		var resp *almanacv1.PublishResponse
@@ -467,27 +467,27 @@ func (s *kvServer) answer(
 	return reply
 }
 
-// judgeCall says why a call may not be made; nil if it may.
-func (s *kvServer) judgeCall(ctx context.Context, call *almanacv1.StreamCall) error {
+// authorizeCall says why a call may not be made; nil if it may.
+func (s *kvServer) authorizeCall(ctx context.Context, call *almanacv1.StreamCall) error {
 	switch r := call.GetRequest().(type) {
 	case *almanacv1.StreamCall_Get:
-		return s.judge(ctx, almanacv1.KV_Get_FullMethodName, r.Get)
+		return s.authorize(ctx, almanacv1.KV_Get_FullMethodName, r.Get)
 	case *almanacv1.StreamCall_Range:
-		return s.judge(ctx, almanacv1.KV_Range_FullMethodName, r.Range)
+		return s.authorize(ctx, almanacv1.KV_Range_FullMethodName, r.Range)
 	case *almanacv1.StreamCall_Put:
-		return s.judge(ctx, almanacv1.KV_Put_FullMethodName, r.Put)
+		return s.authorize(ctx, almanacv1.KV_Put_FullMethodName, r.Put)
 	case *almanacv1.StreamCall_Delete:
-		return s.judge(ctx, almanacv1.KV_Delete_FullMethodName, r.Delete)
+		return s.authorize(ctx, almanacv1.KV_Delete_FullMethodName, r.Delete)
 	case *almanacv1.StreamCall_Txn:
-		return s.judge(ctx, almanacv1.KV_Txn_FullMethodName, r.Txn)
+		return s.authorize(ctx, almanacv1.KV_Txn_FullMethodName, r.Txn)
 	case *almanacv1.StreamCall_Begin:
-		return s.judge(ctx, almanacv1.Transactions_Begin_FullMethodName, r.Begin)
+		return s.authorize(ctx, almanacv1.Transactions_Begin_FullMethodName, r.Begin)
 	case *almanacv1.StreamCall_Commit:
-		return s.judge(ctx, almanacv1.Transactions_Commit_FullMethodName, r.Commit)
+		return s.authorize(ctx, almanacv1.Transactions_Commit_FullMethodName, r.Commit)
 	case *almanacv1.StreamCall_Turn:
-		return s.judge(ctx, almanacv1.Transactions_Turn_FullMethodName, r.Turn)
+		return s.authorize(ctx, almanacv1.Transactions_Turn_FullMethodName, r.Turn)
 	case *almanacv1.StreamCall_Publish:
-		return s.judge(ctx, almanacv1.Events_Publish_FullMethodName, r.Publish)
+		return s.authorize(ctx, almanacv1.Events_Publish_FullMethodName, r.Publish)
 	}
 	return fault.New(fault.Invalid, "the call has no request that this version knows")
 }

@@ -34,13 +34,13 @@ func (g *gate) routes() *routes { return g.behind(&routes{}) }
 
 // behind makes r's reads wait at the gate.
 func (g *gate) behind(r *routes) *routes {
-	r.read = func(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
-		key := string(keys.UserKey(ask.Reads[0].Span.Start))
+	r.read = func(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
+		key := string(keys.UserKey(req.Reads[0].Span.Start))
 		g.started <- key
 		defer func() { g.ended <- key }()
 		select {
 		case <-g.free[key]:
-			kv := mvcc.KeyValue{Key: ask.Reads[0].Span.Start, Value: []byte("of " + key), ModRevision: 5}
+			kv := mvcc.KeyValue{Key: req.Reads[0].Span.Start, Value: []byte("of " + key), ModRevision: 5}
 			return wire.ReadReply{At: 3, Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{kv}, Count: 1}}}, nil
 		case <-ctx.Done():
 			return wire.ReadReply{}, ctx.Err()
@@ -99,7 +99,7 @@ func bothWays(t *testing.T, test func(t *testing.T, r *routes)) {
 	t.Run("begun", func(t *testing.T) { test(t, &routes{begins: true}) })
 }
 
-func TestStreamAnswersAsCallsAreDone(t *testing.T) { bothWays(t, testStreamAnswersAsCallsAreDone) }
+func TestStreamRepliesInCompletionOrder(t *testing.T) { bothWays(t, testStreamAnswersAsCallsAreDone) }
 
 func testStreamAnswersAsCallsAreDone(t *testing.T, r *routes) {
 	g := newGate("a", "b")
@@ -126,14 +126,14 @@ func testStreamAnswersAsCallsAreDone(t *testing.T, r *routes) {
 }
 
 // Calls of a frame that are done at once are answered in one frame.
-func TestStreamAnswersTogether(t *testing.T) {
+func TestStreamBatchesReplies(t *testing.T) {
 	stream, _ := openStream(t, &routes{begins: true,
 		txn: func(context.Context, *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 			<-time.After(time.Millisecond) // others could send meanwhile
 			return &mvcc.TxnResult{Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut}}}, 5, nil
 		}}, Limits{})
 	var calls []*almanacv1.StreamCall
-	for id := range uint64(heldCalls) {
+	for id := range uint64(maxCallsPerBatch) {
 		put := &almanacv1.PutRequest{Key: []byte("k"), Value: []byte("v")}
 		calls = append(calls, &almanacv1.StreamCall{Id: id, Request: &almanacv1.StreamCall_Put{Put: put}})
 	}
@@ -143,10 +143,10 @@ func TestStreamAnswersTogether(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if n := len(frame.Replies); n == heldCalls {
+		if n := len(frame.Replies); n == maxCallsPerBatch {
 			return
 		} else if n > 0 { // else it only tells the time
-			t.Fatalf("a frame has %d of %d replies", n, heldCalls)
+			t.Fatalf("a frame has %d of %d replies", n, maxCallsPerBatch)
 		}
 	}
 }
@@ -192,7 +192,7 @@ func testBrokenStreamEndsItsCalls(t *testing.T, r *routes) {
 }
 
 // A client learns the oracle's time with the first frame, before it calls.
-func TestStreamTellsTheTime(t *testing.T) {
+func TestStreamSendsOracleTime(t *testing.T) {
 	stream, _ := openStream(t, &routes{}, Limits{})
 	if frame, err := stream.Recv(); err != nil || frame.OracleMs != (node{}).OracleTime() {
 		t.Errorf("%v, %v", frame, err)

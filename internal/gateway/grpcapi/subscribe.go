@@ -17,7 +17,7 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	if err != nil {
 		return s.status(err)
 	}
-	most, err := subscriber.SizeLimitOf(stream.Context())
+	limit, err := subscriber.SizeLimitOf(stream.Context())
 	if err != nil {
 		return s.status(err)
 	}
@@ -34,7 +34,7 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	if err != nil {
 		return s.status(err)
 	}
-	return s.status(subscriber.Serve(s.subscribers, stream, open, most, sub))
+	return s.status(subscriber.Serve(s.subscribers, stream, open, limit, sub))
 }
 
 // receiveOpen receives the first message.

@@ -187,7 +187,7 @@ func (p *proposals) ack(_ context.Context, batches []timeline.SettleBatch) ([]ti
 	return out, <-p.answer
 }
 
-func TestAcksGatherByRangeAndAreAnsweredOnHalfClose(t *testing.T) {
+func TestAcksAreBatchedByRangeAndFlushedOnHalfClose(t *testing.T) {
 	sub := newSubscription(4)
 	r := withSubscription(sub)
 	p := &proposals{make(chan []timeline.SettleBatch), make(chan error)}
@@ -260,7 +260,7 @@ func TestAckOutcomesAndErrors(t *testing.T) {
 	}
 }
 
-func TestAcksUnderWayAreBounded(t *testing.T) {
+func TestPendingAcksAreBounded(t *testing.T) {
 	sub := newSubscription(4)
 	r := withSubscription(sub)
 	p := &proposals{make(chan []timeline.SettleBatch), make(chan error)}
@@ -363,7 +363,7 @@ func taken(credits uint32, n uint64) *almanacv1.SubscribeRequest {
 
 // A delivery counts as taken when the client says so. The subscription knows of a client that never
 // says so.
-func TestTakenIsPassedOn(t *testing.T) {
+func TestSubscribeForwardsTakenCount(t *testing.T) {
 	for _, tells := range []bool{true, false} {
 		sub := newSubscription(4)
 		s := openSubscriptionAs(t, withSubscription(sub), Limits{},
@@ -391,7 +391,7 @@ func TestTakenIsPassedOn(t *testing.T) {
 
 // The subscription remembers what it passed on until the client has taken it. If the client never
 // tells, it forgets the oldest.
-func TestASilentClientCostsNoMemory(t *testing.T) {
+func TestSubscribeBoundsMemoryWithoutTakenReports(t *testing.T) {
 	sub := newSubscription(4)
 	s := openSubscription(t, withSubscription(sub), Limits{Credits: 3}, 1<<31)
 	s.receive()
@@ -408,7 +408,7 @@ func TestASilentClientCostsNoMemory(t *testing.T) {
 
 // A client may die at an event before it can tell that its application took it. So the first one
 // counts that it has not settled. If it leaves in order, nobody has to guess.
-func TestADeadClientHadTheNextEvent(t *testing.T) {
+func TestSubscribeCountsFirstUnackedEventOnDisconnect(t *testing.T) {
 	for _, c := range []struct {
 		name        string
 		tells, dies bool

@@ -14,50 +14,50 @@ import (
 )
 
 const (
-	// followPause is the least time between two looks at what has fallen due, and followRest the
+	// minPollInterval is the least time between two looks at what has fallen due, and maxPollInterval the
 	// longest: a look that takes long is dear.
-	followPause = 100 * time.Millisecond
-	followRest  = time.Second
-	// followSilence is how long a client hears nothing while nothing falls due.
-	followSilence = 10 * time.Second
+	minPollInterval = 100 * time.Millisecond
+	maxPollInterval = time.Second
+	// keepaliveInterval is how long a client hears nothing while nothing falls due.
+	keepaliveInterval = 10 * time.Second
 )
 
 // tails let all clients that follow a topic at this node share the looks at it.
 type tails struct {
-	mu   sync.Mutex
-	each map[base.TopicID]*tail
+	mu      sync.Mutex
+	byTopic map[base.TopicID]*tail
 }
 
 // tail looks at a topic as long as clients follow it. It waits for none of them and keeps only the
 // last look. A client that was too slow for it looks for itself, from where it is, until it has
 // caught up.
 type tail struct {
-	followers int // guarded by tails.mu
-	stop      context.CancelFunc
-	last      atomic.Pointer[look]
+	clients int // guarded by tails.mu
+	stop    context.CancelFunc
+	last    atomic.Pointer[pollResult]
 }
 
-// look has all events of a topic that fell due between two marks.
-type look struct {
+// pollResult has all events of a topic that fell due between two marks.
+type pollResult struct {
 	from, next events.Mark
 	due        []timeline.Listed
 	bytes      int           // of the events
-	failed     error         // the tail has ended
-	over       chan struct{} // closed once there is a later look
+	err        error         // the tail has ended
+	superseded chan struct{} // closed once there is a later look
 }
 
-// errEnough ends a look for a client that wants no more events.
-var errEnough = errors.New("the client has as many events as it wants")
+// errCountReached ends a look for a client that wants no more events.
+var errCountReached = errors.New("the client has as many events as it wants")
 
-// follow sends what falls due until ctx ends, or with errEnough.
+// follow sends what falls due until ctx ends, or with errCountReached.
 func (s *eventsServer) follow(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	send func(*almanacv1.EventsReplayResponse) error,
 ) error {
-	limited, heard := what.Count > 0, time.Time{}
-	tell := func(e []*almanacv1.StoredEvent, next events.Mark) error {
-		heard = time.Now()
-		return send(&almanacv1.EventsReplayResponse{Events: e, Token: token(next), GoneMs: next.GoneMS})
+	limited, lastSent := what.Count > 0, time.Time{}
+	sendEvents := func(e []*almanacv1.StoredEvent, next events.Mark) error {
+		lastSent = time.Now()
+		return send(&almanacv1.EventsReplayResponse{Events: e, Token: resumeToken(next), GoneMs: next.GoneMS})
 	}
 	pass := func(found []timeline.Listed, next events.Mark) error {
 		for i := range found {
@@ -65,7 +65,7 @@ func (s *eventsServer) follow(
 			if i+1 < len(found) {
 				behind.Place = found[i+1].Place()
 			}
-			if err := tell([]*almanacv1.StoredEvent{storedEvent(&found[i])}, behind); err != nil {
+			if err := sendEvents([]*almanacv1.StoredEvent{storedEvent(&found[i])}, behind); err != nil {
 				return err
 			}
 		}
@@ -74,29 +74,29 @@ func (s *eventsServer) follow(
 			return nil
 		}
 		if what.Count -= len(found); what.Count == 0 {
-			return errEnough
+			return errCountReached
 		}
 		return nil
 	}
-	err := s.lookAt(ctx, topic, from, what, pass)
+	err := s.pollDue(ctx, topic, from, what, pass)
 	if err != nil {
 		return err
 	}
-	t, leave := s.join(topic, from)
+	t, leave := s.joinTail(topic, from)
 	defer leave()
 	for {
 		last := t.last.Load()
 		switch {
-		case last.failed != nil:
-			err = last.failed
+		case last.err != nil:
+			err = last.err
 		case from.Place.Compare(last.from.Place) < 0:
-			err = s.lookAt(ctx, topic, from, what, pass)
+			err = s.pollDue(ctx, topic, from, what, pass)
 		case from.Place.Compare(last.next.Place) < 0:
-			err = s.share(last, from, &what, pass)
+			err = s.forwardPoll(last, from, &what, pass)
 		}
 		// at first, too: the client has a token before anything falls due
-		if err == nil && time.Since(heard) >= followSilence {
-			err = tell(nil, from)
+		if err == nil && time.Since(lastSent) >= keepaliveInterval {
+			err = sendEvents(nil, from)
 		}
 		if err != nil {
 			return err
@@ -104,29 +104,29 @@ func (s *eventsServer) follow(
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-last.over:
+		case <-last.superseded:
 		}
 	}
 }
 
-// lookAt calls found with what has fallen due in a topic since a mark. It holds memory only
+// pollDue calls found with what has fallen due in a topic since a mark. It holds memory only
 // meanwhile.
-func (s *eventsServer) lookAt(
+func (s *eventsServer) pollDue(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	found func([]timeline.Listed, events.Mark) error,
 ) error {
-	admitted := s.intake.Begin()
+	admitted := s.memory.Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
 		return err
 	}
-	_, err := s.future.Follow(ctx, topic, from, what, found)
+	_, err := s.timeline.Follow(ctx, topic, from, what, found)
 	return err
 }
 
-// share calls found with what a client wants of a look that others get too.
-func (s *eventsServer) share(
-	l *look, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error,
+// forwardPoll calls found with what a client wants of a look that others get too.
+func (s *eventsServer) forwardPoll(
+	l *pollResult, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error,
 ) error {
 	next := l.next
 	var wanted []timeline.Listed
@@ -143,7 +143,7 @@ func (s *eventsServer) share(
 		wanted = append(wanted, *e)
 	}
 	if len(wanted) > 0 { // a slow client keeps the events in memory
-		admitted := s.intake.Begin()
+		admitted := s.memory.Begin()
 		defer admitted.Leave()
 		if err := admitted.Hold(l.bytes); err != nil {
 			return err
@@ -152,29 +152,29 @@ func (s *eventsServer) share(
 	return found(wanted, next)
 }
 
-// join has a client follow a topic with others from a mark on, until it calls leave.
-func (s *eventsServer) join(topic string, from events.Mark) (t *tail, leave func()) {
+// joinTail has a client follow a topic with others from a mark on, until it calls leave.
+func (s *eventsServer) joinTail(topic string, from events.Mark) (t *tail, leave func()) {
 	s.tails.mu.Lock()
 	defer s.tails.mu.Unlock()
-	if t = s.tails.each[from.Topic]; t == nil {
+	if t = s.tails.byTopic[from.Topic]; t == nil {
 		ctx, stop := context.WithCancel(s.stopping)
 		t = &tail{stop: stop}
 		// the client waits for a position to come
 		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 {
 			from.Place = reached
 		}
-		t.last.Store(&look{from: from, next: from, over: make(chan struct{})})
-		if s.tails.each == nil {
-			s.tails.each = make(map[base.TopicID]*tail)
+		t.last.Store(&pollResult{from: from, next: from, superseded: make(chan struct{})})
+		if s.tails.byTopic == nil {
+			s.tails.byTopic = make(map[base.TopicID]*tail)
 		}
-		s.tails.each[from.Topic] = t
-		go s.watch(ctx, topic, t)
+		s.tails.byTopic[from.Topic] = t
+		go s.runTail(ctx, topic, t)
 	}
-	t.followers++
+	t.clients++
 	return t, func() {
 		s.tails.mu.Lock()
 		defer s.tails.mu.Unlock()
-		if t.followers--; t.followers == 0 {
+		if t.clients--; t.clients == 0 {
 			t.stop()
 			s.tails.remove(from.Topic, t)
 		}
@@ -183,31 +183,31 @@ func (s *eventsServer) join(topic string, from events.Mark) (t *tail, leave func
 
 // remove takes a tail out, so that the next client of the topic begins a new one. t.mu is held.
 func (t *tails) remove(id base.TopicID, ended *tail) {
-	if t.each[id] == ended {
-		delete(t.each, id)
+	if t.byTopic[id] == ended {
+		delete(t.byTopic, id)
 	}
 }
 
-// watch looks at a topic until ctx ends or a look fails.
-func (s *eventsServer) watch(ctx context.Context, topic string, t *tail) {
-	tell := func(l look) {
-		l.over = make(chan struct{})
-		close(t.last.Swap(&l).over)
+// runTail looks at a topic until ctx ends or a look fails.
+func (s *eventsServer) runTail(ctx context.Context, topic string, t *tail) {
+	publish := func(l pollResult) {
+		l.superseded = make(chan struct{})
+		close(t.last.Swap(&l).superseded)
 	}
-	kept := s.intake.Begin() // the memory of the last look
+	kept := s.memory.Begin() // the memory of the last look
 	defer func() { kept.Leave() }()
 	for from := t.last.Load().next; ; {
 		began := time.Now()
-		err := s.lookAt(ctx, topic, from, events.Replay{}, func(found []timeline.Listed, next events.Mark) error {
-			l := look{from: from, next: next, due: found}
+		err := s.pollDue(ctx, topic, from, events.Replay{}, func(found []timeline.Listed, next events.Mark) error {
+			l := pollResult{from: from, next: next, due: found}
 			for i := range found {
 				l.bytes += found[i].Weight()
 			}
-			held := s.intake.Begin()
+			held := s.memory.Begin()
 			if err := held.Hold(l.bytes); err != nil {
 				return err
 			}
-			tell(l)
+			publish(l)
 			kept.Leave()
 			from, kept = next, held
 			return nil
@@ -216,13 +216,13 @@ func (s *eventsServer) watch(ctx context.Context, topic string, t *tail) {
 			s.tails.mu.Lock()
 			s.tails.remove(from.Topic, t)
 			s.tails.mu.Unlock()
-			tell(look{failed: err})
+			publish(pollResult{err: err})
 			return
 		}
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(min(max(followPause, 4*time.Since(began)), followRest)):
+		case <-time.After(min(max(minPollInterval, 4*time.Since(began)), maxPollInterval)):
 		}
 	}
 }

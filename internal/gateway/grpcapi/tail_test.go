@@ -90,7 +90,7 @@ func wantEvent(t *testing.T, stream almanacv1.Events_ReplayClient, id string) {
 }
 
 // However many clients follow a topic, one look finds what falls due for all of them.
-func TestFollowersShareLooks(t *testing.T) {
+func TestFollowSharesPollsBetweenClients(t *testing.T) {
 	f := &ticks{steps: make(chan struct{})}
 	client := serveFuture(t, f)
 	partition := uint32(0)
@@ -118,7 +118,7 @@ func TestFollowersShareLooks(t *testing.T) {
 }
 
 // Each client gets what it asked for of the looks that all share.
-func TestFollowersChoose(t *testing.T) {
+func TestFollowFiltersPerClient(t *testing.T) {
 	f := &ticks{}
 	client := serveFuture(t, f)
 	one := uint32(1)
@@ -140,7 +140,7 @@ func TestFollowersChoose(t *testing.T) {
 }
 
 // A client that does not read for a while delays no other, and gets everything later.
-func TestSlowFollower(t *testing.T) {
+func TestFollowSlowClientDelaysNoOthers(t *testing.T) {
 	f := &ticks{}
 	client := serveFuture(t, f)
 	slow, quick := f.follow(t, client, &almanacv1.EventsReplayRequest{}), f.follow(t, client,
@@ -156,7 +156,7 @@ func TestSlowFollower(t *testing.T) {
 }
 
 // All who follow a topic hear why that has ended, and the next ones begin anew.
-func TestFollowersHearOfFailures(t *testing.T) {
+func TestFollowReportsFailureToAllClients(t *testing.T) {
 	f := &ends{ticks: ticks{steps: make(chan struct{})}}
 	client := serveFuture(t, f)
 	for range 2 {

@@ -44,16 +44,16 @@ func (s *transactionsServer) begin(ctx context.Context) (*almanacv1.BeginRespons
 func (s *transactionsServer) commitTxn(
 	ctx context.Context, r *almanacv1.CommitRequest,
 ) (*almanacv1.CommitResponse, error) {
-	by, err := tryOf(r.RequestId)
+	by, err := attemptOf(r.RequestId)
 	if err != nil {
 		return nil, err
 	}
 	if err := s.limits.checkRequest(r); err != nil {
 		return nil, err
 	}
-	u, acts, err := s.updateOf(ctx, r)
+	u, eventItems, err := s.updateOf(ctx, r)
 	if kind := fault.KindOf(err); by.IsRetry && (kind == fault.Conflict || kind == fault.NotFound) {
-		return nil, undecidable(err)
+		return nil, errOutcomeUnknown(err)
 	}
 	if err != nil {
 		return nil, err
@@ -64,30 +64,30 @@ func (s *transactionsServer) commitTxn(
 		resp.Revision = uint64(revision)
 		return err
 	}
-	if len(acts) == 0 {
+	if len(eventItems) == 0 {
 		return resp, commit(nil)
 	}
-	all := make([]events.Op, len(acts))
-	for i := range acts {
-		all[i] = acts[i].Op
+	all := make([]events.Op, len(eventItems))
+	for i := range eventItems {
+		all[i] = eventItems[i].Op
 	}
 	err = s.events.WithTxnItems(ctx, by.Request, all, commit)
 	if by.IsRetry && fault.KindOf(err) == fault.NotFound {
-		return nil, undecidable(err)
+		return nil, errOutcomeUnknown(err)
 	}
-	return resp, refused(acts, err)
+	return resp, explainRejection(eventItems, err)
 }
 
-// undecidable is the error of a retried commit whose keyspace, topic or group was deleted. An
+// errOutcomeUnknown is the error of a retried commit whose keyspace, topic or group was deleted. An
 // earlier attempt may have committed before that, so the client must neither run the transaction
 // again nor conclude that nothing was written.
-func undecidable(cause error) error {
+func errOutcomeUnknown(cause error) error {
 	return fault.Wrap(fault.UnknownOutcome, cause, "an earlier attempt of the transaction may have committed").
 		WithRemedy("read what it should have written")
 }
 
 // updateOf converts a transaction: what it does to keys, and to events.
-func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvcc.Update, []act, error) {
+func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvcc.Update, []eventItem, error) {
 	if len(r.Items) == 0 {
 		return nil, nil, fault.New(fault.Invalid, "the transaction changes nothing").
 			WithRemedy("what was read at its snapshot needs no commit")
@@ -101,8 +101,8 @@ func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRe
 	if u.Reads, err = s.readSet(ctx, r.Reads, u.Snapshot); err != nil {
 		return nil, nil, err
 	}
-	var acts []act
-	things := 0
+	var eventItems []eventItem
+	opCount := 0
 	for i, item := range r.Items {
 		if item.GetIfPending() && item.GetCancel() == nil {
 			return nil, nil, fault.New(fault.Invalid, "item %d of the transaction sets if_pending and is not a cancel",
@@ -116,22 +116,22 @@ func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRe
 				return nil, nil, err
 			}
 			u.Writes = append(u.Writes, w)
-			things++
+			opCount++
 		default:
-			a, err := s.act(ctx, i, item)
+			a, err := s.eventItemOf(ctx, i, item)
 			if err != nil {
 				return nil, nil, err
 			}
-			acts = append(acts, a)
-			things += a.Len()
+			eventItems = append(eventItems, a)
+			opCount += a.Len()
 		}
 	}
-	if things > mvcc.MaxOps {
+	if opCount > mvcc.MaxOps {
 		return nil, nil, fault.New(fault.TooLarge, "the transaction is about %d keys and events, and may be about %d",
-			things, mvcc.MaxOps).
+			opCount, mvcc.MaxOps).
 			WithRemedy("do it in several transactions")
 	}
-	return u, acts, mvcc.ValidateUpdate(u)
+	return u, eventItems, mvcc.ValidateUpdate(u)
 }
 
 // spans returns the logical spans that requests select.
@@ -147,7 +147,7 @@ func (s *transactionsServer) readSet(
 ) ([]base.Span, error) {
 	list := make([]base.Span, len(all))
 	for i, r := range all {
-		in, err := s.inAt(ctx, r.GetKeyspace(), uint64(snapshot))
+		in, err := s.resolveAt(ctx, r.GetKeyspace(), uint64(snapshot))
 		if err == nil {
 			list[i], err = in.span(r)
 		}
@@ -186,7 +186,7 @@ func (s *transactionsServer) write(ctx context.Context, item *almanacv1.TxnItem)
 		}
 		keyspace, w = r.GetKeyspace(), mvcc.Write{Key: r.GetKey(), Delete: true}
 	}
-	in, err := s.in(ctx, keyspace)
+	in, err := s.resolve(ctx, keyspace)
 	if err == nil {
 		err = s.limits.checkKey(w.Key)
 	}

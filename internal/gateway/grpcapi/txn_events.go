@@ -16,15 +16,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// act is an item of a transaction that is about events.
-type act struct {
+// eventItem is an item of a transaction that is about events.
+type eventItem struct {
 	events.Op
-	item int                // its number in the request
-	name func(uint8) string // of what the plain call answers
+	item       int                // its number in the request
+	resultName func(uint8) string // of what the plain call answers
 }
 
-// act converts an item that is about events.
-func (s *transactionsServer) act(ctx context.Context, number int, item *almanacv1.TxnItem) (a act, err error) {
+// eventItemOf converts an item that is about events.
+func (s *transactionsServer) eventItemOf(ctx context.Context, number int, item *almanacv1.TxnItem) (a eventItem, err error) {
 	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(),
 		item.GetReschedule().GetRequestId()) != nil {
 		return a, errMisplaced
@@ -36,20 +36,20 @@ func (s *transactionsServer) act(ctx context.Context, number int, item *almanacv
 		b := events.Batch{Atomic: true}
 		err = s.validator.newEvents(ctx, r, &b)
 		a.Op = events.Op{Topic: r.GetTopic(), Publish: b.Events, Partition: r.Partition}
-		a.name = func(n uint8) string { return almanacv1.PublishOutcome(n).String() }
+		a.resultName = func(n uint8) string { return almanacv1.PublishOutcome(n).String() }
 	case *almanacv1.TxnItem_Cancel:
-		a.Topic, a.name, a.IfPending = o.Cancel.GetTopic(), eventAnswer, item.GetIfPending()
-		a.Cancel, err = s.validator.cancelled(o.Cancel)
+		a.Topic, a.resultName, a.IfPending = o.Cancel.GetTopic(), changeResultName, item.GetIfPending()
+		a.Cancel, err = s.validator.cancelRefs(o.Cancel)
 	case *almanacv1.TxnItem_Reschedule:
-		a.Topic, a.name, a.Move = o.Reschedule.GetTopic(), eventAnswer, new(events.Ref)
-		*a.Move, a.To, err = s.validator.moved(o.Reschedule)
+		a.Topic, a.resultName, a.Move = o.Reschedule.GetTopic(), changeResultName, new(events.Ref)
+		*a.Move, a.To, err = s.validator.moveOf(o.Reschedule)
 		if err == nil {
 			err = s.validator.authorizeMove(ctx, almanacv1.Transactions_Commit_FullMethodName, a.Topic, a.Move)
 		}
 	case *almanacv1.TxnItem_Ack:
 		a.Topic, a.Group, a.GroupID = o.Ack.GetTopic(), o.Ack.GetGroup(), base.GroupID(o.Ack.GetGroupId())
-		a.name = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }
-		a.Ack, err = acked(o.Ack)
+		a.resultName = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }
+		a.Ack, err = acksOf(o.Ack)
 	default:
 		return a, fault.New(fault.Invalid, "an item of the transaction has nothing that this version knows")
 	}
@@ -59,10 +59,10 @@ func (s *transactionsServer) act(ctx context.Context, number int, item *almanacv
 	return a, err
 }
 
-func eventAnswer(n uint8) string { return almanacv1.EventAnswer(n).String() }
+func changeResultName(n uint8) string { return almanacv1.EventAnswer(n).String() }
 
-// event returns how people call the nth event of an act.
-func (a *act) event(n int) string {
+// eventName returns how people call the nth event of an act.
+func (a *eventItem) eventName(n int) string {
 	var ref timeline.Ref
 	switch {
 	case len(a.Publish) > 0:
@@ -83,8 +83,8 @@ func (a *act) event(n int) string {
 	return ref.Position.String()
 }
 
-// acked checks and converts acks.
-func acked(r *almanacv1.TxnAck) (list []events.Acked, err error) {
+// acksOf checks and converts acks.
+func acksOf(r *almanacv1.TxnAck) (list []events.Acked, err error) {
 	if err := catalogue.CheckName("topic", r.GetTopic()); err != nil {
 		return nil, err
 	}
@@ -106,44 +106,44 @@ func acked(r *almanacv1.TxnAck) (list []events.Acked, err error) {
 	return list, nil
 }
 
-// refusedItem is the fault of a transaction with an item that can't be done, and what clients hear
+// itemRejection is the fault of a transaction with an item that can't be done, and what clients hear
 // about that.
-type refusedItem struct {
-	why  *fault.Error
-	item *almanacv1.RefusedItem
+type itemRejection struct {
+	cause *fault.Error
+	item  *almanacv1.RefusedItem
 }
 
 // Error implements error.
-func (r *refusedItem) Error() string { return r.why.Error() }
+func (r *itemRejection) Error() string { return r.cause.Error() }
 
 // Unwrap returns the fault.
-func (r *refusedItem) Unwrap() error { return r.why }
+func (r *itemRejection) Unwrap() error { return r.cause }
 
-// refused finds the item of the request that a transaction failed for. Other errors it returns as
+// explainRejection finds the item of the request that a transaction failed for. Other errors it returns as
 // they are.
-func refused(acts []act, err error) error {
-	var why *fault.Error
-	if !errors.As(err, &why) || why.Item == nil {
+func explainRejection(eventItems []eventItem, err error) error {
+	var cause *fault.Error
+	if !errors.As(err, &cause) || cause.Item == nil {
 		return err
 	}
-	n := int(why.Item.Index)
-	for i := range acts {
-		if n >= acts[i].Len() {
-			n -= acts[i].Len()
+	n := int(cause.Item.Index)
+	for i := range eventItems {
+		if n >= eventItems[i].Len() {
+			n -= eventItems[i].Len()
 			continue
 		}
 		item := &almanacv1.RefusedItem{
-			Item:         uint32(acts[i].item),
+			Item:         uint32(eventItems[i].item),
 			Event:        uint32(n),
-			Answer:       acts[i].name(why.Item.Result),
-			LastSequence: why.Item.LastSeq,
+			Answer:       eventItems[i].resultName(cause.Item.Result),
+			LastSequence: cause.Item.LastSeq,
 		}
-		if why.Item.Reason != 0 {
-			item.Reason = why.Item.Reason.String()
+		if cause.Item.Reason != 0 {
+			item.Reason = cause.Item.Reason.String()
 		}
-		named := *why
-		named.Text = fmt.Sprintf("event %s of topic %s: %s", acts[i].event(n), acts[i].Topic, why.Text)
-		return &refusedItem{&named, item}
+		named := *cause
+		named.Text = fmt.Sprintf("event %s of topic %s: %s", eventItems[i].eventName(n), eventItems[i].Topic, cause.Text)
+		return &itemRejection{&named, item}
 	}
 	return err
 }

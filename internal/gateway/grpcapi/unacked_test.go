@@ -25,9 +25,9 @@ func TestAckUpTo(t *testing.T) {
 		n += len(s.receive().GetDeliveries().GetEvents())
 	}
 	id := uint64(0)
-	settled := func(m *almanacv1.SubscribeRequest, answer error, want string) {
+	settled := func(m *almanacv1.SubscribeRequest, respond error, want string) {
 		t.Helper()
-		p.answer <- answer
+		p.answer <- respond
 		s.send(m)
 		got := ""
 		for _, b := range <-p.made {
@@ -40,7 +40,7 @@ func TestAckUpTo(t *testing.T) {
 			t.Errorf("settled %q, want %q", got, want)
 		}
 		id++
-		if e := s.results(1)[id].GetError(); e == nil != (answer == nil) {
+		if e := s.results(1)[id].GetError(); e == nil != (respond == nil) {
 			t.Errorf("got %v", e)
 		}
 	}

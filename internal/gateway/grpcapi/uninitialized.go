@@ -22,14 +22,14 @@ type Uninitialized struct {
 	// everybody may make them.
 	Authorizer *auth.Authorizer
 
-	formation Bootstrapper
-	address   string
+	bootstrapper Bootstrapper
+	address      string
 }
 
 // NewUninitialized returns a server. The remedies in its errors mention address, the node's client
 // address.
 func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
-	return &Uninitialized{formation: f, address: address, Authorizer: auth.New(auth.Options{})}
+	return &Uninitialized{bootstrapper: f, address: address, Authorizer: auth.New(auth.Options{})}
 }
 
 // Register adds every service of the API to r.
@@ -37,37 +37,37 @@ func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	for _, d := range []grpc.ServiceDesc{
 		almanacv1.KV_ServiceDesc, almanacv1.Events_ServiceDesc, almanacv1.Keyspaces_ServiceDesc,
 	} {
-		refused := grpc.ServiceDesc{ServiceName: d.ServiceName, HandlerType: (*any)(nil), Metadata: d.Metadata}
+		rejecting := grpc.ServiceDesc{ServiceName: d.ServiceName, HandlerType: (*any)(nil), Metadata: d.Metadata}
 		for _, m := range d.Methods {
-			refused.Methods = append(refused.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: u.refuse})
+			rejecting.Methods = append(rejecting.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: u.rejectUnary})
 		}
 		for _, st := range d.Streams {
-			refused.Streams = append(refused.Streams, grpc.StreamDesc{
+			rejecting.Streams = append(rejecting.Streams, grpc.StreamDesc{
 				StreamName: st.StreamName, ServerStreams: true, ClientStreams: true,
-				Handler: func(any, grpc.ServerStream) error { return u.refusal() },
+				Handler: func(any, grpc.ServerStream) error { return u.rejection() },
 			})
 		}
-		r.RegisterService(&refused, u)
+		r.RegisterService(&rejecting, u)
 	}
 	cluster := almanacv1.Cluster_ServiceDesc
 	cluster.Methods = slices.Clone(cluster.Methods)
 	for i := range cluster.Methods {
 		if m := &cluster.Methods[i]; !slices.Contains([]string{"Init", "Join", "Status"}, m.MethodName) {
-			m.Handler = u.refuse
+			m.Handler = u.rejectUnary
 		}
 	}
 	cluster.Streams = slices.Clone(cluster.Streams)
 	for i := range cluster.Streams {
-		cluster.Streams[i].Handler = func(any, grpc.ServerStream) error { return u.refusal() }
+		cluster.Streams[i].Handler = func(any, grpc.ServerStream) error { return u.rejection() }
 	}
 	r = &auth.Registrar{
 		ServiceRegistrar: r, Authorizer: u.Authorizer, Rules: rules, AuditFields: auditFields, Status: u.Status,
 	}
-	r.RegisterService(&cluster, &lonelyCluster{u: u})
+	r.RegisterService(&cluster, &uninitializedCluster{u: u})
 }
 
-func (u *Uninitialized) refuse(any, context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error) {
-	return nil, u.refusal()
+func (u *Uninitialized) rejectUnary(any, context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error) {
+	return nil, u.rejection()
 }
 
 func (u *Uninitialized) fault() *fault.Error {
@@ -90,26 +90,26 @@ func (u *Uninitialized) Status(_ context.Context, err error) error {
 	return (*errorEncoder)(nil).status(err)
 }
 
-func (u *Uninitialized) refusal() error { return (*errorEncoder)(nil).status(u.fault()) }
+func (u *Uninitialized) rejection() error { return (*errorEncoder)(nil).status(u.fault()) }
 
-// lonelyCluster has the methods of the Cluster service that a node without a cluster answers.
-type lonelyCluster struct {
+// uninitializedCluster has the methods of the Cluster service that a node without a cluster answers.
+type uninitializedCluster struct {
 	u *Uninitialized
 	almanacv1.UnimplementedClusterServer
 }
 
 // Init implements almanacv1.ClusterServer.
-func (c *lonelyCluster) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
-	return initCluster(ctx, c.u.formation, nil)
+func (c *uninitializedCluster) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
+	return initCluster(ctx, c.u.bootstrapper, nil)
 }
 
 // Join implements almanacv1.ClusterServer.
-func (c *lonelyCluster) Join(ctx context.Context, r *almanacv1.JoinRequest) (*almanacv1.JoinResponse, error) {
-	return joinCluster(ctx, c.u.formation, r, nil)
+func (c *uninitializedCluster) Join(ctx context.Context, r *almanacv1.JoinRequest) (*almanacv1.JoinResponse, error) {
+	return joinCluster(ctx, c.u.bootstrapper, r, nil)
 }
 
 // Status implements almanacv1.ClusterServer.
-func (c *lonelyCluster) Status(context.Context, *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
+func (c *uninitializedCluster) Status(context.Context, *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
 	f := c.u.fault()
 	return &almanacv1.StatusResponse{
 		Node: diagnosis.StatusOf(c.u.Node), Problems: []string{f.Text + "; " + f.Remedy},
@@ -117,7 +117,7 @@ func (c *lonelyCluster) Status(context.Context, *almanacv1.StatusRequest) (*alma
 }
 
 // Overview implements almanacv1.ClusterServer.
-func (c *lonelyCluster) Overview(
+func (c *uninitializedCluster) Overview(
 	ctx context.Context, _ *almanacv1.OverviewRequest,
 ) (*almanacv1.OverviewResponse, error) {
 	status, err := c.Status(ctx, nil)

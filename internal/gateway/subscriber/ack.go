@@ -12,24 +12,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// proposalEvents is about how many events one proposal acks.
-const proposalEvents = 20_000
+// maxProposalEvents is about how many events one proposal acks.
+const maxProposalEvents = 20_000
 
 // acker commits the acks of a subscriber. While it proposes acks of a range, later acks for
 // that range wait, and the next proposal takes them all. The number of events whose acks are
 // not answered is limited: at the limit add waits, and so the client's stream does too.
 type acker struct {
-	ctx context.Context
-	to  *subscriber
+	ctx        context.Context
+	subscriber *subscriber
 
 	work sync.WaitGroup // ranges with a proposal under way
 
 	acks coalesce.Queue[base.RangeID, ack]
 
-	mu     sync.Mutex
-	room   sync.Cond // signals that held fell or closed was set
-	held   int       // number of events whose ack is not answered; an empty ack counts as one
-	closed bool      // finish was called
+	mu      sync.Mutex
+	changed sync.Cond // signals that held fell or closed was set
+	pending int       // number of events whose ack is not answered; an empty ack counts as one
+	closed  bool      // finish was called
 }
 
 // ack is an ack or a nack from the client.
@@ -42,13 +42,13 @@ type ack struct {
 func (a ack) weight() int { return max(1, a.batch.Len()) }
 
 func newAcker(ctx context.Context, to *subscriber) *acker {
-	a := &acker{ctx: ctx, to: to}
-	a.acks.Weigh, a.acks.Limit = ack.weight, proposalEvents
-	a.room.L = &a.mu
+	a := &acker{ctx: ctx, subscriber: to}
+	a.acks.Weigh, a.acks.Limit = ack.weight, maxProposalEvents
+	a.changed.L = &a.mu
 	context.AfterFunc(ctx, func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		a.room.Broadcast()
+		a.changed.Broadcast()
 	})
 	return a
 }
@@ -57,7 +57,7 @@ func newAcker(ctx context.Context, to *subscriber) *acker {
 func (a *acker) finish() {
 	a.mu.Lock()
 	a.closed = true
-	a.room.Broadcast()
+	a.changed.Broadcast()
 	a.mu.Unlock()
 	a.work.Wait()
 }
@@ -66,20 +66,20 @@ func (a *acker) finish() {
 // broken.
 func (a *acker) ack(m *almanacv1.Ack) error {
 	if err := apimsg.CheckAttempts(m); err != nil {
-		return a.refuse(m.GetAckId(), err)
+		return a.reject(m.GetAckId(), err)
 	}
 	one := ack{id: m.GetAckId(), upTo: m.GetUpTo() != nil}
 	if one.upTo {
 		if len(m.GetPositions()) > 0 {
-			return a.refuse(one.id, fault.New(fault.Invalid, "an ack has both positions and up_to").
+			return a.reject(one.id, fault.New(fault.Invalid, "an ack has both positions and up_to").
 				WithRemedy("send two acks"))
 		}
-		one.batch = a.to.held.upTo(m)
+		one.batch = a.subscriber.unacked.upTo(m)
 	} else {
 		one.batch = timeline.SettleBatch{
 			Generation: m.GetGeneration(), Acks: apimsg.Positions(m.GetPositions()), Attempts: m.GetAttempts(),
 		}
-		a.to.held.remove(m.GetPartition(), one.batch.Acks)
+		a.subscriber.unacked.remove(m.GetPartition(), one.batch.Acks)
 	}
 	return a.add(one, m.GetPartition())
 }
@@ -88,52 +88,52 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 func (a *acker) nack(m *almanacv1.Nack) error {
 	failures, err := apimsg.Failures(m)
 	if err != nil {
-		return a.refuse(m.GetAckId(), err)
+		return a.reject(m.GetAckId(), err)
 	}
-	a.to.held.remove(m.GetPartition(), apimsg.Positions(m.GetPositions()))
+	a.subscriber.unacked.remove(m.GetPartition(), apimsg.Positions(m.GetPositions()))
 	return a.add(ack{id: m.GetAckId(), batch: timeline.SettleBatch{Generation: m.GetGeneration(), Failures: failures}},
 		m.GetPartition())
 }
 
 // add accepts an ack or a nack. It sets partition and group.
 func (a *acker) add(one ack, partition uint32) error {
-	topic := a.to.sub.Topic()
+	topic := a.subscriber.sub.Topic()
 	if partition >= topic.Partitions {
-		return a.refuse(one.id, fault.New(fault.Invalid, "topic %q has no partition %d, only %d",
+		return a.reject(one.id, fault.New(fault.Invalid, "topic %q has no partition %d, only %d",
 			topic.Name, partition, topic.Partitions))
 	}
 	one.batch.Partition = base.PartitionID{Topic: topic.ID, Partition: base.Partition(partition)}
-	one.batch.Group = a.to.sub.Group().ID
-	where, err := a.to.Events.RangeOf(a.ctx, one.batch.Partition)
+	one.batch.Group = a.subscriber.sub.Group().ID
+	where, err := a.subscriber.Events.RangeOf(a.ctx, one.batch.Partition)
 	if err != nil {
-		a.unsettled(&one, nil)
-		return a.refuse(one.id, err)
+		a.restoreUnsettled(&one, nil)
+		return a.reject(one.id, err)
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for !a.closed && a.ctx.Err() == nil && a.held > 0 && a.held+one.weight() > a.to.MaxPendingAcks {
-		a.room.Wait()
+	for !a.closed && a.ctx.Err() == nil && a.pending > 0 && a.pending+one.weight() > a.subscriber.MaxPendingAcks {
+		a.changed.Wait()
 	}
 	if a.closed || a.ctx.Err() != nil {
 		return fault.New(fault.Cancelled, "the stream is ending")
 	}
-	a.held += one.weight()
+	a.pending += one.weight()
 	if a.acks.Add(where, one) {
 		a.work.Go(func() { a.commit(where) })
 	}
 	return nil
 }
 
-// unsettled lets the client repeat an ack with up_to that did not settle all of its events.
-func (a *acker) unsettled(one *ack, outcomes []timeline.Outcome) {
+// restoreUnsettled lets the client repeat an ack with up_to that did not settle all of its events.
+func (a *acker) restoreUnsettled(one *ack, outcomes []timeline.Outcome) {
 	if one.upTo {
-		a.to.held.restore(&one.batch, outcomes)
+		a.subscriber.unacked.restore(&one.batch, outcomes)
 	}
 }
 
-// refuse answers an ack with an error, without proposing it.
-func (a *acker) refuse(id uint64, err error) error {
-	return a.answer([]*almanacv1.AckResult{{AckId: id, Error: a.to.Message(err)}})
+// reject answers an ack with an error, without proposing it.
+func (a *acker) reject(id uint64, err error) error {
+	return a.respond([]*almanacv1.AckResult{{AckId: id, Error: a.subscriber.Message(err)}})
 }
 
 // commit proposes the acks of a range until none wait.
@@ -144,10 +144,10 @@ func (a *acker) commit(where base.RangeID) {
 			events += batch[i].weight()
 		}
 		// The receiver notices a broken stream. Until then the acks are still committed.
-		_ = a.answer(results)
+		_ = a.respond(results)
 		a.mu.Lock()
-		a.held -= events
-		a.room.Broadcast()
+		a.pending -= events
+		a.changed.Broadcast()
 		a.mu.Unlock()
 	}
 }
@@ -165,12 +165,12 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 	var failed *almanacv1.Error
 	if events > 0 {
 		var err error
-		outcomes, err = a.to.Events.Settle(a.ctx, bodies)
+		outcomes, err = a.subscriber.Events.Settle(a.ctx, bodies)
 		if err == nil && len(outcomes) != events {
 			err = fault.New(fault.Internal, "%d acks got %d answers", events, len(outcomes))
 		}
 		if err != nil {
-			failed = a.to.Message(err)
+			failed = a.subscriber.Message(err)
 		}
 	}
 	results := make([]*almanacv1.AckResult, len(batch))
@@ -181,10 +181,10 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 		case n == 0:
 		case failed != nil:
 			results[i].Error = failed
-			a.unsettled(&batch[i], nil)
+			a.restoreUnsettled(&batch[i], nil)
 		default:
 			results[i].Outcomes = ackOutcomes(outcomes[:n])
-			a.unsettled(&batch[i], outcomes[:n])
+			a.restoreUnsettled(&batch[i], outcomes[:n])
 			outcomes = outcomes[n:]
 		}
 	}
@@ -207,9 +207,9 @@ func ackOutcomes(from []timeline.Outcome) []almanacv1.AckOutcome {
 	return to
 }
 
-// answer sends answers to the client.
-func (a *acker) answer(results []*almanacv1.AckResult) error {
-	return a.to.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
+// respond sends answers to the client.
+func (a *acker) respond(results []*almanacv1.AckResult) error {
+	return a.subscriber.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
 		AckResults: &almanacv1.AckResults{Results: results},
 	}})
 }

@@ -22,26 +22,26 @@ import (
 // first large event. It sends nothing else meanwhile, so that no other event is lost with the
 // stream, and remembers the result for the connection.
 type SizeLimit struct {
-	bytes   int          // it takes messages of this size
-	said    bool         // the client said so, and that it takes none above
-	refuses *atomic.Bool // the client has ended a stream at a message above that
+	bytes        int          // it takes messages of this size
+	declared     bool         // the client said so, and that it takes none above
+	rejectsLarge *atomic.Bool // the client has ended a stream at a message above that
 }
 
 // DefaultLargeEventDelay is the default of Options.LargeEventDelay.
 const DefaultLargeEventDelay = time.Second
 
-// limited is the address of a connection that remembers something for the gateway.
-type limited interface{ Limited() *atomic.Bool }
+// limitedAddr is the address of a connection that remembers something for the gateway.
+type limitedAddr interface{ Limited() *atomic.Bool }
 
 func SizeLimitOf(ctx context.Context) (SizeLimit, error) {
-	l := SizeLimit{refuses: new(atomic.Bool)}
+	l := SizeLimit{rejectsLarge: new(atomic.Bool)}
 	if p, ok := peer.FromContext(ctx); ok {
-		if c, ok := p.Addr.(limited); ok {
-			l.refuses = c.Limited()
+		if c, ok := p.Addr.(limitedAddr); ok {
+			l.rejectsLarge = c.Limited()
 		}
 	}
 	var err error
-	if l.bytes, l.said, err = apimsg.RecvLimit(ctx); !l.said {
+	if l.bytes, l.declared, err = apimsg.RecvLimit(ctx); !l.declared {
 		l.bytes = apimsg.DefaultRecvLimit
 	}
 	return l, err
@@ -52,43 +52,43 @@ func SizeLimitOf(ctx context.Context) (SizeLimit, error) {
 func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	m := apimsg.Deliveries([]wire.Delivery{*d})
 	size := proto.Size(m)
-	if size > c.takes.bytes && (c.takes.said || c.takes.refuses.Load()) {
-		return c.refuse(ctx, d, apimsg.TooLarge("an event", size, c.takes.bytes))
+	if size > c.sizeLimit.bytes && (c.sizeLimit.declared || c.sizeLimit.rejectsLarge.Load()) {
+		return c.rejectDelivery(ctx, d, apimsg.TooLarge("an event", size, c.sizeLimit.bytes))
 	}
-	c.used(1)
-	c.held.add([]wire.Delivery{*d})
+	c.consumeCredits(1)
+	c.unacked.add([]wire.Delivery{*d})
 	err := c.send(m)
-	if size <= c.takes.bytes {
+	if size <= c.sizeLimit.bytes {
 		return err
 	}
 	if err == nil {
 		select {
 		case <-time.After(c.LargeEventDelay):
-			c.takes.bytes = math.MaxInt
+			c.sizeLimit.bytes = math.MaxInt
 			return nil
 		case <-ctx.Done():
 		}
 	}
 	// The client broke the stream off, and has neither acked nor refused the event.
-	if errors.Is(c.stream.Context().Err(), context.Canceled) && c.held.has(d) {
-		c.takes.refuses.Store(true)
-		c.failed(ctx, d, apimsg.TooLarge("the client ended its stream at an event that", size, c.takes.bytes))
+	if errors.Is(c.stream.Context().Err(), context.Canceled) && c.unacked.has(d) {
+		c.sizeLimit.rejectsLarge.Store(true)
+		c.nackDelivery(ctx, d, apimsg.TooLarge("the client ended its stream at an event that", size, c.sizeLimit.bytes))
 	}
 	return err
 }
 
-// refuse returns a delivery to the group as failed, and tells the client why it did not get it.
-func (c *subscriber) refuse(ctx context.Context, d *wire.Delivery, why *fault.Error) error {
-	c.failed(ctx, d, why)
-	c.skipped()
+// rejectDelivery returns a delivery to the group as failed, and tells the client why it did not get it.
+func (c *subscriber) rejectDelivery(ctx context.Context, d *wire.Delivery, cause *fault.Error) error {
+	c.nackDelivery(ctx, d, cause)
+	c.refundCredit()
 	return c.send(&almanacv1.SubscribeResponse{
-		Response: &almanacv1.SubscribeResponse_Notice{Notice: c.Message(why)},
+		Response: &almanacv1.SubscribeResponse_Notice{Notice: c.Message(cause)},
 	})
 }
 
-// failed tells the group that a delivery has failed, as the client would with a nack. So other
+// nackDelivery tells the group that a delivery has failed, as the client would with a nack. So other
 // members may get the event, and if none takes it, it is among the dead letters, with the reason.
-func (c *subscriber) failed(ctx context.Context, d *wire.Delivery, why *fault.Error) {
+func (c *subscriber) nackDelivery(ctx context.Context, d *wire.Delivery, cause *fault.Error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()
 	// If this fails, the delivery counts as lost, and the event comes again.
@@ -98,7 +98,7 @@ func (c *subscriber) failed(ctx context.Context, d *wire.Delivery, why *fault.Er
 			Position: d.Event.Position,
 			Kind:     timeline.FailureNack,
 			Attempt:  d.Attempt,
-			Error:    why.Text + "; " + why.Remedy,
+			Error:    cause.Text + "; " + cause.Remedy,
 		}},
 	}})
 }

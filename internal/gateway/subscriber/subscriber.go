@@ -48,9 +48,9 @@ func Serve(
 	o Options, stream almanacv1.Events_SubscribeServer, open *almanacv1.SubscribeOpen, limit SizeLimit,
 	sub Subscription,
 ) error {
-	c := &subscriber{Options: o, stream: stream, sub: sub, tells: open.GetTellsTaken(), takes: limit}
-	c.held.limit = o.MaxCredits
-	if !c.tells {
+	c := &subscriber{Options: o, stream: stream, sub: sub, reportsTaken: open.GetTellsTaken(), sizeLimit: limit}
+	c.unacked.limit = o.MaxCredits
+	if !c.reportsTaken {
 		sub.AssumeTaken()
 	}
 	defer c.end()
@@ -89,21 +89,21 @@ type Subscription interface {
 // while they hold sending.
 type subscriber struct {
 	Options
-	stream almanacv1.Events_SubscribeServer
-	sub    Subscription
-	acks   *acker
-	held   held
-	takes  SizeLimit // only the handler's goroutine uses it
+	stream    almanacv1.Events_SubscribeServer
+	sub       Subscription
+	acks      *acker
+	unacked   unackedSet
+	sizeLimit SizeLimit // only the handler's goroutine uses it
 
 	sending sync.Mutex
 	ended   bool // the handler is about to return; guarded by sending
 
-	mu      sync.Mutex
-	surplus uint64 // credits from the client above the limit for deliveries under way
-	granted int    // credits that the subscription has
-	tells   bool   // the client reports the deliveries that its application has taken
-	sent    uint64 // number of deliveries sent
-	taken   uint64 // number of those that the application has taken
+	mu           sync.Mutex
+	surplus      uint64 // credits from the client above the limit for deliveries under way
+	granted      int    // credits that the subscription has
+	reportsTaken bool   // the client reports the deliveries that its application has taken
+	sent         uint64 // number of deliveries sent
+	taken        uint64 // number of those that the application has taken
 	// for each delivery that was refused for the client and not passed yet: how many were sent
 	// before it
 	skips []uint64
@@ -139,7 +139,7 @@ func (c *subscriber) run(credits uint32) error {
 		c.acks.finish()
 	}
 	if !left && c.stream.Context().Err() != nil {
-		c.suspect()
+		c.markFirstUnackedTaken()
 	}
 	c.sub.Close()
 	if left {
@@ -162,7 +162,7 @@ func (c *subscriber) receive() error {
 		}
 		switch r := m.GetRequest().(type) {
 		case *almanacv1.SubscribeRequest_Credit:
-			c.took(r.Credit.GetTaken())
+			c.reportTaken(r.Credit.GetTaken())
 			c.grant(r.Credit.GetCredits())
 		case *almanacv1.SubscribeRequest_Acks:
 			for _, a := range r.Acks.GetAcks() {
@@ -205,34 +205,34 @@ func (c *subscriber) grant(n uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.surplus += min(uint64(n), math.MaxUint64-c.surplus)
-	c.passOn()
+	c.forwardCredits()
 }
 
-// used subtracts the credits of n deliveries that are about to be sent.
-func (c *subscriber) used(n int) {
+// consumeCredits subtracts the credits of n deliveries that are about to be sent.
+func (c *subscriber) consumeCredits(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sent += uint64(n)
 	// else the subscription would remember all that it ever passed on
-	if known := uint64(c.MaxCredits); !c.tells && c.sent > known {
-		c.pass(c.sent - known)
+	if known := uint64(c.MaxCredits); !c.reportsTaken && c.sent > known {
+		c.advanceTaken(c.sent - known)
 	}
 	c.granted -= n
-	c.passOn()
+	c.forwardCredits()
 }
 
-// took handles the client's report of how many deliveries its application has taken.
-func (c *subscriber) took(n uint64) {
+// reportTaken handles the client's report of how many deliveries its application has taken.
+func (c *subscriber) reportTaken(n uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.tells {
-		c.pass(min(n, c.sent))
+	if c.reportsTaken {
+		c.advanceTaken(min(n, c.sent))
 	}
 }
 
-// pass tells the subscription how many more deliveries the application has taken. Those that were
+// advanceTaken tells the subscription how many more deliveries the application has taken. Those that were
 // refused for the client count as taken after all before them. mu is held.
-func (c *subscriber) pass(taken uint64) {
+func (c *subscriber) advanceTaken(taken uint64) {
 	more := 0
 	if taken > c.taken {
 		more = int(taken - c.taken)
@@ -247,30 +247,30 @@ func (c *subscriber) pass(taken uint64) {
 	}
 }
 
-// skipped gives the client the credit back of a delivery that was refused for it.
-func (c *subscriber) skipped() {
+// refundCredit gives the client the credit back of a delivery that was refused for it.
+func (c *subscriber) refundCredit() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.granted--
 	c.surplus++
-	c.passOn()
+	c.forwardCredits()
 	c.skips = append(c.skips, c.sent)
-	c.pass(c.taken)
+	c.advanceTaken(c.taken)
 }
 
-// suspect says that the application has taken the first event that the client has neither acked nor
+// markFirstUnackedTaken says that the application has taken the first event that the client has neither acked nor
 // refused. The client died without a word, and that event may have killed it before the client
 // could tell that it was taken.
-func (c *subscriber) suspect() {
+func (c *subscriber) markFirstUnackedTaken() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if first, ok := c.held.first(); ok {
-		c.pass(first + 1)
+	if first, ok := c.unacked.first(); ok {
+		c.advanceTaken(first + 1)
 	}
 }
 
-// passOn passes credits to the subscription. mu is held.
-func (c *subscriber) passOn() {
+// forwardCredits passes credits to the subscription. mu is held.
+func (c *subscriber) forwardCredits() {
 	room := max(0, c.MaxCredits-c.granted)
 	n := int(min(c.surplus, uint64(room)))
 	if n > 0 {
@@ -287,9 +287,9 @@ func (c *subscriber) deliver(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if why := paused[c.sub.Pause()]; len(batch) == 0 && why != nil {
+		if cause := pauseNotices[c.sub.Pause()]; len(batch) == 0 && cause != nil {
 			if err := c.send(&almanacv1.SubscribeResponse{
-				Response: &almanacv1.SubscribeResponse_Notice{Notice: c.Message(why)},
+				Response: &almanacv1.SubscribeResponse_Notice{Notice: c.Message(cause)},
 			}); err != nil {
 				return err
 			}
@@ -311,13 +311,13 @@ func (c *subscriber) sendDeliveries(ctx context.Context, batch []wire.Delivery) 
 	if len(batch) == 1 && batch[0].Event.Weight() > apimsg.MaxDeliveryBytes {
 		return c.sendOne(ctx, &batch[0])
 	}
-	c.used(len(batch))
-	c.held.add(batch)
+	c.consumeCredits(len(batch))
+	c.unacked.add(batch)
 	return c.send(apimsg.Deliveries(batch))
 }
 
-// paused are the notices to clients whose group gets nothing new.
-var paused = map[wire.Pause]*fault.Error{
+// pauseNotices are the notices to clients whose group gets nothing new.
+var pauseNotices = map[wire.Pause]*fault.Error{
 	wire.Paused: fault.New(fault.Unavailable, "the group is paused").
 		WithRemedy("let it go on with `almanac group resume`"),
 	wire.WindowFull: fault.New(fault.Busy, "too many events are acked above one that is not").

@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-func TestDeliveriesAreCutBySizeAndCount(t *testing.T) {
+func TestDeliveriesAreChunkedBySizeAndCount(t *testing.T) {
 	small := make([]wire.Delivery, apimsg.MaxDeliveries+1)
 	if n := deliveriesIn(small); n != apimsg.MaxDeliveries {
 		t.Errorf("%d small ones in a message", n)

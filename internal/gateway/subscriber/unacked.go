@@ -11,19 +11,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// held are the last deliveries of a stream that the client has neither acked nor refused. They say
+// unackedSet are the last deliveries of a stream that the client has neither acked nor refused. They say
 // which events an ack with up_to is about.
-type held struct {
+type unackedSet struct {
 	limit int // number of deliveries to remember
 
 	mu         sync.Mutex
 	n          int
-	sent       uint64                         // number of deliveries so far
-	partitions map[base.Partition][]heldEvent // in the order of delivery
+	sent       uint64                               // number of deliveries so far
+	partitions map[base.Partition][]unackedDelivery // in the order of delivery
 }
 
-// heldEvent is a delivery of one partition.
-type heldEvent struct {
+// unackedDelivery is a delivery of one partition.
+type unackedDelivery struct {
 	position   base.Position
 	generation uint64
 	attempt    uint32
@@ -31,7 +31,7 @@ type heldEvent struct {
 }
 
 // first returns the number of the first delivery that the client has; ok is false if it has none.
-func (h *held) first() (number uint64, ok bool) {
+func (h *unackedSet) first() (number uint64, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, list := range h.partitions {
@@ -44,11 +44,11 @@ func (h *held) first() (number uint64, ok bool) {
 
 // add remembers deliveries that are about to be sent. If there are too many, it forgets earlier
 // ones of the same partitions.
-func (h *held) add(batch []wire.Delivery) {
+func (h *unackedSet) add(batch []wire.Delivery) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.partitions == nil {
-		h.partitions = map[base.Partition][]heldEvent{}
+		h.partitions = map[base.Partition][]unackedDelivery{}
 	}
 	for i := range batch {
 		d := &batch[i]
@@ -57,14 +57,14 @@ func (h *held) add(batch []wire.Delivery) {
 			list = list[1:]
 			h.n--
 		}
-		h.partitions[d.Partition.Partition] = append(list, heldEvent{d.Event.Position, d.Generation, d.Attempt, h.sent})
+		h.partitions[d.Partition.Partition] = append(list, unackedDelivery{d.Event.Position, d.Generation, d.Attempt, h.sent})
 		h.n++
 		h.sent++
 	}
 }
 
 // remove forgets events that the client acked or refused.
-func (h *held) remove(partition uint32, settled []base.Position) {
+func (h *unackedSet) remove(partition uint32, settled []base.Position) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	list := h.partitions[base.Partition(partition)]
@@ -78,22 +78,22 @@ func (h *held) remove(partition uint32, settled []base.Position) {
 			list = slices.Delete(list, i, i+1)
 		}
 	}
-	h.keep(partition, list, before)
+	h.setList(partition, list, before)
 }
 
 // has says whether the client has neither acked nor refused a delivery.
-func (h *held) has(d *wire.Delivery) bool {
+func (h *unackedSet) has(d *wire.Delivery) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return indexOf(h.partitions[d.Partition.Partition], d.Event.Position) >= 0
 }
 
-func indexOf(list []heldEvent, p base.Position) int {
-	return slices.IndexFunc(list, func(e heldEvent) bool { return e.position == p })
+func indexOf(list []unackedDelivery, p base.Position) int {
+	return slices.IndexFunc(list, func(e unackedDelivery) bool { return e.position == p })
 }
 
-// keep replaces the list of a partition. h.mu is held.
-func (h *held) keep(partition uint32, list []heldEvent, before int) {
+// setList replaces the list of a partition. h.mu is held.
+func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before int) {
 	h.n += len(list) - before
 	if len(list) == 0 {
 		delete(h.partitions, base.Partition(partition))
@@ -105,7 +105,7 @@ func (h *held) keep(partition uint32, list []heldEvent, before int) {
 // upTo takes the events out that an ack with up_to is about, and returns them as the list that the
 // client did not send. If the client settled the event before, or got it from another stream, the
 // ack is about this event alone.
-func (h *held) upTo(m *almanacv1.Ack) timeline.SettleBatch {
+func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	list, last := h.partitions[base.Partition(m.GetPartition())], apimsg.Position(m.GetUpTo())
@@ -121,21 +121,21 @@ func (h *held) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 			batch.Acks, batch.Attempts = append(batch.Acks, e.position), append(batch.Attempts, e.attempt)
 		}
 	}
-	h.keep(m.GetPartition(), list[end:], len(list))
+	h.setList(m.GetPartition(), list[end:], len(list))
 	return batch
 }
 
 // restore remembers the events again that an ack with up_to did not settle, so that the client can
 // repeat it. Without outcomes it settled none.
-func (h *held) restore(b *timeline.SettleBatch, outcomes []timeline.Outcome) {
+func (h *unackedSet) restore(b *timeline.SettleBatch, outcomes []timeline.Outcome) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	var again []heldEvent
+	var again []unackedDelivery
 	for i, p := range b.Acks {
 		if len(b.Attempts) == len(b.Acks) && (outcomes == nil || outcomes[i] == timeline.Full) {
-			again = append(again, heldEvent{position: p, generation: b.Generation, attempt: b.Attempts[i]})
+			again = append(again, unackedDelivery{position: p, generation: b.Generation, attempt: b.Attempts[i]})
 		}
 	}
 	list := h.partitions[b.Partition.Partition]
-	h.keep(uint32(b.Partition.Partition), append(again, list...), len(list))
+	h.setList(uint32(b.Partition.Partition), append(again, list...), len(list))
 }

@@ -8,8 +8,8 @@ import (
 )
 
 // A stream remembers only as many deliveries as it may.
-func TestHeldDeliveriesAreBounded(t *testing.T) {
-	h := held{limit: 3}
+func TestUnackedSetIsBounded(t *testing.T) {
+	h := unackedSet{limit: 3}
 	for seq := range uint64(5) {
 		d := delivery(seq)
 		h.add([]wire.Delivery{d})
