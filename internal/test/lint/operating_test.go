@@ -15,57 +15,60 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the tables of docs/operating/deployment.md anew")
+var rewrite = flag.Bool("rewrite", false, "regenerate the parts of the documents that are derived from the code")
 
-// limits are what no setting changes. [dir.Name] stands for a constant, and [bytes dir.Name] for
-// one that is a size.
+// limits holds the rows of the table in docs/reference/limits.md. [dir.Name] is replaced by the
+// value of that constant, and [bytes dir.Name] by the value formatted as a size.
 var limits = [][2]string{
-	{"a request",
-		"3/32 of --memory, with its answer. The settings in bytes go up to [bytes internal/server/node.maxBatchBytes]"},
-	{"a transaction", "[internal/statemachine/mvcc.MaxOps] compares and operations, nested " +
-		"[internal/statemachine/mvcc.MaxDepth] deep; over etcd's API [internal/gateway/etcd.MaxTxnOps] operations. " +
-		"One over several ranges writes at most [internal/statemachine/mvcc.MaxOps] keys in " +
-		"[internal/route/txn.MaxRanges] ranges"},
-	{"an answer over gRPC", "4 MiB, unless a single key or event is larger; then raise what your client receives. " +
-		"The Go client takes [bytes client.maxReceiveBytes]"},
-	{"an event", "[internal/statemachine/timeline.MaxHeaders] headers; message id and ordering key [bytes " +
-		"internal/statemachine/timeline.MaxMessageID] each"},
-	{"a topic", "[internal/statemachine/catalogue.MaxPartitions] partitions, 8 by default, fixed for its life"},
-	{"a subscriber", "10,000 deliveries under way"},
-	{"a name", "[internal/statemachine/catalogue.MaxNameLength] bytes"},
+	{"request size", "3/32 of --memory, including the response. The settings that limit sizes can be raised to " +
+		"at most [bytes internal/server/node.maxBatchBytes]."},
+	{"transaction", "[internal/statemachine/mvcc.MaxOps] comparisons and operations, nested at most " +
+		"[internal/statemachine/mvcc.MaxDepth] levels deep. Through the etcd API, " +
+		"[internal/gateway/etcd.MaxTxnOps] operations."},
+	{"transaction over several ranges",
+		"[internal/statemachine/mvcc.MaxOps] written keys in [internal/route/txn.MaxRanges] ranges."},
+	{"gRPC response", "4 MiB, unless a single key or event is larger; in that case, raise your client's maximum " +
+		"receive size. The Go client accepts [bytes client.maxReceiveBytes]."},
+	{"headers per event", "[internal/statemachine/timeline.MaxHeaders]"},
+	{"message ID, ordering key", "[bytes internal/statemachine/timeline.MaxMessageID] each."},
+	{"partitions per topic", "[internal/statemachine/catalogue.MaxPartitions]. The default is 8, and the number " +
+		"cannot change after the topic is created."},
+	{"deliveries in flight per subscriber", "10,000"},
+	{"length of a name", "[internal/statemachine/catalogue.MaxNameLength] bytes."},
 	{"keyspaces", "[internal/statemachine/catalogue.MaxKeyspaces]"},
-	{"replicas of a range", "1, 3 or 5; of a [chain](CHAIN.md) 1 to 9"},
-	{"writes that a chain has not committed", "64 MiB of a range"},
-	{"a locality",
-		"[internal/statemachine/catalogue.MaxLabels] labels of [internal/statemachine/catalogue.MaxLabelLength] bytes"},
-	{"a connection", "1,024 streams, and headers of 64 KiB. A node closes one that has sent nothing for 5 s, and " +
-		"sooner if another needs the place"},
-	{"a cluster", "designed for 1,000 nodes, 20,000 replicas on each, and 1,000,000 ranges. " +
-		"The number of nodes is an [extrapolation](SCALE.md#how-far-a-cluster-grows): we have not run a cluster of " +
-		"even 100 nodes"},
+	{"replicas per range", "1, 3 or 5 with Raft; 1 to 9 with [chain replication](../operating/chain-replication.md)."},
+	{"uncommitted writes in a chain", "64 MiB per range."},
+	{"node locality",
+		"[internal/statemachine/catalogue.MaxLabels] labels of " +
+			"[internal/statemachine/catalogue.MaxLabelLength] bytes."},
+	{"client connection", "1,024 concurrent calls, and 64 KiB of headers. Streaming calls are further limited to " +
+		"one per 4 MiB of --memory. A node closes a new connection that sends nothing for 5 s, or sooner if it " +
+		"has reached its connection limit."},
+	{"cluster size", "The design targets are 1,000 nodes, 20,000 replicas per node and 1,000,000 ranges. " +
+		"The number of nodes is an [extrapolation](benchmarks.md#scalability): we have not run a cluster of " +
+		"even 100 nodes."},
 }
 
-// TestOperatingTables checks that the tables of settings and limits are what the code says.
+// TestOperatingTables checks that the manual's tables of settings and limits match the code.
 func TestOperatingTables(t *testing.T) {
-	const name = "docs/operating/deployment.md"
-	page := document(t, name)
-	want := page
-	for _, x := range []struct{ heading, table string }{
-		{"Settings of a node", nodeSettings()}, {"Settings of the cluster", clusterSettings(t)},
-		{"Limits", limitsTable(t)},
+	for _, x := range []struct{ name, heading, table string }{
+		{"docs/reference/configuration.md", "Node settings", nodeSettings()},
+		{"docs/reference/configuration.md", "Cluster settings", clusterSettings(t)},
+		{"docs/reference/limits.md", "Fixed limits", limitsTable(t)},
 	} {
-		var err error
-		if want, err = InsertTable(want, x.heading, x.table); err != nil {
+		page := document(t, x.name)
+		want, err := InsertTable(page, x.heading, x.table)
+		if err != nil {
 			t.Fatal(err)
 		}
-	}
-	if *rewrite {
-		if err := os.WriteFile("../../../"+name, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
+		if *rewrite {
+			if err := os.WriteFile("../../../"+x.name, []byte(want), 0o644); err != nil {
+				t.Fatal(err)
+			}
+		} else if page != want {
+			t.Errorf("the table %q in %s does not match the code; run\n"+
+				"go test ./internal/test/lint -run TestOperatingTables -rewrite", x.heading, x.name)
 		}
-	} else if page != want {
-		t.Errorf("%s is not what the code says; run\ngo test ./internal/test/lint -run TestOperatingTables -rewrite",
-			name)
 	}
 }
 
@@ -94,14 +97,14 @@ func clusterSettings(t *testing.T) string {
 	}
 	flags := pflag.NewFlagSet("start", pflag.ContinueOnError)
 	config.Flags(flags)
-	silence, err := time.ParseDuration(flags.Lookup("down-after").DefValue)
+	downAfter, err := time.ParseDuration(flags.Lookup("down-after").DefValue)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defaults := allocator.Settings{
-		DownAfter: silence, Split: uint64(number("internal/statemachine/catalogue", "DefaultSplitBytes")),
-		Arrivals:  int(number("internal/cluster/placement", "arrivals")),
-		Snapshots: uint64(number("internal/cluster/placement", "snapshotRate")),
+		DownAfter: downAfter, Split: uint64(number("internal/statemachine/catalogue", "DefaultSplitBytes")),
+		Arrivals:  int(number("internal/cluster/placement", "defaultArrivals")),
+		Snapshots: uint64(number("internal/cluster/placement", "defaultSnapshotRate")),
 	}
 	table := "| name | default | meaning |\n|---|---|---|\n"
 	for _, s := range defaults.List(defaults) {
@@ -114,7 +117,7 @@ var constantName = regexp.MustCompile(`\[(bytes )?([a-z/]+)\.(\w+)\]`)
 
 func limitsTable(t *testing.T) string {
 	tree := source(t)
-	table := "| what | limit |\n|---|---|\n"
+	table := "| item | limit |\n|---|---|\n"
 	for _, l := range limits {
 		table += Row(l[0], constantName.ReplaceAllStringFunc(l[1], func(name string) string {
 			m := constantName.FindStringSubmatch(name)
@@ -131,7 +134,7 @@ func limitsTable(t *testing.T) string {
 	return table
 }
 
-// grouped writes a number with commas.
+// grouped formats a number with thousands separators.
 func grouped(n int64) string {
 	if n < 1000 {
 		return fmt.Sprint(n)
