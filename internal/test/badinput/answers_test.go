@@ -21,7 +21,7 @@ import (
 // The price of a read depends on what it returns. So a node answers a read of keys alone, even
 // if their values would need more memory than one answer may use. This holds for both APIs and
 // every node.
-func TestKeysAloneCostNoValues(t *testing.T) {
+func TestKeysOnlyReadIsNotChargedForValues(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := processesWithin(t, "512MiB", 3)

@@ -8,7 +8,7 @@ import (
 )
 
 // Orders that no chain can follow are refused, and change nothing.
-func TestBadChainOrders(t *testing.T) {
+func TestInvalidChainCommandsAreRejected(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "keyspace", "create", "linked", "--protocol", "chain")

@@ -29,7 +29,7 @@ func awaitLog(t *testing.T, n *localcluster.Node, says string) {
 }
 
 // A node with data stays in its cluster if --join names another one, and its log says so.
-func TestMemberToldToJoinAnotherCluster(t *testing.T) {
+func TestNodeIgnoresJoinOfAnotherCluster(t *testing.T) {
 	t.Parallel()
 	other, _ := single(t)
 	c := processes(t, 1)
@@ -63,7 +63,7 @@ type ignored struct{}
 func (ignored) Receive(base.NodeID, []wire.Message) {}
 
 // A node refuses connections from a node of another cluster, and both logs say why.
-func TestPeerStreamOfAnotherCluster(t *testing.T) {
+func TestNodeRejectsPeerOfAnotherCluster(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	g, err := transport.NewLinks(transport.Options{
@@ -80,7 +80,7 @@ func TestPeerStreamOfAnotherCluster(t *testing.T) {
 }
 
 // A node refuses the invalid messages of a peer one by one.
-func TestNonsenseFromAPeer(t *testing.T) {
+func TestNodeRejectsInvalidPeerMessages(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	c := connect(t, client.Options{}, n.Address)
@@ -166,7 +166,7 @@ func received(t *testing.T, n *localcluster.Node) (total float64) {
 }
 
 // Without a majority, requests to a range fail, and the error names the range.
-func TestLostMajority(t *testing.T) {
+func TestLostQuorumErrorNamesRange(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := processes(t, 3)

@@ -14,7 +14,7 @@ const (
 	exitUsage = 2
 )
 
-func TestCommandsThatCannotBeDone(t *testing.T) {
+func TestInvalidCommandsAreRejected(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t")
@@ -114,7 +114,7 @@ func TestCommandsThatCannotBeDone(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-func TestStartThatCannotBeDone(t *testing.T) {
+func TestInvalidStartIsRejected(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	dir := t.TempDir()
@@ -164,7 +164,7 @@ func TestStartThatCannotBeDone(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-func TestChangesOfTheClusterThatCannotBeDone(t *testing.T) {
+func TestInvalidClusterChangesAreRejected(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t", "--partitions", "2")
@@ -214,7 +214,7 @@ func TestChangesOfTheClusterThatCannotBeDone(t *testing.T) {
 }
 
 // Before the cluster is formed, the error of every command names the command that forms it.
-func TestEveryCommandSaysHowToFormTheCluster(t *testing.T) {
+func TestCommandsSuggestInitBeforeBootstrap(t *testing.T) {
 	t.Parallel()
 	c := processes(t, 2)
 	n := c.Nodes[0]

@@ -127,7 +127,7 @@ func wantNamed(t *testing.T, dir string, err error) {
 	}
 }
 
-func TestDamagedFormat(t *testing.T) {
+func TestCorruptFormatFile(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")
 	n, err := node.Start(quick(dir))
@@ -180,7 +180,7 @@ func TestDamagedFormat(t *testing.T) {
 }
 
 // This test flips a byte in every file of both stores, truncates it, or removes it.
-func TestDamagedFiles(t *testing.T) {
+func TestCorruptStoreFiles(t *testing.T) {
 	t.Parallel()
 	dir := written(t)
 	r := rand.New(rand.NewPCG(7, 8))
@@ -293,7 +293,7 @@ func TestTornLog(t *testing.T) {
 
 // Damage in the middle of a log is not an interrupted write. To ignore the rest of the log
 // would lose acknowledged writes.
-func TestDamagedLogAfterACrash(t *testing.T) {
+func TestCorruptLogIsNotMistakenForTornWrite(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")
 	n, err := node.Start(quick(dir))

@@ -36,7 +36,7 @@ func smallDisk(t *testing.T, mib int) (dir string, grow func(mib int)) {
 	}
 }
 
-func TestDirectoryThatCannotBeWritten(t *testing.T) {
+func TestUnwritableDataDirectory(t *testing.T) {
 	t.Parallel()
 	disk, _ := smallDisk(t, 1)
 	if err := os.Mkdir(disk+"/data", 0o700); err != nil {
@@ -108,7 +108,7 @@ func refusedForSpace(t *testing.T, what string, err error) {
 
 // A node whose disk has only its reserve left refuses new data. Its status, metrics and errors
 // say so. It serves everything else, and accepts data again when there is space.
-func TestDiskWithoutSpaceToSpare(t *testing.T) {
+func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 	t.Parallel()
 	c, disks, _ := onDisks(t, 1)
 	if err := c.StartAll(); err != nil {
@@ -160,7 +160,7 @@ func TestDiskWithoutSpaceToSpare(t *testing.T) {
 }
 
 // A node that fills its own disk stops before the disk is full, and stays alive.
-func TestNodeFillsItsDisk(t *testing.T) {
+func TestNodeStopsWritingBeforeDiskIsFull(t *testing.T) {
 	t.Parallel()
 	c, _, grow := onDisks(t, 1)
 	grow[0](256) // this disk is memory, and a fast node would use up a smaller reserve between two looks at it

@@ -90,7 +90,7 @@ type badRequest struct {
 	ask                func(context.Context) error
 }
 
-func TestPublishesThatCannotBeDone(t *testing.T) {
+func TestInvalidPublishesAreRejected(t *testing.T) {
 	t.Parallel()
 	api := serveEvents(t)
 	for name, c := range map[string]*almanacv1.CreateTopicRequest{
@@ -163,7 +163,7 @@ func TestPublishesThatCannotBeDone(t *testing.T) {
 	})
 }
 
-func TestGroupRequestsThatCannotBeDone(t *testing.T) {
+func TestInvalidGroupRequestsAreRejected(t *testing.T) {
 	t.Parallel()
 	api := serveEvents(t)
 	for _, name := range []string{"t", "other"} {

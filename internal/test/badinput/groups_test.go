@@ -12,7 +12,7 @@ import (
 )
 
 // Commands about groups, dead letters and events that are gone.
-func TestGroupsThatCannotBeChanged(t *testing.T) {
+func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t", "--partitions", "2")
@@ -74,7 +74,7 @@ func TestGroupsThatCannotBeChanged(t *testing.T) {
 }
 
 // A member names deliveries that it does not have, and its topic is deleted.
-func TestMembersThatDoNotBehave(t *testing.T) {
+func TestMisbehavingGroupMembers(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t", "--partitions", "1")

@@ -128,7 +128,7 @@ func several(t *testing.T) int {
 	return int(min(5000, files.Max/4))
 }
 
-func TestSilentConnections(t *testing.T) {
+func TestIdleConnections(t *testing.T) {
 	t.Parallel()
 	n, s := frugal(t)
 	check := meanwhile(t, n)

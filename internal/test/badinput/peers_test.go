@@ -41,7 +41,7 @@ func post(path string, greeting []byte) []byte {
 // Some connections begin like those of a peer and then send garbage. The node closes them and
 // logs their address, and nothing else is disturbed. If a peer stops in the middle of a frame,
 // the node keeps only what has arrived, and a new connection of the peer replaces the old one.
-func TestPeersThatDoNotBehave(t *testing.T) {
+func TestMisbehavingPeerConnections(t *testing.T) {
 	t.Parallel()
 	n, s := frugal(t)
 	st, err := connect(t, client.Options{}, n.Address).Cluster.Status(t.Context())

@@ -286,7 +286,7 @@ func TestGarbageOnPorts(t *testing.T) {
 
 // On a node without a cluster, the errors of the etcd API say the same as those of Almanac's
 // own API.
-func TestEtcdOnAWaitingNode(t *testing.T) {
+func TestEtcdErrorsBeforeBootstrap(t *testing.T) {
 	t.Parallel()
 	c := processes(t, 2)
 	n := c.Nodes[0]

@@ -88,7 +88,7 @@ func ends(t *testing.T, cmd *exec.Cmd, sig syscall.Signal, within time.Duration)
 }
 
 // A node works and stops normally even if nobody reads its log.
-func TestNobodyReadsTheLog(t *testing.T) {
+func TestBlockedStderrDoesNotStallNode(t *testing.T) {
 	t.Parallel()
 	t.Run("and it is told to stop", func(t *testing.T) {
 		cmd, address, _ := stuck(t)

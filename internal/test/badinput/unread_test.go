@@ -140,7 +140,7 @@ func rangesUnread(t *testing.T, conn *grpc.ClientConn) almanacv1.KV_StreamClient
 
 // Clients that request much and read nothing use only their share of the memory and delay
 // nobody.
-func TestClientsThatReadNothing(t *testing.T) {
+func TestStalledReadersDoNotDelayOtherClients(t *testing.T) {
 	t.Parallel()
 	n, s := small(t)
 	c := connect(t, client.Options{}, n.Address)
@@ -210,7 +210,7 @@ func drain[M any](s interface{ Recv() (M, error) }) error {
 
 // If a client begins calls without sending the message, or does not read answers, the node
 // closes its connection. Meanwhile it serves other clients.
-func TestCallsThatGoNoFurther(t *testing.T) {
+func TestStalledCallsCloseTheirConnection(t *testing.T) {
 	t.Parallel()
 	n, l := impatient(t)
 	c := connect(t, client.Options{}, n.Address())

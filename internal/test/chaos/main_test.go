@@ -39,7 +39,7 @@ var (
 var bug = flag.String("bug", "",
 	"run a program with a planted bug: "+strings.Join(slices.Sorted(maps.Keys(bugs)), ", "))
 
-// bugs are those that TestChaos finds, and RightsStale, which TestRightsTakenAway finds.
+// bugs are those that TestChaos finds, and RightsStale, which TestRevokedPermissionIsEnforcedEverywhere finds.
 var bugs = map[string]plant.Bug{
 	"KeysOvertake": plant.KeysOvertake, "CancelledHandedOut": plant.CancelledHandedOut,
 	"NackForgets": plant.NackForgets,

@@ -188,9 +188,9 @@ func expect(wrong []string, says string) string {
 	return fmt.Sprintf("%q was to be found, and found was %v", says, wrong)
 }
 
-// TestFaultWithoutProof checks that faults without an effect are errors: a cut between nodes
+// TestIneffectiveFaultIsAnError checks that faults without an effect are errors: a cut between nodes
 // that send nothing, the freeze of a process that continues, the kill of a process that lives.
-func TestFaultWithoutProof(t *testing.T) {
+func TestIneffectiveFaultIsAnError(t *testing.T) {
 	needChaos(t)
 	c := &chaos{t: t, net: newNetwork(t, 2)}
 	if proof, err := c.spoil(map[link]int{{1, 2}: 100}, 100*time.Millisecond); err == nil {

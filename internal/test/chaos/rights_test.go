@@ -40,10 +40,10 @@ func (r *reader) work(ctx context.Context, began time.Time, kv *client.KV) {
 	}
 }
 
-// TestRightsTakenAway takes a user's right to read away while he reads at every node. One node is
+// TestRevokedPermissionIsEnforcedEverywhere takes a user's right to read away while he reads at every node. One node is
 // frozen, and another one is cut off from the rest, but not from clients. Once the change is
 // acknowledged, no node allows a read that begins, also when the frozen one goes on.
-func TestRightsTakenAway(t *testing.T) {
+func TestRevokedPermissionIsEnforcedEverywhere(t *testing.T) {
 	c := newChaos(t, 5)
 	ctx := poll.Context(t, time.Minute)
 	if _, err := c.Client.KV.Put(ctx, []byte("a"), []byte("1")); err != nil {

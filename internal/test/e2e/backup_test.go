@@ -83,7 +83,7 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 
 // A topic that was dropped comes back, and when all nodes are lost, another cluster goes on with
 // what they had.
-func TestBackup(t *testing.T) {
+func TestBackupRestoresTopicAndCluster(t *testing.T) {
 	tier.NeedProcesses(t)
 	fakes3.New(t)
 	c := start(t, 3)

@@ -21,7 +21,7 @@ import (
 
 // A backup of a range that has lost its majority ends soon, and says how to save the rest. Without
 // a majority of the system range there is no rest.
-func TestABackupOfWhatIsLost(t *testing.T) {
+func TestBackupFailsFastWithoutQuorum(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
@@ -61,7 +61,7 @@ func TestABackupOfWhatIsLost(t *testing.T) {
 
 // Half of the default keyspace cannot be saved, and the command says so soon, and how to save the
 // rest.
-func TestABackupAmidARestore(t *testing.T) {
+func TestBackupRejectsPartlyRestoredKeyspace(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -81,7 +81,7 @@ func TestABackupAmidARestore(t *testing.T) {
 
 // A cluster whose clocks are behind those of the backup's would give later writes lower revisions.
 // So it takes nothing of it, and nothing of a format that it does not know.
-func TestABackupFromTheFuture(t *testing.T) {
+func TestRestoreRejectsFutureTimestampOrFormat(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -135,7 +135,7 @@ func change(t *testing.T, dir string, how func(*archive.Manifest)) {
 }
 
 // A store that refuses a backup, or has no space for it, ends the command with its reason.
-func TestAStoreThatRefusesBackups(t *testing.T) {
+func TestBackupReportsObjectStoreErrors(t *testing.T) {
 	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	c := start(t, 1)

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestChain kills each member of a chain in turn, and then all of them at once. The chain goes on
+// TestChainSurvivesKillOfEachReplica kills each member of a chain in turn, and then all of them at once. The chain goes on
 // without the one, takes it back, and loses nothing. Every member answers with the newest value.
-func TestChain(t *testing.T) {
+func TestChainSurvivesKillOfEachReplica(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
 	if a := c.cli("keyspace", "create", "k", "--protocol", "chain"); a.code != 0 || !strings.Contains(a.out, "chain") {
@@ -81,10 +81,10 @@ func TestChain(t *testing.T) {
 	}
 }
 
-// TestTailAndMiddleDie tells how a chain of three loses its tail and then its middle: the head goes
+// TestChainSurvivesLossOfTailAndMiddle tells how a chain of three loses its tail and then its middle: the head goes
 // on alone, and both come back to all that was written meanwhile. Two more nodes keep the majority
 // that decides on members.
-func TestTailAndMiddleDie(t *testing.T) {
+func TestChainSurvivesLossOfTailAndMiddle(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := start(t, 5)

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestChainLength gives a chain one more replica, at its head, and takes it away again, while a
+// TestChainGrowsAndShrinksUnderLoad gives a chain one more replica, at its head, and takes it away again, while a
 // client writes.
-func TestChainLength(t *testing.T) {
+func TestChainGrowsAndShrinksUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := start(t, 4)
 	change := func(args ...string) (nodes []uint64) {

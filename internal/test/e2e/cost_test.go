@@ -126,9 +126,9 @@ func TestCostOfEncryption(t *testing.T) {
 	}
 }
 
-// TestCostOfRights measures what a user with 200 grants does while access is off and on, in turn.
+// TestCostOfAccessControl measures what a user with 200 grants does while access is off and on, in turn.
 // It judges nothing, so it runs only if ALMANAC_COST says for how long each measurement lasts.
-func TestCostOfRights(t *testing.T) {
+func TestCostOfAccessControl(t *testing.T) {
 	lasts, err := time.ParseDuration(os.Getenv("ALMANAC_COST"))
 	if err != nil {
 		t.Skip("set ALMANAC_COST=3s, on a quiet machine")

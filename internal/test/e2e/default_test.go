@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestDefaultSplits fills the keyspace default through etcd's API until it splits by itself.
+// TestDefaultKeyspaceSplitsAutomatically fills the keyspace default through etcd's API until it splits by itself.
 // Transactions and deletes of etcd's clients go on, also over a border.
-func TestDefaultSplits(t *testing.T) {
+func TestDefaultKeyspaceSplitsAutomatically(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)

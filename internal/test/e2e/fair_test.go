@@ -13,10 +13,10 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// TestALongTransactionGetsThrough reads 2,000 keys and writes one of them, while 32 clients write
+// TestLongTransactionDoesNotStarve reads 2,000 keys and writes one of them, while 32 clients write
 // these keys all the time. With ALMANAC_FAIR=20 it does so 20 times, and wants each within 10 s,
 // for which it needs a quiet machine.
-func TestALongTransactionGetsThrough(t *testing.T) {
+func TestLongTransactionDoesNotStarve(t *testing.T) {
 	t.Parallel()
 	const keys, writers = 2000, 32
 	times, limit := 2, 2*time.Minute

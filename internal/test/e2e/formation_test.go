@@ -162,9 +162,9 @@ func (c *cluster) runWithJoin(n *localcluster.Node, join string) {
 	}
 }
 
-// TestFormation sends init to all nodes at once, and repeatedly, while one node is missing. It
+// TestBootstrapWithConcurrentInitAndLateNodes sends init to all nodes at once, and repeatedly, while one node is missing. It
 // also starts nodes later.
-func TestFormation(t *testing.T) {
+func TestBootstrapWithConcurrentInitAndLateNodes(t *testing.T) {
 	t.Parallel()
 	c := layOut(t, 3)
 	sorted := slices.Clone(c.Nodes)

@@ -32,9 +32,9 @@ func (c *cluster) replicatedOn(nodes ...uint64) {
 	c.t.Logf("all ranges are on nodes %v after %v", nodes, time.Since(began).Round(time.Millisecond))
 }
 
-// TestGrowth starts one node. Two more join it, and then the first one is lost for good. A fourth
+// TestClusterGrowsAndReplacesLostNode starts one node. Two more join it, and then the first one is lost for good. A fourth
 // node takes its place. Nobody gives a command for any of that, and clients go on all the time.
-func TestGrowth(t *testing.T) {
+func TestClusterGrowsAndReplacesLostNode(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := layOut(t, 1, "--down-after", "10s")

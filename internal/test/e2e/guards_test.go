@@ -14,10 +14,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestGuards pays orders while reminders of them fall due, and kills the node that decides about
+// TestGuardsSurviveLeaderKill pays orders while reminders of them fall due, and kills the node that decides about
 // these. Exactly those reminders are skipped whose order was paid before the decision, and the
 // others are delivered.
-func TestGuards(t *testing.T) {
+func TestGuardsSurviveLeaderKill(t *testing.T) {
 	t.Parallel()
 	const orders = 1000
 	c := start(t, 3)

@@ -15,11 +15,11 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestRestartsCostNoErrors restarts nodes six times with SIGTERM, one after another, while
+// TestRollingRestartCausesNoErrors restarts nodes six times with SIGTERM, one after another, while
 // clients of both APIs read, write, publish and subscribe. Placement moves leaders back to
 // restarted nodes. No call may fail, no subscription may end, and the histories must be
 // correct.
-func TestRestartsCostNoErrors(t *testing.T) {
+func TestRollingRestartCausesNoErrors(t *testing.T) {
 	tier.Long(t)
 	const (
 		etcdClients = 24

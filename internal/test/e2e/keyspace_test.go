@@ -18,10 +18,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestKeyspaceGrows writes to a keyspace until it has 16 ranges, which it gets by itself. Nobody
+// TestKeyspaceSplitsAsItGrows writes to a keyspace until it has 16 ranges, which it gets by itself. Nobody
 // sees an error that it would not see otherwise, no write is lost, and every scan meanwhile is
 // exact. When the keyspace is deleted, its space is free again.
-func TestKeyspaceGrows(t *testing.T) {
+func TestKeyspaceSplitsAsItGrows(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	const ranges = 16
@@ -156,8 +156,8 @@ func (c *cluster) borders(keyspace string, least int) {
 	}
 }
 
-// TestPolicies changes how many replicas the ranges of a keyspace and of a topic have, up and down.
-func TestPolicies(t *testing.T) {
+// TestPolicyChangesReplicationFactor changes how many replicas the ranges of a keyspace and of a topic have, up and down.
+func TestPolicyChangesReplicationFactor(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)

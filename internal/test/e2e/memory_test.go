@@ -33,7 +33,7 @@ const overhead = 96 << 20
 
 // Invariant 10: nodes stay within their memory budget whatever clients ask for. They refuse
 // requests without room as busy or too large, and work normally afterwards.
-func TestMemoryIsHeld(t *testing.T) {
+func TestMemoryStaysWithinBudget(t *testing.T) {
 	tier.Long(t)
 	for _, mib := range []int{128, 512} {
 		t.Run(fmt.Sprintf("%dMiB", mib), func(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 
 var (
 	changes = flag.Int("changes", 4,
-		"how many times TestChangesOfProtocol changes the protocol while all nodes run; even")
+		"how many times TestProtocolSwitchUnderLoad changes the protocol while all nodes run; even")
 	counting = flag.Int("counting", 8, "how many clients write and read keys meanwhile")
 )
 
@@ -66,10 +66,10 @@ func (c *counters) took(d time.Duration) {
 	}
 }
 
-// TestChangesOfProtocol changes a keyspace and a topic from raft to chains and back while clients
+// TestProtocolSwitchUnderLoad changes a keyspace and a topic from raft to chains and back while clients
 // of both APIs and two groups use them, and once while a node dies. No request fails, no write is
 // lost, and every event comes.
-func TestChangesOfProtocol(t *testing.T) {
+func TestProtocolSwitchUnderLoad(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)

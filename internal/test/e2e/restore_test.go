@@ -18,7 +18,7 @@ import (
 
 // A keyspace comes back as of any moment that its history holds, and keeps the gaps of all its
 // restores.
-func TestRestoreEarlierKeys(t *testing.T) {
+func TestPointInTimeRestore(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -73,7 +73,7 @@ func TestRestoreEarlierKeys(t *testing.T) {
 
 // The keyspace that is always there comes back with its policy too, and with a history that is
 // longer than the new cluster's would be.
-func TestDefaultComesBackWithItsPolicy(t *testing.T) {
+func TestRestoreKeepsPolicyOfDefaultKeyspace(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -370,7 +370,7 @@ func TestInterruptedRestore(t *testing.T) {
 
 // If everything was there again and only the names were missing, the same command says what to add,
 // and with that all is there. So it is if nobody knows whether the restore had ended.
-func TestARestoreThatWasInterruptedLate(t *testing.T) {
+func TestRestoreResumesAfterLateInterruption(t *testing.T) {
 	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	place := "s3://" + fakes3.Bucket + "/late"

@@ -18,10 +18,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestTransfers moves amounts between keys of two keyspaces, from Go and from the command line, and
+// TestTransfersSurviveCoordinatorKill moves amounts between keys of two keyspaces, from Go and from the command line, and
 // kills the node that coordinates the transactions in the middle. Both keys change or none, and
 // nobody has to wait for the dead node.
-func TestTransfers(t *testing.T) {
+func TestTransfersSurviveCoordinatorKill(t *testing.T) {
 	t.Parallel()
 	const whole = 1000
 	c := start(t, 3)
@@ -143,7 +143,7 @@ func TestBenchOfTransactions(t *testing.T) {
 }
 
 // A node dies while transactions are measured, and the result is there all the same.
-func TestBenchGoesOnWithoutANode(t *testing.T) {
+func TestBenchContinuesAfterNodeFailure(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
 	measured := make(chan answer, 1)

@@ -17,9 +17,9 @@ import (
 // first is the commit of the first release. Its nodes can't be in one cluster with later ones.
 const first = "2a9c0dc"
 
-// TestOtherVersions uses today's program beside those of earlier releases. What can't work together
+// TestCompatibilityWithEarlierReleases uses today's program beside those of earlier releases. What can't work together
 // must say so at once.
-func TestOtherVersions(t *testing.T) {
+func TestCompatibilityWithEarlierReleases(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)

@@ -12,10 +12,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestZones runs four nodes in three zones, of which the first two share one. Each range comes to
+// TestPlacementAcrossZones runs four nodes in three zones, of which the first two share one. Each range comes to
 // be in all zones, also the system range; policies keep replicas and leaders in their domains, and
 // what the cluster cannot do is refused.
-func TestZones(t *testing.T) {
+func TestPlacementAcrossZones(t *testing.T) {
 	t.Parallel()
 	c := layOut(t, 4)
 	for i, zone := range []string{"a", "a", "b", "c"} {

@@ -52,7 +52,7 @@ func withChunks(t *testing.T) *cluster {
 
 // A snapshot keeps what was deleted since. So a node gives it up when its disk runs low, and the
 // backup takes a new moment, which it gets although the disk stays full.
-func TestADiskRunsLowDuringABackup(t *testing.T) {
+func TestBackupRestartsWhenDiskRunsLow(t *testing.T) {
 	needPower(t, "losetup", "mkfs.ext4")
 	store, place := fakes3.New(t), "s3://"+fakes3.Bucket+"/full"
 	c := withChunks(t)
@@ -108,7 +108,7 @@ func (d *disk) leave(bytes int64) error {
 }
 
 // Once the command has ended, a backup in a directory survives a power cut of that machine.
-func TestABackupSurvivesAPowerCut(t *testing.T) {
+func TestBackupSurvivesPowerCut(t *testing.T) {
 	t.Parallel()
 	needPower(t, "losetup", "mkfs.ext4", "mkfs.xfs")
 	c := withChunks(t)

@@ -65,7 +65,7 @@ func isFrozen(pid int) (bool, error) {
 }
 
 // syncerFile is the environment variable with the name of the file that the process of
-// TestFrozenBeforeTheCut writes.
+// TestFreezeBeforePowerCutKeepsSyncedData writes.
 const syncerFile = "ALMANAC_POWER_SYNCER"
 
 // syncer appends bytes to a file. After each sync it prints one byte.
@@ -85,7 +85,7 @@ func syncer(name string) {
 // After a power cut, all data is there that the process reported as synced. Without the freeze
 // some is often missing, because on a file system that is shut down, syncs succeed that did
 // nothing.
-func TestFrozenBeforeTheCut(t *testing.T) {
+func TestFreezeBeforePowerCutKeepsSyncedData(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"ext4", "xfs"} {
 		t.Run(kind, func(t *testing.T) {

@@ -18,7 +18,7 @@ var patient = flag.Bool("patient", false,
 
 // One key is overwritten until the disk is full. Its old versions go as soon as they are old
 // enough, and the node takes writes again without a person.
-func TestAFullDiskOfHistoryFreesItself(t *testing.T) {
+func TestGCFreesDiskFullOfOldVersions(t *testing.T) {
 	t.Parallel()
 	if !*patient {
 		t.Skip("takes a quarter of an hour; run with -patient")

@@ -96,7 +96,7 @@ func TestPowerCutsOfChains(t *testing.T) {
 
 // This is the control: a build that does not sync loses acknowledged data, and the checks
 // notice it.
-func TestPowerCutsAreNoticed(t *testing.T) {
+func TestPowerCutsDetectMissingFsync(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []string{"raft", "chain"} {
 		t.Run(protocol, func(t *testing.T) {

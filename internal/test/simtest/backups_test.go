@@ -92,7 +92,7 @@ func (w *World) holds() *[]held {
 }
 
 // A node that orders nothing may be frozen: no backup waits for it.
-func TestAFrozenNodeHoldsUpNoBackup(t *testing.T) {
+func TestBackupDoesNotWaitForFrozenFollower(t *testing.T) {
 	w := idleCluster(t, 5)
 	i := slices.IndexFunc(w.nodes, func(n *node) bool {
 		return !slices.ContainsFunc(n.store.Replicas(), func(v *replica.Visible) bool { return v.IsLeader })
@@ -112,7 +112,7 @@ func TestAFrozenNodeHoldsUpNoBackup(t *testing.T) {
 const firstTry = 250 * time.Millisecond
 
 // Nothing is held while a range has no orderer, and the error names the range.
-func TestABackupOfARangeWithoutMajority(t *testing.T) {
+func TestBackupHoldsNothingWithoutQuorum(t *testing.T) {
 	w := idleCluster(t, 5)
 	w.node(3).crash(all)
 	w.node(4).crash(all)
@@ -136,7 +136,7 @@ func TestABackupOfARangeWithoutMajority(t *testing.T) {
 
 // If a range does not become still, later holds last longer, and clients have ten times as long
 // between them. The error says which range it was.
-func TestABackupThatFindsNoMoment(t *testing.T) {
+func TestBackupBacksOffWhenRangeCannotBeHeld(t *testing.T) {
 	w := idleCluster(t, 3)
 	hung := w.orderer(base.DefaultRange)
 	hung.enter(func() {
@@ -173,7 +173,7 @@ func TestABackupThatFindsNoMoment(t *testing.T) {
 }
 
 // A node keeps its snapshot as long as somebody reads it, and a minute longer.
-func TestSnapshotsOfBackupsStayWhileTheyAreRead(t *testing.T) {
+func TestBackupSnapshotIsKeptWhileRead(t *testing.T) {
 	w := idleCluster(t, 3)
 	m, err := w.backup(t, w.node(1))
 	if err != nil {

@@ -132,7 +132,7 @@ var (
 
 // Members of chains freeze in turn, or their disks hang, and nothing else happens. The others go on
 // each time, and none of them keeps all data alone for long.
-func TestChainsOutliveOneFaultAfterAnother(t *testing.T) {
+func TestChainsSurviveSuccessiveFaults(t *testing.T) {
 	tier.Long(t)
 	for _, focus := range []*focus{freezes, hungDisks} {
 		cfg := Config{

@@ -329,7 +329,7 @@ func (s *script) changeChain(a args) (string, error) {
 
 // Chains lose all replicas but one again and again, among all other faults, and no acknowledged
 // write.
-func TestChainsLoseAllButOne(t *testing.T) {
+func TestChainsSurviveLossOfAllButOneReplica(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
 	for seed := uint64(357); sum.Alone < 2; seed++ {

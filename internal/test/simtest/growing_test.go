@@ -265,7 +265,7 @@ func (w *World) order(ask *wire.PlacementRequest, done func(*wire.PlacementReply
 }
 
 // Clusters grow under all faults.
-func TestGrowing(t *testing.T) {
+func TestClusterGrowsUnderAllFaults(t *testing.T) {
 	tier.Long(t)
 	var sum found
 	for seed := uint64(601); seed <= 610; seed++ {

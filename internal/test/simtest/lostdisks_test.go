@@ -89,7 +89,7 @@ func (w *World) whole() bool {
 }
 
 // Nodes lose their disks repeatedly, among all other faults.
-func TestDisksLost(t *testing.T) {
+func TestClusterSurvivesLostDisks(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
 	for seed := uint64(301); seed <= 310; seed++ {
