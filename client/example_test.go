@@ -11,88 +11,86 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// README.md shows schedule; internal/test/lint checks that the two are the same.
-func schedule(ctx context.Context, c *client.Client) error {
-	saved, err := c.KV.Put(ctx, []byte("users/ada"), []byte("balance 100"))
-	if err != nil {
-		return err
-	}
-	call := client.NewEvent{
-		Payload:   fmt.Appendf(nil, "call Ada, her balance changed at %d", saved),
-		MessageID: "ada-1", // publishing it again while it is pending does nothing
-		Due:       time.Now().Add(time.Hour),
-	}
-	_, err = c.Events.Publish(ctx, "reminders", call)
-	return err
-}
+// docs/developing/go-client.md shows the bodies of the following functions. A test in
+// internal/test/lint checks that the page and this file match.
 
-func remind(ctx context.Context) error {
+func connectAndRun(ctx context.Context) error {
 	c, err := client.Open(ctx, client.Options{Endpoints: []string{"127.0.0.1:7400"}})
 	if err != nil {
 		return err
 	}
 	defer c.Close()
 
-	// What is, and what was: every write returns a revision, to read at later.
-	key := []byte("users/ada")
-	first, err := c.KV.Put(ctx, key, []byte("balance 100"))
-	if err != nil {
+	if err := writeAndReadKeys(ctx, c); err != nil {
 		return err
 	}
-	if _, err := c.KV.CompareAndPut(ctx, key, []byte("balance 90"), first); err != nil {
-		return err // client.ReasonOf(err) tells "compare_failed" from "unknown_outcome"
-	}
-	now, err := c.KV.Get(ctx, key)
-	if err != nil {
+	if err := publishReminder(ctx, c); err != nil {
 		return err
 	}
-	then, err := c.KV.Get(ctx, key, client.At(first))
-	if err != nil {
-		return err
-	}
-	fmt.Printf("%s, and before that %s\n", now.Value, then.Value)
+	return receiveReminder(ctx, c)
+}
 
-	// Any number of keys, as of one revision.
+func writeAndReadKeys(ctx context.Context, c *client.Client) error {
+	key := []byte("users/ada")
+	first, err := c.KV.Put(ctx, key, []byte("balance 100")) // returns the revision of the write
+	if err != nil {
+		return err
+	}
+	// Compare-and-swap: this write fails with compare_failed if the key has changed since first.
+	if _, err := c.KV.CompareAndPut(ctx, key, []byte("balance 90"), first); err != nil {
+		return err
+	}
+	old, err := c.KV.Get(ctx, key, client.At(first)) // without At, Get reads the current version
+	if err != nil {
+		return err
+	}
+	fmt.Printf("%s\n", old.Value) // balance 100
+
+	// Scan reads any number of keys at one revision.
 	for kv, err := range c.KV.Scan(ctx, client.Prefix([]byte("users/")), client.ScanOptions{}) {
 		if err != nil {
 			return err
 		}
 		fmt.Printf("%s: %s\n", kv.Key, kv.Value)
 	}
+	return nil
+}
 
-	// What happens next: an event that falls due in two seconds.
+func publishReminder(ctx context.Context, c *client.Client) error {
 	if _, err := c.Events.CreateTopic(ctx, "reminders", client.TopicOptions{IfNotExists: true}); err != nil {
 		return err
 	}
-	call := client.NewEvent{Payload: []byte("call Ada"), MessageID: "ada-1", Due: time.Now().Add(2 * time.Second)}
-	if _, err := c.Events.Publish(ctx, "reminders", call); err != nil {
-		return err
-	}
+	_, err := c.Events.Publish(ctx, "reminders", client.NewEvent{
+		Payload:   []byte("call Ada"),
+		MessageID: "ada-1", // a second publish with this ID is ignored as a duplicate
+		Due:       time.Now().Add(2 * time.Second),
+	})
+	return err
+}
+
+func receiveReminder(ctx context.Context, c *client.Client) error {
 	sub, err := c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "reminders", Group: "callers"})
 	if err != nil {
 		return err
 	}
-	event, err := sub.Next(ctx) // not before it is due; again, until it is acked
+	event, err := sub.Next(ctx) // blocks until an event is due
 	if err != nil {
 		return err
 	}
 	fmt.Printf("%s, %v late\n", event.Payload, event.Lateness())
-	if err := sub.Ack(event); err != nil {
+	if err := sub.Ack(event); err != nil { // without an ack, the event is redelivered
 		return err
 	}
-	if err := sub.Close(ctx); err != nil { // returns once the ack is committed
-		return err
-	}
-	return schedule(ctx, c)
+	return sub.Close(ctx) // waits until the ack is committed
 }
 
-func withEtcdsClient(ctx context.Context) error {
+func compareAndSwapWithEtcd(ctx context.Context) error {
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{"127.0.0.1:7400"}, DialTimeout: 5 * time.Second})
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	won, err := c.Txn(ctx).
+	resp, err := c.Txn(ctx).
 		If(clientv3.Compare(clientv3.CreateRevision("leader"), "=", 0)).
 		Then(clientv3.OpPut("leader", "me")).
 		Else(clientv3.OpGet("leader")).
@@ -100,20 +98,22 @@ func withEtcdsClient(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	fmt.Println(won.Succeeded, won.Header.Revision)
+	fmt.Println(resp.Succeeded, resp.Header.Revision)
 	return nil
 }
 
-// Needs a node on the default port, so it is compiled and not run.
+// This example writes and reads keys, and then publishes and receives an event. It needs a node on
+// the default port, so the tests compile it but do not run it.
 func Example() {
-	if err := remind(context.Background()); err != nil {
+	if err := connectAndRun(context.Background()); err != nil {
 		log.Fatal(err)
 	}
 }
 
-// Needs a node on the default port, so it is compiled and not run.
+// This example runs a compare-and-swap transaction through etcd's client. It needs a node on the
+// default port, so the tests compile it but do not run it.
 func Example_etcd() {
-	if err := withEtcdsClient(context.Background()); err != nil {
+	if err := compareAndSwapWithEtcd(context.Background()); err != nil {
 		log.Fatal(err)
 	}
 }

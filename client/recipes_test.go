@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// The functions in this file are the Go code of docs/developing/transactions.md; internal/test/lint checks
-// that.
+// docs/developing/transactions.md shows the bodies of the following functions. A test in
+// internal/test/lint checks that the page and this file match.
 
 func transfer(ctx context.Context, c *client.Client) (uint64, error) {
 	revision, err := c.Update(ctx, func(tx *client.Tx) error {
@@ -24,7 +24,7 @@ func transfer(ctx context.Context, c *client.Client) (uint64, error) {
 			return err
 		}
 		if from == nil || string(from.Value) == "0" {
-			return errors.New("ada has nothing to give")
+			return errors.New("insufficient balance")
 		}
 		tx.Put([]byte("balance/ada"), []byte("0"))
 		tx.Put([]byte("balance/bob"), from.Value)
@@ -64,7 +64,7 @@ func pay(ctx context.Context, c *client.Client, id string) error {
 	return err
 }
 
-func giveUp(ctx context.Context, c *client.Client, timeouts *client.Subscription) error {
+func expireOrders(ctx context.Context, c *client.Client, timeouts *client.Subscription) error {
 	return c.Events.Consume(ctx, timeouts, 100, func(tx *client.Tx, events []*client.Event) error {
 		for _, e := range events {
 			order, err := tx.Get(ctx, []byte("orders/"+string(e.Payload)))
@@ -72,7 +72,7 @@ func giveUp(ctx context.Context, c *client.Client, timeouts *client.Subscription
 				return err
 			}
 			if order != nil && string(order.Value) == "open" {
-				tx.Put(order.Key, []byte("given up"))
+				tx.Put(order.Key, []byte("expired"))
 			}
 		}
 		return nil
@@ -101,7 +101,7 @@ func register(ctx context.Context, c *client.Client, user, mail string) error {
 			return err
 		}
 		if owner != nil {
-			return errors.New(mail + " belongs to somebody else")
+			return errors.New(mail + " is already registered")
 		}
 		tx.Put([]byte("mails/"+mail), []byte(user))
 		tx.Put([]byte("users/"+user), []byte(mail))
@@ -123,29 +123,29 @@ func TestRecipes(t *testing.T) {
 		defer func() { _ = c.Close() }()
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
-		is := func(key, want string) {
+		wantValue := func(key, want string) {
 			t.Helper()
 			kv, err := c.KV.Get(t.Context(), []byte(key))
 			if err != nil || kv == nil || string(kv.Value) != want {
-				t.Errorf("%s is %v, not %s, %v", key, kv, want, err)
+				t.Errorf("%s = %v, want %s (error: %v)", key, kv, want, err)
 			}
 		}
 
 		if _, err := transfer(ctx, c); err == nil {
-			t.Error("nothing was given")
+			t.Error("a transfer from a missing account succeeded")
 		}
 		if err := errors.Join(register(ctx, c, "ada", "a@example.org"),
 			register(ctx, c, "bob", "b@example.org")); err != nil {
 			t.Error(err)
 		}
 		if err := register(ctx, c, "eve", "a@example.org"); err == nil {
-			t.Error("two users have one address")
+			t.Error("two users registered the same address")
 		}
-		is("mails/a@example.org", "ada")
+		wantValue("mails/a@example.org", "ada")
 
 		subscriptions := map[string]*client.Subscription{}
 		for topic, consume := range map[string]func(context.Context, *client.Client, *client.Subscription) error{
-			"orders": count, "timeouts": giveUp,
+			"orders": count, "timeouts": expireOrders,
 		} {
 			if _, err := c.Events.CreateTopic(ctx, topic, client.TopicOptions{}); err != nil {
 				t.Fatal(err)
@@ -174,7 +174,7 @@ func TestRecipes(t *testing.T) {
 		}
 		<-time.After(2 * time.Hour)
 		if err := pay(ctx, c, "3"); err == nil {
-			t.Error("a payment came too late, and was taken")
+			t.Error("the payment of an expired order succeeded")
 		}
 		for id, want := range map[string]client.EventState{"pay/1": client.EventDue, "pay/4": client.EventSkipped} {
 			if e, _, err := c.Events.Get(ctx, "timeouts", client.EventRef{MessageID: id}); err != nil ||
@@ -186,10 +186,10 @@ func TestRecipes(t *testing.T) {
 			client.EventRef{MessageID: "pay/2"}); client.ReasonOf(err) != client.ReasonNotFound {
 			t.Errorf("the timeout of the paid order is %+v, %v", e, err)
 		}
-		is("orders/1", "given up")
-		is("orders/2", "paid")
-		is("orders/3", "given up")
-		is("totals/orders", "4")
+		wantValue("orders/1", "expired")
+		wantValue("orders/2", "paid")
+		wantValue("orders/3", "expired")
+		wantValue("totals/orders", "4")
 		stop()
 		for _, sub := range subscriptions {
 			if err := sub.Close(t.Context()); err != nil {

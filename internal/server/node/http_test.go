@@ -16,7 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// The examples of docs/developing/http-api.md work, and print at least what the document shows.
+// TestCurlExamples runs the examples of docs/developing/http-api.md, and checks that each prints
+// the output that the page shows. In that output, "…" marks omitted text.
 func TestCurlExamples(t *testing.T) {
 	tier.NeedProcesses(t)
 	t.Parallel()
@@ -30,12 +31,13 @@ func TestCurlExamples(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.HTTPAPI = true
 	n := start(t, o)
-	// Times and revisions differ, and so do the spaces in JSON.
+	// Ignore times, revisions and the spaces in JSON, which differ between runs.
 	times := regexp.MustCompile(`[0-9]{13,}`)
 	plain := func(s string) string { return times.ReplaceAllString(strings.ReplaceAll(s, " ", ""), "TIME") }
 	ran, dir := 0, t.TempDir()
 	for _, block := range regexp.MustCompile("(?s)```console\n(.*?)```").FindAllStringSubmatch(string(doc), -1) {
 		for _, example := range strings.Split(block[1], "$ ")[1:] {
+			example = strings.ReplaceAll(example, "\\\n", "") // join continuation lines
 			command, shown, _ := strings.Cut(example, "\n")
 			command = strings.ReplaceAll(command, "localhost:7402", n.HTTPAddress())
 			shell := exec.CommandContext(t.Context(), "sh", "-c", strings.ReplaceAll(command, "curl ", "curl -sS "))
@@ -45,8 +47,10 @@ func TestCurlExamples(t *testing.T) {
 				t.Fatalf("%s: %v: %s", command, err, out)
 			}
 			for line := range strings.Lines(shown) {
-				if !strings.Contains(plain(string(out)), plain(strings.TrimSpace(line))) {
-					t.Errorf("%s\nprints %s\nand not %s", command, out, line)
+				for part := range strings.SplitSeq(strings.TrimSpace(line), "…") {
+					if !strings.Contains(plain(string(out)), plain(part)) {
+						t.Errorf("%s\nprints %s\nwhich does not contain %s", command, out, part)
+					}
 				}
 			}
 			ran++
@@ -73,7 +77,7 @@ func ask(ctx context.Context, n *Node, method, path string) (status int, body st
 	return resp.StatusCode, string(b), err
 }
 
-func TestAPIOverHTTPCanBeOff(t *testing.T) {
+func TestHTTPAPICanBeDisabled(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
 	if code, body, err := ask(t.Context(), n, "PUT", "/v1/kv/default/k"); code != 503 ||
@@ -85,8 +89,8 @@ func TestAPIOverHTTPCanBeOff(t *testing.T) {
 	}
 }
 
-// The page is a client of the API, so it is there or not with it.
-func TestPagesGoWithTheAPI(t *testing.T) {
+// The dashboard is a client of the HTTP API, so it is served only if the API is enabled.
+func TestDashboardIsServedOnlyWithHTTPAPI(t *testing.T) {
 	t.Parallel()
 	for _, on := range []bool{true, false} {
 		o := testOptions(t.TempDir())
@@ -109,9 +113,9 @@ func TestPagesGoWithTheAPI(t *testing.T) {
 	}
 }
 
-// A node that waits for a cluster says how to form one. Once it is a member, it serves keys at the
-// same address.
-func TestHTTPOfAWaitingNode(t *testing.T) {
+// A node that has not joined a cluster responds with the command that initializes one. Once it has
+// joined, it serves keys at the same address.
+func TestHTTPAPIServesKeysOnlyAfterInit(t *testing.T) {
 	t.Parallel()
 	o := joined(t, 1)[0]
 	o.HTTPAPI = true

@@ -120,7 +120,8 @@ func constants(tree *Tree, dir, prefix string) (list []string) {
 // The Go code of a page must also be in a test that compiles, with or without a function around it.
 func TestCodeOfPagesCompiles(t *testing.T) {
 	for page, source := range map[string]string{
-		"README.md": "client/example_test.go", "docs/developing/transactions.md": "client/recipes_test.go",
+		"docs/developing/go-client.md":    "client/example_test.go",
+		"docs/developing/transactions.md": "client/recipes_test.go",
 	} {
 		example := document(t, source)
 		blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(document(t, page), -1)
