@@ -1,5 +1,7 @@
-// Package archive stores backups. Each has a manifest, which says what is in it, and chunks with
-// records. The package refuses to know where they come from and go to.
+// Package archive stores backups in a local directory or in S3. A backup consists of a manifest,
+// which describes its contents, and compressed chunks of records. Backups are incremental: a
+// manifest can refer to the chunks of earlier backups. The package does not interpret records, and
+// does not communicate with the cluster.
 package archive
 
 import (
@@ -23,11 +25,12 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
 
-// Format is the version of the manifests and chunks that this version writes. It reads all up to
-// there.
+// Format is the version of the manifests and chunks that this binary writes. It can read this
+// version and all earlier ones.
 const Format = 1
 
-// Manifest says what is in a backup. It is written last, so a backup that was interrupted has none.
+// Manifest describes the contents of a backup. It is written last, so an interrupted backup has no
+// manifest.
 type Manifest struct {
 	Format   int       `json:"format"`
 	Name     string    `json:"name"`
@@ -36,7 +39,7 @@ type Manifest struct {
 	Made     time.Time `json:"made"`
 	Owners   []Owner   `json:"owners"`
 	Ranges   []Range   `json:"ranges"`
-	Users    [][]byte  `json:"users,omitempty"` // and roles, as in the API
+	Users    [][]byte  `json:"users,omitempty"` // Users and Roles are encoded as in the API
 	Roles    [][]byte  `json:"roles,omitempty"`
 	// Omitted lists the keyspaces and topics that the backup excludes, by name and, if known, ID.
 	Omitted []Owner `json:"omitted,omitempty"`
@@ -44,8 +47,8 @@ type Manifest struct {
 	Complete bool `json:"complete,omitempty"`
 }
 
-// Owner is a keyspace or a topic. The name of the other one is empty. Record and Groups are as in
-// the API.
+// Owner describes a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
+// Record and Groups are encoded as in the API.
 type Owner struct {
 	Keyspace string   `json:"keyspace,omitempty"`
 	Topic    string   `json:"topic,omitempty"`
@@ -65,60 +68,62 @@ func (o *Owner) String() string {
 	return fmt.Sprintf("keyspace %q", o.Keyspace)
 }
 
-// Range has the chunks of a range, in the order of their records. Index and Term are those of the
-// last entry of its log: while that is the same, so are the records.
+// Range lists the chunks of one range, in key order. Index and Term identify the last entry of the
+// range's log. If they are equal in two backups, so are the range's records.
 type Range struct {
 	ID        uint64  `json:"id"`
 	Index     uint64  `json:"index"`
 	Term      uint64  `json:"term"`
-	Keyspace  uint64  `json:"keyspace,omitempty"` // its id; 0 if it belongs to a topic
+	Keyspace  uint64  `json:"keyspace,omitempty"` // the keyspace's ID; 0 if the range belongs to a topic
 	Topic     uint64  `json:"topic,omitempty"`
 	Horizon   uint64  `json:"horizon,omitempty"`
-	Start     []byte  `json:"start,omitempty"`     // first key, in a keyspace
-	Partition uint32  `json:"partition,omitempty"` // first one, of a topic
+	Start     []byte  `json:"start,omitempty"`     // the range's first key, if it belongs to a keyspace
+	Partition uint32  `json:"partition,omitempty"` // the range's first partition, if it belongs to a topic
 	Gaps      []Gap   `json:"gaps,omitempty"`
 	Chunks    []Chunk `json:"chunks"`
 }
 
-// Gap is a time between two revisions of which a range knew nothing.
+// Gap is an interval between two revisions for which a range has no history, because the range was
+// restored from a backup.
 type Gap struct {
 	After  uint64 `json:"after"`
 	Before uint64 `json:"before"`
 }
 
-// Chunk names a chunk: the backup that has written it, and the SHA-256 of its records.
+// Chunk refers to a chunk file by the name of the backup that wrote it and the SHA-256 of its
+// records.
 type Chunk struct {
 	Backup string `json:"backup"`
 	Sum    string `json:"sum"`
-	From   []byte `json:"from,omitempty"` // the key of its first record; empty: it is the first chunk of its range
-	Bytes  int    `json:"bytes"`          // of its records
-	Stored int64  `json:"stored"`         // bytes of its file
+	From   []byte `json:"from,omitempty"` // key of the first record; empty for the first chunk of a range
+	Bytes  int    `json:"bytes"`          // uncompressed size of the records
+	Stored int64  `json:"stored"`         // size of the compressed file, in bytes
 }
 
 const (
 	manifests = "backups/"
-	drafts    = "drafts/" // of manifests
+	drafts    = "drafts/" // manifests of backups that are being finished
 	chunks    = "chunks/"
 )
 
 func (c *Chunk) path() string { return chunks + c.Backup + "/" + c.Sum + ".zst" }
 
-// Archive is a place with backups. Safe for concurrent use.
+// Archive is a location that holds backups. It is safe for concurrent use.
 type Archive struct {
-	location string // as the user names it
+	location string // as the user specified it
 	files    files
 	encoder  *zstd.Encoder
 	decoder  *zstd.Decoder
 }
 
-// Open returns the archive in a directory, which need not exist yet, or in S3 at
-// s3://BUCKET/PREFIX.
+// Open returns the archive at location, which is either a directory or s3://BUCKET/PREFIX. The
+// directory need not exist yet.
 func Open(location string) (*Archive, error) {
 	at, err := openFiles(location)
 	if err != nil {
 		return nil, err
 	}
-	// chunks have their SHA-256
+	// zstd's own checksum is redundant, because each chunk is verified by its SHA-256.
 	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
@@ -128,30 +133,31 @@ func Open(location string) (*Archive, error) {
 }
 
 func openFiles(location string) (files, error) {
-	const remedy = "name a directory on this machine, or s3://BUCKET/PREFIX"
+	const remedy = "specify a directory on this machine, or s3://BUCKET/PREFIX"
 	switch {
 	case strings.TrimSpace(location) == "": // This is typically an unset variable.
 		return nil, fault.New(fault.Invalid, "the backup location is empty").WithRemedy(remedy)
 	case strings.HasPrefix(strings.ToLower(location), "s3:"):
 		return openBucket(location)
 	case strings.Contains(location, "://"):
-		return nil, fault.New(fault.Invalid, "%q is neither a directory nor an S3 location", location).WithRemedy(remedy)
+		return nil, fault.New(fault.Invalid, "%q is neither a directory nor an S3 location",
+			location).WithRemedy(remedy)
 	}
 	path, err := datadir.LocalPath(location)
 	return &dir{path}, err
 }
 
-// maxChunkBytes bounds the records of a chunk, so that a damaged one takes no more memory. A record can
-// be as large as a request.
+// maxChunkBytes limits the decompressed size of a chunk, so that a corrupt one cannot exhaust
+// memory. A single record can be as large as a request.
 const maxChunkBytes = 64 << 20
 
-// Name returns the name of a backup that begins at a time. Later ones have higher names, and the
-// number tells two of one moment apart.
+// Name returns the name of a backup that starts at the given time. Names sort chronologically, and
+// number distinguishes backups that start in the same millisecond.
 func Name(at time.Time, number uint16) string {
 	return strings.Replace(at.UTC().Format("20060102-150405.000"), ".", "-", 1) + fmt.Sprintf("-%04x", number)
 }
 
-// Get returns the records of a chunk.
+// Get reads a chunk, verifies its checksum, and returns its decompressed records.
 func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	packed, err := a.files.read(ctx, c.path())
 	if errors.Is(err, fs.ErrNotExist) {
@@ -162,9 +168,11 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	}
 	records, err := a.decoder.DecodeAll(packed, nil)
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
-		return nil, fault.New(fault.Corrupt, "chunk %s of the backup has changed since it was written", c.path()).
-			WithRemedy("restore an earlier backup; almanac backup verify says which are whole; move that file away, " +
-				"so that new backups do not build on it")
+		return nil, fault.New(fault.Corrupt, "chunk %s of the backup is corrupt: it has changed since it was written",
+			c.path()).
+			WithRemedy("restore an earlier backup (almanac backup verify lists the intact ones), and move the " +
+				"corrupt file elsewhere " +
+				"so that new backups do not reuse it")
 	}
 	return records, nil
 }
@@ -185,18 +193,18 @@ func (a *Archive) CheckChunks(ctx context.Context, list []*Chunk) error {
 }
 
 func missingChunk(c *Chunk) error {
-	return fault.New(fault.NotFound, "the backup lacks its chunk %s", c.path()).
+	return fault.New(fault.NotFound, "chunk %s of the backup is missing", c.path()).
 		WithRemedy("restore an earlier backup; almanac backup verify lists the intact ones")
 }
 
 // encode returns a manifest as a line of JSON, with its SHA-256 on the next line.
 func encode(m *Manifest) []byte {
-	text, _ := json.Marshal(m) // its types always have an encoding
+	text, _ := json.Marshal(m) // cannot fail for the types in a Manifest
 	sum := sha256.Sum256(text)
 	return append(append(text, '\n'), hex.EncodeToString(sum[:])+"\n"...)
 }
 
-// List returns the names of all backups in lexical order. Entries has their true order.
+// List returns the names of all backups in lexical order. Use Entries to order them by revision.
 func (a *Archive) List(ctx context.Context) ([]string, error) {
 	files, err := a.ownFiles(ctx, manifests)
 	var names []string
@@ -236,7 +244,7 @@ func (a *Archive) noBackup() error {
 }
 
 func decode(name string, text []byte) (*Manifest, error) {
-	corrupt := fault.New(fault.Corrupt, "the manifest of backup %s has changed since it was written",
+	corrupt := fault.New(fault.Corrupt, "the manifest of backup %s is corrupt: it has changed since it was written",
 		name).WithRemedy("restore another backup")
 	text, rest, _ := bytes.Cut(text, []byte("\n"))
 	if sum := sha256.Sum256(text); hex.EncodeToString(sum[:]) != strings.TrimSpace(string(rest)) {
@@ -249,10 +257,10 @@ func decode(name string, text []byte) (*Manifest, error) {
 	if m.Format > Format {
 		return nil, fault.New(fault.Unimplemented,
 			"backup %s has format %d, and this version of almanac reads formats up to %d", name, m.Format, Format).
-			WithRemedy("use the version that made the backup, or a later one")
+			WithRemedy("use the version that created the backup, or a later one")
 	}
 	for c := range m.Chunks() {
-		if strings.ContainsAny(c.Backup+c.Sum, "/\\.") { // they are names of files
+		if strings.ContainsAny(c.Backup+c.Sum, "/\\.") { // both become parts of a path, which must stay in the archive
 			return nil, corrupt
 		}
 	}
@@ -275,7 +283,7 @@ func (m *Manifest) Chunks() iter.Seq[*Chunk] {
 	}
 }
 
-// Of returns the ranges that belong to an owner.
+// Of returns the ranges that belong to the keyspace or topic o.
 func (m *Manifest) Of(o *Owner) (list []*Range) {
 	for i := range m.Ranges {
 		r := &m.Ranges[i]

@@ -62,7 +62,7 @@ func TestBackupRoundTrip(t *testing.T) {
 	}
 }
 
-// Whatever is missing, damaged or unknown is named.
+// Errors identify the file that is missing, corrupt or of an unknown format.
 func TestArchiveReportsCorruption(t *testing.T) {
 	for name, test := range map[string]struct {
 		spoil func(t *testing.T, path string, chunk string)
@@ -107,7 +107,7 @@ func TestArchiveReportsCorruption(t *testing.T) {
 	}
 }
 
-// Errors of the disk say what to do.
+// File system errors have a remedy.
 func TestDirErrorsHaveRemedies(t *testing.T) {
 	d := &dir{"/mnt/backups"}
 	for cause, kind := range map[error]fault.Kind{
@@ -134,7 +134,7 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// A manifest that somebody has written names no files outside of the archive.
+// A crafted manifest cannot refer to files outside the archive.
 func FuzzManifest(f *testing.F) {
 	_, _, m := made(f)
 	f.Add(encode(m))

@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
 
-// dir has the files of an archive in a directory of this machine.
+// dir stores the files of an archive in a local directory.
 type dir struct{ path string }
 
 func (d *dir) at(name string) string { return filepath.Join(d.path, filepath.FromSlash(name)) }
@@ -29,7 +29,7 @@ func (d *dir) replace(name string, data []byte) error {
 			return err
 		}
 	}
-	f, err := os.CreateTemp(d.at(chunks), ".new-*") // Prune removes what is left there
+	f, err := os.CreateTemp(d.at(chunks), ".new-*") // Prune removes temporary files that are left behind
 	if err != nil {
 		return err
 	}
@@ -47,8 +47,8 @@ func (d *dir) replace(name string, data []byte) error {
 	return syncDir(filepath.Dir(d.at(name)))
 }
 
-// syncDir makes the names in a directory durable, where that is possible: Windows and some network
-// file systems sync only files.
+// syncDir makes the entries of a directory durable, if possible. Windows and some network file
+// systems can sync only files.
 func syncDir(path string) error {
 	if runtime.GOOS == "windows" {
 		return nil
@@ -100,8 +100,8 @@ func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 func (d *dir) remove(_ context.Context, name string) error {
 	err := os.Remove(d.at(name))
 	if folder := path.Dir(name); chunkFolder.MatchString(folder) {
-		// Rmdir fails unless the folder is empty. os.Remove would also delete a symbolic link to
-		// it.
+		// Rmdir fails unless the folder is empty. os.Remove is unsuitable, because it would also
+		// delete a symbolic link to a folder that is not empty.
 		_ = syscall.Rmdir(d.at(folder))
 	}
 	if errors.Is(err, fs.ErrNotExist) {
@@ -110,21 +110,21 @@ func (d *dir) remove(_ context.Context, name string) error {
 	return d.explain(err)
 }
 
-// explain says what users can do about an error.
+// explain converts a file system error to a fault with a remedy.
 func (d *dir) explain(err error) error {
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EROFS):
 		return fault.Wrap(fault.PermissionDenied, err, "no access to %s",
-			d.path).WithRemedy("run the command as a user who may read and write there")
+			d.path).WithRemedy("run the command as a user with read and write permission for that directory")
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fault.Wrap(fault.DiskFull, err, "no space left in %s",
-			d.path).WithRemedy("make room in %s: almanac backup prune %s --keep 30d", d.path, fault.Word(d.path))
+			d.path).WithRemedy("free space in %s: almanac backup prune %s --keep 30d", d.path, fault.Word(d.path))
 	case errors.Is(err, syscall.ENOTDIR):
-		return fault.Wrap(fault.Invalid, err, "%s is no directory",
-			d.path).WithRemedy("name one; it need not exist yet")
+		return fault.Wrap(fault.Invalid, err, "%s is not a directory",
+			d.path).WithRemedy("specify a directory; it need not exist yet")
 	}
-	return fault.Wrap(fault.Unavailable, err, "%s cannot be used",
-		d.path).WithRemedy("look at that disk, or name another directory")
+	return fault.Wrap(fault.Unavailable, err, "cannot access the backup directory %s",
+		d.path).WithRemedy("check that disk, or specify another directory")
 }

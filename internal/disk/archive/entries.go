@@ -23,9 +23,9 @@ type Entry struct {
 // maxManifestReads limits the manifests that are read concurrently.
 const maxManifestReads = 8
 
-// Entries returns all backups, the oldest first. It orders them by revision, because a name only
-// reflects the clock of the machine that ran the command. A backup whose manifest is unusable
-// follows all backups with lower names, so that it is not mistaken for an old one.
+// Entries returns all backups, oldest first. It orders them by revision, because a name only
+// reflects the clock of the machine that ran the command. A backup with an unreadable manifest is
+// placed after all backups whose names sort before it, so that it is not mistaken for an old one.
 func (a *Archive) Entries(ctx context.Context) ([]Entry, error) {
 	names, err := a.List(ctx)
 	if err != nil {

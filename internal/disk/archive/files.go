@@ -9,20 +9,21 @@ import (
 	"time"
 )
 
-// files is where an archive keeps its files. Their names have slashes.
+// files is the storage backend of an archive. File names are relative paths, separated by slashes.
 type files interface {
-	// write stores a file durably. Others see all of it or nothing.
+	// write stores a file durably and atomically.
 	write(ctx context.Context, name string, data []byte) error
 	// read fails with fs.ErrNotExist if there is no such file.
 	read(ctx context.Context, name string) ([]byte, error)
-	// list returns at least the archive's own files in a folder, whose name ends with a slash.
+	// list returns the files in a folder, whose name must end with a slash. The result includes all
+	// files of the archive, and may include unrelated ones.
 	list(ctx context.Context, folder string) ([]file, error)
-	// remove removes a file, if it is there.
+	// remove removes a file. It is not an error if the file does not exist.
 	remove(ctx context.Context, name string) error
 }
 
 type file struct {
-	name    string // with the folder
+	name    string // including the folder
 	bytes   int64
 	modTime time.Time
 }

@@ -24,9 +24,9 @@ type Pruned struct {
 // Spared is an expired backup that Prune has kept, because no later backup replaces it.
 type Spared struct{ Name, Reason string }
 
-// Prune deletes the backups from before the cutoff that a later backup replaces, and the chunks
-// that no backup needs and that are a week old. It deletes only files that an archive has written,
-// and nothing in a location without backups.
+// Prune deletes the backups from before cutoff that a later backup supersedes. It then deletes the
+// chunks that no backup refers to and that are more than a week old (S8). It deletes only files
+// that an archive has written, and nothing in a location without backups.
 func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (done Pruned, err error) {
 	p := pruning{
 		Archive: a, now: now,
@@ -64,8 +64,8 @@ func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (done Pruned
 type pruning struct {
 	*Archive
 	now        time.Time
-	candidates []file           // deleted unless a backup needs them
-	needed     map[string]bool  // by file name
+	candidates []file           // files to delete unless a backup refers to them
+	needed     map[string]bool  // names of the chunk files that backups refer to
 	checked    map[string]error // the results of reading chunks, by file name
 	spared     []Spared
 }
@@ -85,8 +85,8 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 			return nil, unreadable(manifests+e.Name+".json", e.Err)
 		}
 		m := e.Manifest
-		// The revision is the cluster's time, so one clock that was behind does not expire a
-		// backup.
+		// A backup expires only if both the client's clock (Made) and the cluster's clock
+		// (Revision) agree, so that one slow clock cannot expire it early.
 		if m.Made.Before(cutoff) && base.Timestamp(m.Revision).Millis() <= cutoff.UnixMilli() {
 			reason, err := p.reasonToKeep(ctx, e, kept[m.Cluster])
 			if err != nil {
@@ -103,8 +103,9 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 	return obsolete, nil
 }
 
-// reasonToKeep explains why none of the later backups replaces an old one. It returns the empty
-// string if one does. It tries the oldest of them first, which shares the most chunks.
+// reasonToKeep explains why none of the later backups supersedes an old one, or returns the empty
+// string if one does. It checks the oldest of them first, because that one shares the most chunks
+// with the old backup.
 func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (reason string, err error) {
 	reason = "it is the latest backup of cluster " + old.Manifest.Cluster
 	for _, e := range slices.Backward(later) {
@@ -124,8 +125,9 @@ func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (r
 	return reason, nil
 }
 
-// omittedOwner returns a keyspace or topic that a later backup omits and an old one does not, or nil. If
-// the later one does not record its omissions, a deleted keyspace or topic counts as omitted.
+// omittedOwner returns a keyspace or topic that the later backup omits and the old one does not, or
+// nil. If the later backup does not record its omissions, a deleted keyspace or topic counts as
+// omitted.
 func omittedOwner(later, old *Manifest) *Owner {
 	if old.Complete && len(later.Omitted) > 0 {
 		return &later.Omitted[0]
@@ -141,8 +143,8 @@ func omittedOwner(later, old *Manifest) *Owner {
 	return nil
 }
 
-// checkNewChunks reads the chunks of a later backup that an old one does not share. If a shared
-// chunk is corrupt, the old backup is no better.
+// checkNewChunks verifies the chunks of a later backup that the old one does not share. Shared
+// chunks need no check: if one is corrupt, keeping the old backup would not help.
 func (p *pruning) checkNewChunks(ctx context.Context, later, old string) error {
 	m, err := p.Read(ctx, old)
 	if fault.KindOf(err) == fault.NotFound { // A concurrent prune has deleted it.
@@ -174,13 +176,16 @@ func (p *pruning) checkNewChunks(ctx context.Context, later, old string) error {
 	return nil
 }
 
-// maxRenamedManifest is the size of the largest foreign file that is read as a possible manifest.
+// maxRenamedManifest is the size of the largest unrecognized file that Prune reads in case it is a
+// renamed manifest.
 const maxRenamedManifest = 256 << 20
 
-// markNeeded marks the chunks of all remaining backups, including those that were created during
-// the prune. Those may build on a backup that was just deleted; see Saving.Finish.
+// markNeeded marks the chunks of all remaining backups, including backups that were created during
+// the prune. Those may be based on a backup that was just deleted; see Saving.Finish.
 func (p *pruning) markNeeded(ctx context.Context) error {
-	for _, folder := range []string{drafts, manifests} { // in this order, because a draft becomes a backup
+	// Read the drafts first. In the opposite order, a draft that becomes a manifest between the two
+	// listings would be missed.
+	for _, folder := range []string{drafts, manifests} {
 		if plant.On(plant.PrunedInUse) && folder == drafts {
 			continue
 		}
@@ -227,11 +232,13 @@ func (p *pruning) markChunks(ctx context.Context, manifest file) error {
 	return nil
 }
 
-// unreadable returns the error for a manifest whose chunks are unknown.
+// unreadable returns the error for a manifest that Prune cannot read, so that it cannot determine
+// which chunks are in use.
 func unreadable(name string, err error) error {
 	if fault.KindOf(err) != fault.Corrupt {
 		return err
 	}
-	return fault.Wrap(fault.Corrupt, err, "nothing is pruned while it is unknown what a backup needs").
-		WithRemedy("delete %s there, and try again", name)
+	return fault.Wrap(fault.Corrupt, err,
+		"cannot prune: a manifest is corrupt, so the chunks that its backup needs are unknown").
+		WithRemedy("delete %s from the backup location, and retry", name)
 }

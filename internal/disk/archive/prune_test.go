@@ -97,7 +97,7 @@ func opened(t *testing.T) (*Archive, string) {
 	return a, path
 }
 
-// A backup stores what the last one has not, and that is all.
+// A backup stores only the chunks that the previous backup lacks.
 func TestBackupIsIncremental(t *testing.T) {
 	a, path := opened(t)
 	saved(t, a, b1, time.Now(), "abc")
@@ -114,7 +114,8 @@ func TestBackupIsIncremental(t *testing.T) {
 	whole(t, a, b3, "axc")
 }
 
-// A range without new entries is as it was, unless it belongs to another cluster.
+// A range without new log entries is reused from the base backup, unless that belongs to another
+// cluster.
 func TestSavingReusesUnchangedRanges(t *testing.T) {
 	a, path := opened(t)
 	s, err := a.Begin(t.Context(), b1, time.Now())
@@ -175,7 +176,7 @@ func TestPrune(t *testing.T) {
 	whole(t, a, b3, "axy")
 }
 
-// Nothing is deleted while it is unknown what a backup needs.
+// Prune deletes nothing while a manifest is unreadable, because that backup's chunks are unknown.
 func TestPruneStopsAtUnreadableManifest(t *testing.T) {
 	a, path := opened(t)
 	now := time.Now()
@@ -196,7 +197,7 @@ func TestPruneStopsAtUnreadableManifest(t *testing.T) {
 	}
 }
 
-// A prune during a backup deletes nothing that the backup needs, wherever in the backup it comes.
+// A prune at any point during a backup deletes nothing that the backup needs.
 func TestPruneDuringABackup(t *testing.T) {
 	for when := range 3 {
 		a, path := opened(t)

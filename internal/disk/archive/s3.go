@@ -23,10 +23,10 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
 
-// bucket has the files of an archive in a bucket of S3, or of a store that speaks its protocol.
+// bucket stores the files of an archive in a bucket of Amazon S3 or an S3-compatible object store.
 type bucket struct {
 	name        string
-	prefix      string // with a slash at its end, or empty
+	prefix      string // ends with a slash, unless it is empty
 	server      *url.URL
 	credentials *credentials.Credentials
 	transport   *http.Transport
@@ -47,7 +47,7 @@ func openBucket(location string) (*bucket, error) {
 				"write s3://BUCKET/PREFIX, with %%25 for %% and %%3F for ?; the only option is ?credentials=machine")
 	}
 	if err := s3utils.CheckValidBucketName(u.Host); err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "%q cannot be a bucket",
+		return nil, fault.Wrap(fault.Invalid, err, "%q is not a valid bucket name",
 			u.Host).WithRemedy("write s3://BUCKET/PREFIX")
 	}
 	b := &bucket{name: u.Host, prefix: strings.Trim(u.Path, "/")}
@@ -69,9 +69,9 @@ func openBucket(location string) (*bucket, error) {
 	}
 	b.credentials = credentials.NewChainCredentials(providers(u.RawQuery != ""))
 	if keys, err := b.credentials.GetWithContext(nil); err != nil || keys.SignerType.IsAnonymous() {
-		return nil, fault.Wrap(fault.Unauthenticated, err, "there are no credentials for %s", location).
+		return nil, fault.Wrap(fault.Unauthenticated, err, "no credentials were found for %s", location).
 			WithRemedy("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE; " +
-				"?credentials=machine asks the cloud for those of this machine")
+				"or append ?credentials=machine to the location to use this machine's IAM role")
 	}
 	return b, b.useRegion(config.region)
 }
@@ -80,7 +80,7 @@ func openBucket(location string) (*bucket, error) {
 func (b *bucket) useRegion(region string) error {
 	client, err := minio.New(b.server.Host, &minio.Options{
 		Creds: b.credentials, Secure: b.server.Scheme == "https", Region: region,
-		Transport: stallDetector{b.transport}, MaxRetries: 1, // The method retry does the retrying.
+		Transport: stallDetector{b.transport}, MaxRetries: 1, // bucket.retry handles retries.
 	})
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "%s is not a valid S3 endpoint", b.server)
@@ -90,7 +90,7 @@ func (b *bucket) useRegion(region string) error {
 }
 
 // checkPrefix rejects a prefix under which a backup could get lost. Some stores normalize keys on
-// upload but not in listings, and a variable that no shell has expanded names the wrong location.
+// upload but not in listings, and an unexpanded shell variable would select the wrong location.
 func (b *bucket) checkPrefix() error {
 	if syntax := datadir.ShellSyntax("/" + b.prefix); syntax != "" {
 		return fault.New(fault.Invalid, "the S3 prefix %q contains %s, which only a shell interprets",
@@ -100,14 +100,14 @@ func (b *bucket) checkPrefix() error {
 	for segment := range strings.SplitSeq(strings.TrimSuffix(b.prefix, "/"), "/") {
 		if segment == "" && b.prefix != "" || segment == "." || segment == ".." || strings.Contains(segment, `\`) {
 			return fault.New(fault.Invalid, `the S3 prefix %q must not contain //, \, or a segment . or ..`, b.prefix).
-				WithRemedy("separate names by single slashes; an unset variable can leave a name empty")
+				WithRemedy("separate names by single slashes; an unset variable can leave a segment empty")
 		}
 	}
 	return nil
 }
 
-// providers returns where credentials come from, the first one first. Only users who want it have
-// the cloud asked for those of the machine.
+// providers returns the sources of credentials, in order of precedence. The cloud's instance
+// metadata service is contacted only if the user has opted in with ?credentials=machine.
 func providers(machine bool) []credentials.Provider {
 	if machine {
 		return []credentials.Provider{&credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}}
@@ -117,7 +117,7 @@ func providers(machine bool) []credentials.Provider {
 
 func (b *bucket) write(ctx context.Context, name string, data []byte) error {
 	return b.retry(ctx, func(client *minio.Client) error {
-		// so it is there as a whole, or not at all
+		// A single-part upload with a checksum stores the object completely or not at all.
 		o := minio.PutObjectOptions{SendContentMd5: true, DisableMultipart: true}
 		_, err := client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), o)
 		return err
@@ -164,7 +164,8 @@ func (b *bucket) remove(ctx context.Context, name string) error {
 const (
 	// retryTimeout is how long a request is retried after its first failure.
 	retryTimeout = time.Minute
-	// maxFirstAttempts limits the attempts until the store has responded, as it may not exist.
+	// maxFirstAttempts limits the attempts while the store has never responded, because the
+	// endpoint may be wrong.
 	maxFirstAttempts = 4
 )
 
@@ -182,8 +183,8 @@ func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) e
 		if err == nil {
 			return nil
 		}
-		// A profile's region need not be that of the bucket. The AWS CLI also follows the store's
-		// hint.
+		// The profile's region may differ from the bucket's. Like the AWS CLI, switch to the region
+		// that the store reports.
 		if isWrongRegion(response) && !redirected {
 			if err := b.useRegion(response.Region); err != nil {
 				return err
@@ -212,7 +213,7 @@ func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) e
 func isTransient(err error) bool {
 	var response minio.ErrorResponse
 	if !errors.As(err, &response) {
-		return !isUntrusted(err) // Otherwise the connection failed or stalled.
+		return !isUntrusted(err) // An error without a response is transient, unless the certificate is untrusted.
 	}
 	switch response.Code {
 	case "RequestTimeout", "RequestError", "InternalError", "IncompleteBody", "OperationAborted":
@@ -242,7 +243,7 @@ func isFull(response minio.ErrorResponse) bool {
 		strings.Contains(response.Code, "Quota")
 }
 
-// explain says what users can do about an error.
+// explain converts an S3 error to a fault with a remedy.
 func (b *bucket) explain(ctx context.Context, err error) error {
 	var response minio.ErrorResponse
 	errors.As(err, &response)
@@ -253,13 +254,14 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 		return fmt.Errorf("%w: %w", fs.ErrNotExist, err)
 	case response.Code == minio.NoSuchBucket:
 		return fault.New(fault.NotFound, "there is no bucket %q at %s",
-			b.name, b.server).WithRemedy("make it, or name another one")
+			b.name, b.server).WithRemedy("create the bucket, or specify another one")
 	case response.StatusCode == http.StatusForbidden, response.StatusCode == http.StatusUnauthorized:
 		return fault.Wrap(fault.PermissionDenied, err, "no access to bucket %q at %s", b.name, b.server).
-			WithRemedy("look at the credentials, and whether they may list, read, write and delete there")
+			WithRemedy("check the credentials, and that they permit listing, reading, writing and deleting objects " +
+				"in the bucket")
 	case isFull(response):
 		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
-			b.name, b.server).WithRemedy("make room there; almanac backup prune deletes old backups")
+			b.name, b.server).WithRemedy("free space in the bucket; almanac backup prune deletes old backups")
 	case strings.HasPrefix(response.Code, "ExpiredToken"):
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
 			WithRemedy("renew them, and run the command again")
@@ -269,8 +271,8 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 	case isThrottled(response):
 		return fault.Wrap(fault.Unavailable, err, "%s keeps throttling requests", b.server).WithRemedy("retry later")
 	case isTransient(err):
-		return fault.Wrap(fault.Unavailable, err, "%s does not answer",
-			b.server).WithRemedy("look at AWS_ENDPOINT_URL and the network, and try again")
+		return fault.Wrap(fault.Unavailable, err, "%s is not responding",
+			b.server).WithRemedy("check AWS_ENDPOINT_URL and the network, and retry")
 	}
-	return fault.Wrap(fault.Invalid, err, "%s refuses a request", b.server)
+	return fault.Wrap(fault.Invalid, err, "%s rejected a request", b.server)
 }

@@ -25,7 +25,7 @@ func inS3(t *testing.T) (*Archive, *fakes3.Store) {
 	return a, store
 }
 
-// An archive in S3 does what one in a directory does.
+// An archive in S3 behaves like one in a directory.
 func TestS3(t *testing.T) {
 	a, _ := inS3(t)
 	now := time.Now()
@@ -50,7 +50,7 @@ func TestS3(t *testing.T) {
 	}
 }
 
-// While the store fails now and then, everything goes on.
+// Operations succeed although the store fails intermittently.
 func TestS3SurvivesIntermittentFailures(t *testing.T) {
 	a, store := inS3(t)
 	var n atomic.Int64
@@ -71,7 +71,7 @@ func TestS3SurvivesIntermittentFailures(t *testing.T) {
 	whole(t, a, b2, "axc")
 }
 
-// Whatever a user can do about an error is said.
+// Every error that a user can fix has a remedy.
 func TestS3ErrorsHaveRemedies(t *testing.T) {
 	for name, test := range map[string]struct {
 		status int
@@ -106,7 +106,7 @@ func TestS3ErrorsHaveRemedies(t *testing.T) {
 	}
 }
 
-// Whoever interrupts a command does not wait for the store.
+// A cancelled operation returns without waiting for the store.
 func TestS3StopsWhenCancelled(t *testing.T) {
 	a, store := inS3(t)
 	s, err := a.Begin(t.Context(), b1, time.Now())
@@ -137,8 +137,8 @@ func TestOpenValidatesLocations(t *testing.T) {
 	}
 }
 
-// Without credentials nobody is asked for anything, least of all the cloud for those of the
-// machine.
+// Without credentials, no request is sent. In particular, the cloud's instance metadata service is
+// not contacted.
 func TestS3WithoutCredentials(t *testing.T) {
 	store := fakes3.New(t)
 	store.Spoil(func(w http.ResponseWriter, r *http.Request) {

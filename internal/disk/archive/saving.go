@@ -13,28 +13,28 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Saving is a backup that is being made. What the last backup has already is not stored again. Safe
-// for concurrent use until Finish.
+// Saving is a backup in progress. It is incremental: chunks that its base, the latest backup in the
+// archive, already has are not stored again. It is safe for concurrent use until Finish is called.
 type Saving struct {
 	*Archive
 	name        string
 	began       time.Time
-	base        string           // the last backup; empty if there is none, or if this one does not build on it any more
-	baseCluster string           // the last backup's cluster
-	baseRanges  map[uint64]Range // its ranges
+	base        string           // name of the base backup; empty if there is none or it was deleted
+	baseCluster string           // ID of the cluster that the base backup was taken from
+	baseRanges  map[uint64]Range // the base backup's ranges whose chunks all exist, by range ID
 
 	clusters []string // the clusters that had backups in the archive at the start
 
-	mu    sync.Mutex       // guards the rest
-	known map[string]Chunk // by their beginnings
+	mu    sync.Mutex       // guards the following fields
+	known map[string]Chunk // chunks that are already stored, by chunkKey
 	sent  uint64
 }
 
-// gracePeriod is how long files stay that no backup needs. One that is being made may name them at its
-// end.
+// gracePeriod is how long Prune keeps files that no manifest refers to. They may belong to a backup
+// in progress, which writes its manifest last.
 const gracePeriod = 7 * 24 * time.Hour
 
-// Begin begins to make a backup.
+// Begin starts a backup with the given name, based on the latest backup in the archive, if any.
 func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Saving, error) {
 	s := &Saving{Archive: a, name: name, began: now, baseRanges: make(map[uint64]Range), known: make(map[string]Chunk)}
 	entries, err := a.Entries(ctx)
@@ -46,7 +46,7 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	last, err := a.Read(ctx, latest)
 	switch fault.KindOf(err) {
 	case 0:
-	case fault.Corrupt, fault.Unimplemented, fault.NotFound: // this one has to do without it
+	case fault.Corrupt, fault.Unimplemented, fault.NotFound: // make a full backup instead
 		return s, nil
 	default:
 		return nil, err
@@ -60,7 +60,7 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	for _, r := range last.Ranges {
 		intact := true
 		for _, c := range r.Chunks {
-			if stored[c.path()] != c.Stored { // it would be missing in this backup, too
+			if stored[c.path()] != c.Stored { // the file is missing or has the wrong size, so it cannot be reused
 				intact = false
 				continue
 			}
@@ -86,8 +86,9 @@ func sizes(files []file) map[string]int64 {
 	return all
 }
 
-// chunkKey names the place where a chunk begins. A range that was split has the chunks of the
-// whole from the next such place on.
+// chunkKey identifies a chunk by its starting point: its first key or, for the first chunk of a
+// range, the range ID. After a split, the new range can thus reuse the chunks of the original range
+// from the next chunk boundary on.
 func chunkKey(r uint64, from []byte) string {
 	if len(from) == 0 {
 		return strconv.FormatUint(r, 10)
@@ -95,14 +96,16 @@ func chunkKey(r uint64, from []byte) string {
 	return string(from)
 }
 
-// Same returns a range as the last backup has it, if nothing was written there since.
+// Same returns the base backup's entry for a range. ok is true only if the range has not been
+// written since, so that the entry can be reused as it is.
 func (s *Saving) Same(cluster string, now Range) (r Range, ok bool) {
 	r, ok = s.baseRanges[now.ID]
 	return r, ok && s.baseCluster == cluster && r.Index == now.Index && r.Term == now.Term
 }
 
-// Known returns the chunk that an earlier backup, or an earlier attempt, has from a key of a range
-// on. Its sum is nil if there is none.
+// Known returns the chunk of range r that starts at the key from, if the base backup or an earlier
+// attempt of this backup has stored one. sum is its SHA-256, and is empty if there is no such
+// chunk.
 func (s *Saving) Known(r uint64, from []byte) (c Chunk, sum []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -111,7 +114,7 @@ func (s *Saving) Known(r uint64, from []byte) (c Chunk, sum []byte) {
 	return c, sum
 }
 
-// Put stores the records of a range from a key on as a chunk.
+// Put compresses and stores a chunk with the records of range r that start at the key from.
 func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk, error) {
 	sum := sha256.Sum256(records)
 	packed := s.encoder.EncodeAll(records, make([]byte, 0, s.encoder.MaxEncodedSize(len(records))))
@@ -128,27 +131,30 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 	return c, nil
 }
 
-// Sent returns how many bytes were stored.
+// Sent returns the number of compressed bytes that Put has stored.
 func (s *Saving) Sent() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.sent
 }
 
-// Finish stores the manifest. From then on the backup exists. It does not if the last backup was
-// deleted meanwhile, and perhaps chunks with it: then Finish returns false, and the caller saves
-// all ranges again. Only what came from the last backup is sent.
+// Finish completes the backup by storing its manifest, and returns true.
+//
+// If the base backup has been deleted in the meantime, its chunks may be gone too. Finish then
+// returns false without storing the manifest, and the caller must save all ranges again. That
+// second pass uploads only the chunks that had been reused from the base backup.
 func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, error) {
 	if now.Sub(s.began) > gracePeriod {
 		return false, fault.New(fault.Deadline,
-			"the backup has taken more than a week, and chunks of it may have been pruned").
-			WithRemedy("make another one, from a machine that is nearer to the store")
+			"the backup has taken more than a week, so some of its chunks may have been pruned").
+			WithRemedy("create a new backup, from a machine with a faster connection to the backup location")
 	}
 	m.Format, m.Name, m.Complete = Format, s.name, len(m.Omitted) == 0
 	text := encode(m)
 	file := m.Name + ".json"
-	// The draft comes first. Prune deletes backups first, and then looks what the others need: it
-	// finds the draft, or the last backup is gone here.
+	// Write the draft before checking that the base backup still exists. Prune deletes backups
+	// first, and only then reads the drafts and manifests to find the chunks in use. So either
+	// Prune sees this draft, or the check below sees that the base is gone (S8).
 	if err := s.files.write(ctx, drafts+file, text); err != nil {
 		return false, err
 	}
@@ -167,6 +173,6 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 	if err := s.files.write(ctx, manifests+file, text); err != nil {
 		return false, err
 	}
-	_ = s.files.remove(ctx, drafts+file) // otherwise Prune does it
+	_ = s.files.remove(ctx, drafts+file) // if this fails, Prune removes the draft later
 	return true, nil
 }

@@ -40,7 +40,7 @@ func (d stallDetector) RoundTrip(request *http.Request) (*http.Response, error) 
 	return response, nil
 }
 
-// watchedBody restarts a timer whenever data passes.
+// watchedBody resets the stall timer whenever data is read from the body.
 type watchedBody struct {
 	body    io.ReadCloser
 	timer   *time.Timer

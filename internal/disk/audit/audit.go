@@ -1,5 +1,6 @@
-// Package audit writes down who was refused, who logged in, and who changed the cluster: a JSON
-// object a line. It does not know what calls do, or what their callers may do.
+// Package audit writes the audit log, which records denied calls, logins and changes to the cluster
+// as one JSON object per line. The package does not interpret calls and makes no authorization
+// decisions.
 package audit
 
 import (
@@ -12,61 +13,63 @@ import (
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
-// The outcomes of calls.
+// These are the values of Entry.Outcome.
 const (
 	Done    = "done"
-	Refused = "refused" // the caller may not make the call
-	Failed  = "failed"  // the caller got another error
+	Refused = "refused" // the caller was denied access
+	Failed  = "failed"  // the call failed for another reason
 )
 
-// Entry is what the audit says of a call. It has no values, passwords or tokens.
+// Entry is the audit record of one call. It never contains stored values, passwords or tokens.
 type Entry struct {
-	User    string `json:"user,omitempty"`    // empty: nobody knows
-	Proof   string `json:"proof,omitempty"`   // how he proved that: a certificate, a login, a token
-	Address string `json:"address,omitempty"` // without the port
+	User    string `json:"user,omitempty"`    // empty if the caller is unknown
+	Proof   string `json:"proof,omitempty"`   // the caller's credential, such as a certificate, login or token
+	Address string `json:"address,omitempty"` // the caller's address, without the port
 	Method  string `json:"method,omitempty"`
 	Needs   string `json:"needs,omitempty"` // the grant that the caller lacks
-	Request string `json:"-"`               // JSON
+	Request string `json:"-"`               // the request, encoded as JSON
 	Outcome string `json:"outcome,omitempty"`
 }
 
-// size returns how many bytes of the entry its caller has chosen.
+// size returns the total length of the fields that the caller of the audited call controls.
 func (e *Entry) size() int { return len(e.User) + len(e.Method) + len(e.Needs) + len(e.Request) }
 
-// line is an entry as the file has it.
+// line is the JSON encoding of one line of the audit log.
 type line struct {
 	Time string `json:"time"`
 	Entry
 	Request json.RawMessage `json:"request,omitempty"`
-	Times   int             `json:"times,omitempty"` // how many equal calls there were; 0: one
-	Lost    uint64          `json:"lost,omitempty"`  // how many lines before this one could not be written
+	Times   int             `json:"times,omitempty"` // number of identical calls; omitted for a single call
+	Lost    uint64          `json:"lost,omitempty"`  // number of earlier lines that could not be written
 }
 
 const (
-	// maxFailureKinds is how many different failures a minute have lines of their own.
+	// maxFailureKinds limits the distinct failures per minute that get their own lines.
 	maxFailureKinds = 1000
-	// maxFieldBytes limits each text in an entry that a caller chooses.
+	// maxFieldBytes limits the length of the fields User, Method and Needs, which a client
+	// controls.
 	maxFieldBytes = 4 << 10
 	// maxFailureBytes limits the memory of the failures that are kept to count their repetitions.
 	maxFailureBytes = 8 << 20
 )
 
-// Log is an audit. It is safe for concurrent use.
+// Log is an audit log. It is safe for concurrent use.
 type Log struct {
-	out io.Writer // takes a whole line at a time, and never blocks
+	out io.Writer // receives one complete line per write, and must not block
 	now func() time.Time
 
 	mu     sync.Mutex
-	failed map[Entry]int // how often each failure has come again since Repeat
-	bytes  int           // the size of the keys of failed
+	failed map[Entry]int // repetitions of each failure since the last call of Repeat
+	bytes  int           // total size of the keys of failed
 }
 
-// New returns an audit that writes its lines to out.
+// New returns an audit log that writes its lines to out.
 func New(out io.Writer, now func() time.Time) *Log {
 	return &Log{out: out, now: now, failed: make(map[Entry]int)}
 }
 
-// Add adds a call. One that failed like another before gets no line before Repeat.
+// Add records a call. A failure that is identical to a recent one is only counted, and the next
+// call of Repeat writes the count.
 func (l *Log) Add(e Entry) {
 	for _, text := range [...]*string{&e.User, &e.Method, &e.Needs} {
 		*text = strings.Clone((*text)[:min(len(*text), maxFieldBytes)]) // a slice would keep the whole text in memory
@@ -76,7 +79,7 @@ func (l *Log) Add(e Entry) {
 	}
 }
 
-// isFirstFailure says whether a failure is the first of its kind. Else it is counted.
+// isFirstFailure reports whether e is a new failure that gets its own line. If not, it counts e.
 func (l *Log) isFirstFailure(e Entry) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -86,15 +89,15 @@ func (l *Log) isFirstFailure(e Entry) bool {
 		l.bytes += e.size()
 		return true
 	}
-	if !seen { // what is not in a line of its own is at least counted
+	if !seen { // a limit is reached, so count the failure by its outcome alone
 		e = Entry{Outcome: e.Outcome}
 	}
 	l.failed[e]++
 	return false
 }
 
-// Repeat writes which failures have come again since the last call, and how often. Call it once a
-// minute.
+// Repeat writes one line for each failure that has recurred since the previous call, with the
+// number of repetitions. Call it once a minute.
 func (l *Log) Repeat() {
 	l.mu.Lock()
 	repeated := make(map[Entry]int)
@@ -112,7 +115,7 @@ func (l *Log) Repeat() {
 	}
 }
 
-// Lost says how many lines could not be written.
+// Lost writes a line that reports how many earlier lines could not be written.
 func (l *Log) Lost(lines uint64) { l.write(line{Lost: lines}) }
 
 func (l *Log) write(x line) {
@@ -122,7 +125,7 @@ func (l *Log) write(x line) {
 	}
 	b, err := json.Marshal(x)
 	if err != nil {
-		return // Request is JSON, and all else encodes
+		return // unreachable: Request is valid JSON, and the other fields always encode
 	}
-	_, _ = l.out.Write(append(printable.JSON(b), '\n')) // it counts what it cannot write
+	_, _ = l.out.Write(append(printable.JSON(b), '\n')) // out counts the lines that it cannot write
 }

@@ -41,7 +41,7 @@ func TestLogCountsIdenticalDenials(t *testing.T) {
 		refused+`,"times":1}`+"\n"+refused+"}\n")
 }
 
-// Somebody who tries all names fills neither memory nor disk.
+// An attacker who tries many user names exhausts neither memory nor disk space.
 func TestLogAggregatesExcessDenials(t *testing.T) {
 	var out strings.Builder
 	l := New(&out, now)
@@ -56,7 +56,7 @@ func TestLogAggregatesExcessDenials(t *testing.T) {
 	want(t, out.String(), `{"outcome":"refused","times":5}`+"\n")
 }
 
-// A file may be renamed at any time. While it cannot be written, its owner hears of that once.
+// The file may be renamed at any time. While it cannot be written, Failed is called only once.
 func TestFileSurvivesRotationAndWriteErrors(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "audit")
 	failures := 0

@@ -5,11 +5,11 @@ import (
 	"os"
 )
 
-// File appends lines to a file. It opens the file for each write: so once somebody has renamed or
-// removed it, the next line begins a new one.
+// File appends lines to a file. It reopens the file for each write, which supports log rotation:
+// after the file has been renamed or removed, the next write creates a new one.
 type File struct {
 	Path string
-	// Failed is called when lines get lost, once until writing works again.
+	// Failed is called when a write fails. It is not called again until a write has succeeded.
 	Failed func(error)
 
 	failing bool
@@ -35,7 +35,7 @@ func (f *File) append(lines []byte) error {
 	before, err := file.Stat()
 	if err == nil {
 		if _, err = file.Write(lines); err != nil {
-			_ = file.Truncate(before.Size()) // a full disk may have taken half a line
+			_ = file.Truncate(before.Size()) // on a full disk, the write may have left a partial line
 		}
 	}
 	return errors.Join(err, file.Close())

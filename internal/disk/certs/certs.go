@@ -1,6 +1,6 @@
-// Package certs reads, checks and makes the certificates of nodes and users. They stand in
-// directories whose files have the names that Kubernetes gives them. The package opens no
-// connection.
+// Package certs loads, verifies and issues the TLS certificates of nodes and users. Certificates
+// are stored in directories that use the file names of Kubernetes TLS secrets. The package opens no
+// network connections.
 package certs
 
 import (
@@ -20,18 +20,18 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// The files of a directory.
+// These are the files of a certificate directory.
 const (
-	authorityFile    = "ca.crt" // the CAs whose certificates count, one or several
-	authorityKeyFile = "ca.key" // the key of one of them; only where certificates are made
+	authorityFile    = "ca.crt" // one or more trusted CA certificates
+	authorityKeyFile = "ca.key" // the key of one of these CAs; needed only to issue certificates
 	pairFile         = "tls.crt"
 	pairKeyFile      = "tls.key"
 )
 
-// Common names with a meaning.
+// These common names are reserved.
 const (
-	Node = "node" // of every node; no user has this name
-	Root = "root" // the user who may do everything
+	Node = "node" // the common name of every node certificate; not a valid user name
+	Root = "root" // the superuser, who has all permissions
 )
 
 // Dir is a directory with certificates.
@@ -40,9 +40,10 @@ type Dir struct {
 	Now  func() time.Time
 }
 
-// Set is what a directory holds at a moment: who its owner is, and whom the owner believes.
+// Set is the loaded content of a certificate directory: the certificate and key of a node or user,
+// and the CAs that it trusts.
 type Set struct {
-	Pair        tls.Certificate // its Leaf is set
+	Pair        tls.Certificate // Pair.Leaf is always set
 	Authorities []*x509.Certificate
 	// NotAfter is when Pair stops being valid: the earliest expiry in its chain, the CA included.
 	NotAfter time.Time
@@ -50,7 +51,7 @@ type Set struct {
 	pool *x509.CertPool
 }
 
-// Has says whether the directory has any of these files.
+// has reports whether the directory contains any of the named files.
 func (d Dir) has(files ...string) bool {
 	return slices.ContainsFunc(files, func(name string) bool {
 		_, err := os.Stat(filepath.Join(d.Path, name))
@@ -58,14 +59,15 @@ func (d Dir) has(files ...string) bool {
 	})
 }
 
-// Empty says whether the directory has none of its files.
+// Empty reports whether the directory contains none of the four certificate and key files.
 func (d Dir) Empty() bool { return !d.has(authorityFile, authorityKeyFile, pairFile, pairKeyFile) }
 
-// CanIssue says whether the directory has the key of a CA.
+// CanIssue reports whether the directory contains the private key of a CA.
 func (d Dir) CanIssue() bool { return d.has(authorityKeyFile) }
 
-// Load reads the directory. It returns an Invalid error that names the file at fault if a
-// certificate does not fit its key, does not come from a CA in ca.crt, or is not valid now.
+// Load reads the directory. It returns an Invalid error that names the offending file if the
+// certificate does not match its key, was not issued by a CA in ca.crt, or is outside its validity
+// period.
 func (d Dir) Load() (*Set, error) {
 	s, err := d.loadAuthorities()
 	if err != nil {
@@ -77,10 +79,10 @@ func (d Dir) Load() (*Set, error) {
 	return s, nil
 }
 
-// Reload reads the directory again and returns the set to use from now on, even with an error. The
-// CAs always follow a readable ca.crt, because removing a CA revokes its certificates and must not
-// depend on the other files. The last certificate stays in use while the new one is invalid. Reload
-// returns last itself if nothing has changed.
+// Reload reads the directory again and returns the set to use from now on, even if it also returns
+// an error. If ca.crt is readable, its CAs always take effect, because removing a CA revokes its
+// certificates and must not depend on the other files. The previous certificate stays in use while
+// the new one is invalid. Reload returns last itself if nothing has changed.
 func (d Dir) Reload(last *Set) (*Set, error) {
 	s, err := d.loadAuthorities()
 	if err != nil {
@@ -139,16 +141,19 @@ func (d Dir) loadPair(s *Set) error {
 		return err
 	}
 	if s.Pair, err = tls.X509KeyPair(cert, key); err != nil {
-		return fault.Wrap(fault.Invalid, err, "%s and %s do not fit", path, pairKeyFile).
-			WithRemedy("copy both again from the same place; the owner's certificate must come first in %s", pairFile)
+		return fault.Wrap(fault.Invalid, err, "%s and %s are not a matching certificate and key", path, pairKeyFile).
+			WithRemedy("copy both files again from the same source; the leaf certificate must come first in %s",
+				pairFile)
 	}
 	s.Pair.Leaf = chain[0]
 	if err := checkValidity(chain[0], path, d.Now()); err != nil {
 		return err
 	}
 	if s.NotAfter, err = s.validUntil(chain, d.Now()); err != nil {
-		return fault.Wrap(fault.Invalid, err, "the certificate in %s comes from no CA in %s", path, authorityFile).
-			WithRemedy("add its CA to %s and any intermediate CAs to %s, or make a new one with `almanac cert`",
+		return fault.Wrap(fault.Invalid, err, "the certificate in %s was not issued by any CA in %s",
+			path, authorityFile).
+			WithRemedy(
+				"add its CA to %s and any intermediate CAs to %s, or issue a new certificate with `almanac cert`",
 				authorityFile, pairFile)
 	}
 	return nil
@@ -163,33 +168,35 @@ func checkUnencrypted(path string, key []byte) error {
 		WithRemedy("replace the file with the output of `openssl pkey -in %s`", fault.Word(path))
 }
 
-// checkValidity returns an error if a certificate has ended, or not begun. Who reads it can't know whether
-// the certificate or the clock is wrong.
+// checkValidity returns an error if a certificate has expired or is not yet valid. The error
+// includes the current time, because the local clock may be wrong rather than the certificate.
 func checkValidity(c *x509.Certificate, path string, now time.Time) error {
 	switch {
 	case now.After(c.NotAfter):
-		return fault.New(fault.Invalid, "%s has a certificate that ended on %s, and now it is %s",
+		return fault.New(fault.Invalid, "a certificate in %s expired on %s; the current time is %s",
 			path, formatTime(c.NotAfter), formatTime(now)).
 			WithRemedy(
-				"set the clock of this machine if that is wrong; else make a new certificate with `almanac cert`")
+				"correct this machine's clock if it is wrong; otherwise issue a new certificate with `almanac cert`")
 	case now.Before(c.NotBefore):
-		return fault.New(fault.Invalid, "%s has a certificate that begins on %s, and now it is %s",
+		return fault.New(fault.Invalid, "a certificate in %s is not valid until %s; the current time is %s",
 			path, formatTime(c.NotBefore), formatTime(now)).
-			WithRemedy("set the clock of this machine if that is wrong; else the one of the machine that made the " +
-				"certificate, and make a new one")
+			WithRemedy("correct this machine's clock if it is wrong; otherwise correct the clock of the machine that " +
+				"issued the " +
+				"certificate, and issue a new one")
 	}
 	return nil
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
-// Verify returns an error if a chain of certificates leads to none of the CAs.
+// Verify returns an error if a certificate chain does not lead to one of the trusted CAs.
 func (s *Set) Verify(chain []*x509.Certificate, now time.Time) error {
 	_, err := s.validUntil(chain, now)
 	return err
 }
 
-// validUntil verifies a chain, and returns when the last of its paths to a CA expires.
+// validUntil verifies a chain, and returns the time at which its longest-lived path to a trusted CA
+// expires.
 func (s *Set) validUntil(chain []*x509.Certificate, now time.Time) (until time.Time, err error) {
 	paths, err := chain[0].Verify(x509.VerifyOptions{
 		Roots: s.pool, Intermediates: trusting(chain[1:]...).pool, CurrentTime: now,
@@ -205,7 +212,7 @@ func (s *Set) validUntil(chain []*x509.Certificate, now time.Time) (until time.T
 
 func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
 
-// Equal says whether two sets have the same certificates.
+// Equal reports whether two sets have the same certificates.
 func (s *Set) Equal(o *Set) bool {
 	return slices.EqualFunc(s.Pair.Certificate, o.Pair.Certificate, bytes.Equal) &&
 		slices.EqualFunc(s.Authorities, o.Authorities, (*x509.Certificate).Equal)
@@ -214,7 +221,8 @@ func (s *Set) Equal(o *Set) bool {
 // Pool returns the CAs for a tls.Config.
 func (s *Set) Pool() *x509.CertPool { return s.pool }
 
-// Is says whether the set belongs to this name, and proves all of these hosts.
+// Is reports whether the set's certificate has the given common name and is valid for all of the
+// hosts.
 func (s *Set) Is(name string, hosts []string) bool {
 	return s.Pair.Leaf.Subject.CommonName == name && !slices.ContainsFunc(hosts, func(host string) bool {
 		return s.Pair.Leaf.VerifyHostname(host) != nil
@@ -226,23 +234,23 @@ func (d Dir) read(name string) ([]byte, error) { return read(filepath.Join(d.Pat
 func read(path string) ([]byte, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "cannot read a certificate").
-			WithRemedy("%s needs %s, %s and %s; `almanac cert` makes them",
+		return nil, fault.Wrap(fault.Invalid, err, "cannot read a certificate or key file").
+			WithRemedy("make sure that %s contains %s, %s and %s; `almanac cert` creates them",
 				filepath.Dir(path), authorityFile, pairFile, pairKeyFile)
 	}
 	return plainPEM(b), nil
 }
 
-// plainPEM undoes what editors and shells do to a PEM file. PEM is ASCII, so dropping all other
-// bytes and all zero bytes removes byte order marks and converts UTF-16, even in a concatenation of
-// files with different encodings. It also separates blocks that were concatenated without a line
-// end. Package client does the same, and cannot import this package.
+// plainPEM repairs the encoding of a PEM file that an editor or shell has changed. PEM is ASCII, so
+// dropping all non-ASCII and zero bytes removes byte order marks and converts UTF-16, even in a
+// concatenation of files with different encodings. It also separates blocks that were concatenated
+// without a newline. Package client has its own copy, because it cannot import this package.
 func plainPEM(text []byte) []byte {
 	text = slices.DeleteFunc(text, func(c byte) bool { return c == 0 || c > unicode.MaxASCII })
 	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN"))
 }
 
-// Read returns the certificates in a file, at least one.
+// Read returns the certificates in a PEM file. It fails if there are none.
 func Read(path string) ([]*x509.Certificate, error) {
 	text, err := read(path)
 	if err != nil {
@@ -251,7 +259,8 @@ func Read(path string) ([]*x509.Certificate, error) {
 	return certificates(path, text)
 }
 
-// certificates returns the certificates in the text of the file at path, at least one.
+// certificates parses the certificates in rest, the content of the file at path. It fails if there
+// are none.
 func certificates(path string, rest []byte) ([]*x509.Certificate, error) {
 	var list []*x509.Certificate
 	for {
@@ -264,14 +273,14 @@ func certificates(path string, rest []byte) ([]*x509.Certificate, error) {
 		}
 		c, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {
-			return nil, fault.Wrap(fault.Invalid, err, "%s has a certificate that cannot be read",
+			return nil, fault.Wrap(fault.Invalid, err, "%s contains a certificate that cannot be parsed",
 				path).WithRemedy("copy the file again")
 		}
 		list = append(list, c)
 	}
 	if len(list) == 0 {
-		return nil, fault.New(fault.Invalid, "%s has no certificate",
-			path).WithRemedy("name a file that begins with -----BEGIN CERTIFICATE-----")
+		return nil, fault.New(fault.Invalid, "%s contains no certificate",
+			path).WithRemedy("specify a file that begins with -----BEGIN CERTIFICATE-----")
 	}
 	return list, nil
 }
@@ -292,14 +301,16 @@ func (d Dir) issuer() (*issuer, error) {
 	path := filepath.Join(d.Path, authorityKeyFile)
 	text, err := os.ReadFile(path)
 	if err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "no key of a CA").
-			WithRemedy("make certificates where %s is, or a new CA with `almanac cert ca`", authorityKeyFile)
+		return nil, fault.Wrap(fault.Invalid, err, "cannot read the CA's private key").
+			WithRemedy("issue certificates from the directory that contains %s, or create a new CA with `almanac "+
+				"cert ca`", authorityKeyFile)
 	}
 	text = plainPEM(text)
 	if err := checkUnencrypted(path, text); err != nil {
 		return nil, err
 	}
-	// A CA that was renewed with the same key is in the file twice, and the later expiry wins.
+	// A CA that was renewed with the same key appears twice in ca.crt. Prefer the certificate that
+	// expires later.
 	for _, ca := range slices.Backward(slices.SortedFunc(slices.Values(trusted.Authorities), byExpiry)) {
 		// X509KeyPair reads RSA, ECDSA and Ed25519 keys in PKCS #1, PKCS #8 and SEC 1 form.
 		pair, _ := tls.X509KeyPair(certificatePEM(ca.Raw), text)
@@ -308,7 +319,8 @@ func (d Dir) issuer() (*issuer, error) {
 		}
 	}
 	return nil, fault.New(fault.Invalid, "%s is not the key of a CA in %s", path, authorityFile).
-		WithRemedy("replace it with the PEM key of a CA in %s; on a node that is given its certificate, delete it",
+		WithRemedy(
+			"replace it with the PEM key of a CA in %s; or delete it if the node's certificate is issued externally",
 			authorityFile)
 }
 
@@ -329,12 +341,12 @@ func certificatePEM(der []byte) []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 }
 
-// CheckUser returns an error if no certificate may have this name of a user.
+// CheckUser returns an error if name is not a valid user name for a certificate.
 func CheckUser(name string) error {
 	if name == "" || name == Node || len(name) > 64 || strings.ContainsAny(name, `/\:`) ||
 		strings.HasPrefix(name, ".") {
-		return fault.New(fault.Invalid, "%q is not the name of a user",
-			name).WithRemedy("use up to 64 letters and digits, and not the name %s", Node)
+		return fault.New(fault.Invalid, "%q is not a valid user name",
+			name).WithRemedy("use up to 64 letters and digits; the name %s is reserved", Node)
 	}
 	return nil
 }

@@ -79,14 +79,14 @@ func TestLoadRejectsMismatchedFiles(t *testing.T) {
 			return os.Remove(filepath.Join(d.Path, authorityFile))
 		}, authorityFile},
 		"another key": {func(d Dir) error { move(t, other, d, pairKeyFile); return nil },
-			"do not fit"},
+			"are not a matching certificate and key"},
 		"one of another CA": {func(d Dir) error {
 			move(t, other, d, pairFile, pairKeyFile)
 			return nil
-		}, "comes from no CA"},
+		}, "was not issued by any CA"},
 		"garbage": {func(d Dir) error {
 			return os.WriteFile(filepath.Join(d.Path, authorityFile), []byte("x"), 0o600)
-		}, "has no certificate"},
+		}, "contains no certificate"},
 	} {
 		d := at(t, now)
 		if err := x.spoil(d); err != nil {
@@ -116,8 +116,8 @@ func TestCARejectsInvalidRequests(t *testing.T) {
 	}
 }
 
-// A machine whose clock is wrong makes no certificate that counts nowhere, and leaves the one that
-// it has.
+// A machine with a wrong clock does not issue a certificate that would be invalid everywhere, and
+// keeps its existing one.
 func TestWrongClockIsReported(t *testing.T) {
 	for what, off := range map[string]time.Duration{"behind": -48 * time.Hour, "ahead": 11 * 365 * 24 * time.Hour} {
 		d := at(t, now)
@@ -136,7 +136,7 @@ func TestWrongClockIsReported(t *testing.T) {
 	}
 }
 
-// A node replaces its certificate in time and when it has to, but not again and again.
+// A node renews its certificate before it expires and whenever else it must, but not repeatedly.
 func TestKeepNodeRenewsOnlyWhenNeeded(t *testing.T) {
 	d, other := at(t, now), at(t, now)
 	clock := now
@@ -174,8 +174,8 @@ func TestKeepNodeRenewsOnlyWhenNeeded(t *testing.T) {
 	}
 }
 
-// A certificate begins before it is made, and still says when that was. Those of others say when
-// they begin.
+// Made returns the true issue time of a backdated certificate, and NotBefore for certificates from
+// other tools.
 func TestMadeReturnsIssueTime(t *testing.T) {
 	made := now.Add(123 * time.Millisecond)
 	list, err := Read(filepath.Join(at(t, made).Path, pairFile))

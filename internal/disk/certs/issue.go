@@ -20,20 +20,22 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
 
-// How long certificates last. Browsers refuse some that last longer.
+// These are the validity periods of CA and leaf certificates. Browsers reject some certificates
+// with longer periods.
 const (
 	authorityYears = 10
 	pairYears      = 2
-	backdate       = time.Hour // how much earlier they begin, because clocks differ
+	backdate       = time.Hour // how far NotBefore is set back, to tolerate clock skew
 
-	renewBefore = 60 * 24 * time.Hour // how long before its end a node replaces its certificate
+	renewBefore = 60 * 24 * time.Hour // how long before expiry a node renews its certificate
 )
 
-// NewAuthority makes a CA. A directory that has one keeps it.
+// NewAuthority creates a CA in the directory. It fails with AlreadyExists if the directory has one.
 func (d Dir) NewAuthority() error {
 	if d.has(authorityFile, authorityKeyFile) {
-		return fault.New(fault.AlreadyExists, "%s has a CA", d.Path).
-			WithRemedy("use it; or make another one in a new directory, and add its %s to this one", authorityFile)
+		return fault.New(fault.AlreadyExists, "%s already contains a CA", d.Path).
+			WithRemedy("use the existing CA, or create another one in a new directory and append its %s to the one "+
+				"in this directory", authorityFile)
 	}
 	key, text, err := newKey()
 	if err != nil {
@@ -56,8 +58,8 @@ func (d Dir) NewAuthority() error {
 	return d.write(file{authorityKeyFile, text}, file{authorityFile, string(certificatePEM(cert.Raw))})
 }
 
-// NewNode has the CA make a certificate for a node, which others reach at these hosts, and puts it
-// with ca.crt into the directory to.
+// NewNode issues a certificate for a node that is reachable at the given hosts. It writes the
+// certificate, its key and ca.crt to the directory to.
 func (d Dir) NewNode(to string, hosts ...string) error {
 	for _, host := range hosts {
 		if _, err := netip.ParseAddr(host); err != nil && !hostName.MatchString(host) {
@@ -75,19 +77,20 @@ func (d Dir) issueNode(to string, hosts []string) error {
 	return d.issue(to, Node, hosts, x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth)
 }
 
-// KeepNode ensures that the directory has a certificate for its node from the CA of ca.key. It
+// KeepNode ensures that the directory has a node certificate from the CA whose key is in ca.key. It
 // issues a new one if the current one is invalid, expires soon, lacks one of the hosts, or comes
-// from another CA. The exception is a certificate that was installed in place of the node's own.
-// KeepNode leaves that one alone, and returns an error because it cannot renew it.
+// from another CA. The exception is a certificate of another CA that an operator has installed as a
+// replacement. KeepNode leaves that one unchanged, and returns an error because it cannot renew it.
 func (d Dir) KeepNode(hosts ...string) error {
 	ca, err := d.issuer()
 	if err != nil {
 		return err
 	}
 	if d.hasReplacement(ca) {
-		return fault.New(fault.Invalid, "%s comes from another CA than %s, so the node does not renew it",
+		return fault.New(fault.Invalid,
+			"the node cannot renew %s, because it was not issued by the CA whose key is in %s",
 			filepath.Join(d.Path, pairFile), authorityKeyFile).
-			WithRemedy("replace %s with the key of that CA, or delete it", authorityKeyFile)
+			WithRemedy("replace %s with the key of the issuing CA, or delete it", authorityKeyFile)
 	}
 	if set, err := d.Load(); err == nil && set.Is(Node, hosts) && d.issuedBy(ca) {
 		if expiry := set.Pair.Leaf.NotAfter; expiry.Sub(d.Now()) > renewBefore || !expiry.Before(ca.cert.NotAfter) {
@@ -97,9 +100,10 @@ func (d Dir) KeepNode(hosts ...string) error {
 	return d.issueNode(d.Path, hosts)
 }
 
-// issuedBy reports whether ca signed the certificate in tls.crt, or an intermediate CA in there.
+// issuedBy reports whether ca signed the certificate in tls.crt, or an intermediate CA in that
+// file.
 func (d Dir) issuedBy(ca *issuer) bool {
-	chain, _ := Read(filepath.Join(d.Path, pairFile)) // an unreadable file comes from no CA
+	chain, _ := Read(filepath.Join(d.Path, pairFile)) // an unreadable file yields an empty chain, and thus false
 	return slices.ContainsFunc(chain, func(c *x509.Certificate) bool { return c.CheckSignatureFrom(ca.cert) == nil })
 }
 
@@ -111,7 +115,8 @@ func (d Dir) hasReplacement(ca *issuer) bool {
 	if err != nil || d.Now().After(chain[0].NotAfter) || d.issuedBy(ca) || d.newer(authorityKeyFile, pairFile) {
 		return false
 	}
-	// If its CA is not in ca.crt, that was either removed, or is still to be added.
+	// If the certificate's CA is not in ca.crt, the CA was either removed or has yet to be added.
+	// The second is assumed if the certificate is newer than ca.crt.
 	return ca.trusted.Verify(chain, d.Now()) == nil || d.newer(pairFile, authorityFile)
 }
 
@@ -122,7 +127,8 @@ func (d Dir) newer(a, b string) bool {
 	return errA == nil && errB == nil && x.ModTime().After(y.ModTime())
 }
 
-// NewUser has the CA make a certificate for a user, and puts it with ca.crt into the directory to.
+// NewUser issues a client certificate for a user. It writes the certificate, its key and ca.crt to
+// the directory to.
 func (d Dir) NewUser(to, name string) error {
 	if err := CheckUser(name); err != nil {
 		return err
@@ -137,12 +143,13 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 	}
 	elsewhere := filepath.Clean(to) != filepath.Clean(d.Path)
 	if old, err := Read(filepath.Join(to, pairFile)); elsewhere && err == nil && old[0].Subject.CommonName != name {
-		return fault.New(fault.AlreadyExists, "%s already has the certificate of %q", to, old[0].Subject.CommonName).
-			WithRemedy("move that directory away first")
+		return fault.New(fault.AlreadyExists, "%s already contains the certificate of %q",
+			to, old[0].Subject.CommonName).
+			WithRemedy("move that directory elsewhere first")
 	}
 	now := d.Now()
 	if err := checkValidity(ca.cert, filepath.Join(d.Path, authorityFile), now); err != nil {
-		return err // what it signs now would not count either
+		return err // a certificate signed by this CA would be invalid too
 	}
 	key, text, err := newKey()
 	if err != nil {
@@ -164,13 +171,16 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 		}
 	}
 	cert, err := sign(c, ca.cert, &key.PublicKey, ca.key)
-	if err == nil { // another tool's CA may have constraints, and a working certificate must not be lost to them
+	// A CA that another tool created may have constraints. Verify the new certificate, so that an
+	// invalid one never replaces a working one.
+	if err == nil {
 		err = ca.trusted.Verify([]*x509.Certificate{cert}, now)
 	}
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "the CA of %s cannot issue this certificate",
 			filepath.Join(d.Path, authorityKeyFile)).
-			WithRemedy("use a CA that may sign for these names; on a node that is given its certificate, delete %s",
+			WithRemedy("use a CA that is allowed to sign for these names, or delete %s if the node's certificate is "+
+				"issued externally",
 				authorityKeyFile)
 	}
 	chain := certificatePEM(cert.Raw)
@@ -188,14 +198,14 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 	return Dir{Path: to}.write(files...)
 }
 
-// file is a name in a directory, and what the file has in it.
+// file is the name and content of a file to write.
 type file struct{ name, text string }
 
-// write puts files into the directory. Only their owner can read keys.
+// write writes files to the directory. Private keys are readable only by the file's owner.
 func (d Dir) write(files ...file) error {
 	if err := os.MkdirAll(d.Path, 0o750); err != nil {
-		return fault.Wrap(fault.Invalid, err, "cannot make a directory for certificates").
-			WithRemedy("name one that this user may write to")
+		return fault.Wrap(fault.Invalid, err, "cannot create the certificate directory").
+			WithRemedy("specify a directory for which this user has write permission")
 	}
 	for _, f := range files {
 		mode := os.FileMode(0o644)
@@ -210,7 +220,8 @@ func (d Dir) write(files ...file) error {
 }
 
 func newKey() (key *ecdsa.PrivateKey, text string, err error) {
-	key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader) // of the kinds that browsers take, the quickest
+	// P-256 is the fastest key type that browsers accept.
+	key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, "", err
 	}
@@ -218,12 +229,13 @@ func newKey() (key *ecdsa.PrivateKey, text string, err error) {
 	return key, string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: b})), err
 }
 
-// serialRandomBits is how many bits of a serial number are random. Those before say when the
-// certificate was made, in ms since 1970, as in a UUID of version 7.
+// serialRandomBits is the number of random low bits in a serial number. The higher bits hold the
+// issue time in milliseconds since the Unix epoch, as in a version 7 UUID.
 const serialRandomBits = 79
 
-// Made returns when a certificate was made. One of ours begins earlier than that, and says it in
-// its serial number. Of others nothing is known but their beginning.
+// Made returns the time at which a certificate was issued. Certificates from this package are
+// backdated, and record their true issue time in the serial number. For other certificates, Made
+// returns NotBefore.
 func Made(c *x509.Certificate) time.Time {
 	made := time.UnixMilli(new(big.Int).Rsh(c.SerialNumber, serialRandomBits).Int64())
 	if made.Add(-backdate).Truncate(time.Second).Equal(c.NotBefore) {

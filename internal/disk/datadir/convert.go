@@ -13,20 +13,20 @@ import (
 )
 
 const (
-	// First is the format of the first release, which Convert replaces.
+	// First is the data format of the first release. Convert upgrades a directory from this format.
 	First = 1
-	// lastPebbleLogFormat is the last format in which the log store was of another kind, in another place.
-	// ReplaceLog ends it.
+	// lastPebbleLogFormat is the last data format whose log store was a Pebble store, in the
+	// directory OldLog. ReplaceLog replaces that store with a journal.
 	lastPebbleLogFormat = 8
 )
 
 const (
-	convertingDir   = "converting" // the new directory while it is being written
-	convertedDir    = "converted"  // the same once it is complete
-	formerDirPrefix = "format-"    // what was replaced, a whole directory of its format
+	convertingDir   = "converting" // holds the new data directory while Convert writes it
+	convertedDir    = "converted"  // the name of convertingDir once it is complete
+	formerDirPrefix = "format-"    // followed by the old format number; holds the replaced data directory
 )
 
-// OldLog returns where the log store was before format 9.
+// OldLog returns the directory that held the log store before format 9.
 func (d *Dir) OldLog() string { return filepath.Join(d.path, "log") }
 
 // pebbleFile matches the names of the entries in the directory of a Pebble store.
@@ -45,8 +45,9 @@ func isPebbleStore(path string) bool {
 // HasOldLog reports whether OldLog holds a log store of format 8 or earlier.
 func (d *Dir) HasOldLog() bool { return isPebbleStore(d.OldLog()) }
 
-// checkOldLog fails if the directory has a state store, but the log store of its format is absent.
-// Converting it would produce an empty log, which would later hide the real one.
+// checkOldLog fails if the directory has an old format and a state store, but no log store.
+// Converting such a directory would create an empty log, which would hide the real one if that
+// reappeared.
 func (d *Dir) checkOldLog() error {
 	if d.format > lastPebbleLogFormat || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
 		return nil
@@ -70,12 +71,12 @@ func (d *Dir) Upgrade() error {
 	return nil
 }
 
-// ReplaceLog makes from, a durable copy of OldLog, the journal. The caller has checked that the
-// existing journal, if any, holds no records. After a crash the directory has either the complete
-// copy or a journal without records, and then the next start converts OldLog again.
+// ReplaceLog installs the directory from, a durable copy of OldLog in the journal's format, as the
+// log store. The caller must have checked that the existing journal, if any, holds no records.
+// After a crash, the data directory has either the complete copy or a journal without records. In
+// the second case, the next startup converts OldLog again.
 //
-// This is the only place that deletes the old log store, because only here is it known to be
-// obsolete.
+// No other code deletes the old log store, because only here is it known to be obsolete.
 func (d *Dir) ReplaceLog(from string) error {
 	if err := d.Upgrade(); err != nil {
 		return err
@@ -97,7 +98,7 @@ var (
 	ownFile     = regexp.MustCompile(`^(` + lockFile + `|` + formatFile + `)$`)
 )
 
-// removeFiles removes the matching files of a directory, and the directory if that empties it.
+// removeFiles removes the files in dir whose names match, and then dir itself if it is empty.
 func removeFiles(dir string, names *regexp.Regexp) error {
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, os.ErrNotExist) {
@@ -125,14 +126,14 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// Outdated says whether the directory has the first format. Then Convert must run before anything
-// else reads the stores.
+// Outdated reports whether the directory has the format First. If so, Convert must run before the
+// stores are opened for any other purpose.
 func (d *Dir) Outdated() bool { return d.format == First }
 
-// Convert replaces the stores and the identity of an outdated directory. write puts the new ones
-// into an empty directory. The old ones stay, as a directory of their own that their release can
-// open. A crash may interrupt Convert at any point: the next Open finishes it, or leaves the
-// directory outdated.
+// Convert replaces the stores and the identity of an outdated directory. It calls write to create
+// the new ones in an empty directory. The old ones are kept in Former, a complete data directory
+// that the old release can still open. If a crash interrupts Convert, the next Open either
+// completes the conversion or leaves the directory outdated.
 func (d *Dir) Convert(write func(to *Dir) error) error {
 	if err := d.checkOldLog(); err != nil {
 		return err
@@ -151,7 +152,7 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 		return err
 	}
 	if err := errors.Join(write(to), to.Close()); err != nil {
-		_ = os.RemoveAll(path) // the next try would do it, too
+		_ = os.RemoveAll(path) // if this fails, the next attempt removes the directory
 		return err
 	}
 	if err := syncDir(path); err != nil {
@@ -163,11 +164,11 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 	return d.finishConversion()
 }
 
-// Former returns the directory that has what Convert replaced.
+// Former returns the directory in which Convert keeps the old stores and identity.
 func (d *Dir) Former() string { return filepath.Join(d.path, formerDirPrefix+strconv.Itoa(First)) }
 
-// finishConversion moves a complete new directory to its place, if there is one. FORMAT comes first, so
-// that the old release refuses a mixture of both.
+// finishConversion moves the contents of convertedDir into place, if that directory exists. It
+// updates FORMAT first, so that the old release rejects a partly converted directory.
 func (d *Dir) finishConversion() error {
 	from := filepath.Join(d.path, convertedDir)
 	former := &Dir{path: d.Former()}
@@ -188,7 +189,7 @@ func (d *Dir) finishConversion() error {
 		{(*Dir).State, (*Dir).State},
 	} {
 		if _, err := os.Stat(part.new(next)); errors.Is(err, os.ErrNotExist) {
-			continue // it is in its place already
+			continue // an interrupted run has already moved this part
 		}
 		for _, move := range [][2]string{{part.old(d), part.old(former)}, {part.new(next), part.new(d)}} {
 			err := os.Rename(move[0], move[1])

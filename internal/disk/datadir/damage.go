@@ -24,14 +24,14 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// SaveIdentity stores the identity of the node durably, outside of the stores. So the node
-// still knows it if both stores are lost.
+// SaveIdentity durably stores the node's identity in a file outside the stores, so that the
+// identity survives the loss of both stores.
 func (d *Dir) SaveIdentity(record []byte) error {
 	return d.writeFile(identityFile, fmt.Sprintf(identityTemplate, crc32.Checksum(record, castagnoli), record))
 }
 
-// Identity returns the saved identity. ok is false if there is none. It fails with Corrupt if
-// the file is damaged.
+// Identity returns the saved identity. ok is false if there is none. It fails with Corrupt if the
+// file is corrupt.
 func (d *Dir) Identity() (record []byte, ok bool, err error) {
 	text, ok, err := d.readFile(identityFile)
 	if err != nil || !ok {
@@ -42,14 +42,14 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 	record = []byte(strings.TrimSuffix(body, "\n"))
 	if n, err := fmt.Sscanf(head, identityPrefix+"%x", &sum); n != 1 ||
 		err != nil || sum != crc32.Checksum(record, castagnoli) {
-		return nil, false, fault.New(fault.Corrupt, "data directory %s: its IDENTITY file is damaged", d.path).
+		return nil, false, fault.New(fault.Corrupt, "data directory %s: its IDENTITY file is corrupt", d.path).
 			WithRemedy("restore %s from a copy", filepath.Join(d.path, identityFile))
 	}
 	return record, true, nil
 }
 
-// MarkCorrupt records durably that a store cannot be used any more, and why. The next start
-// sets both stores aside. If there is a record already, it stays.
+// MarkCorrupt durably records that a store is corrupt, and the reason, in the marker file
+// `DAMAGED`. The next startup quarantines both stores. An existing marker is left unchanged.
 func (d *Dir) MarkCorrupt(reason string, now time.Time) error {
 	if _, ok, err := d.Corruption(); ok || err != nil {
 		return err
@@ -57,19 +57,21 @@ func (d *Dir) MarkCorrupt(reason string, now time.Time) error {
 	return d.writeFile(corruptionFile, now.UTC().Format(quarantineTimeLayout)+"\n"+reason+"\n")
 }
 
-// Corruption returns the record of MarkCorrupt, until Renewed removes it.
+// Corruption returns the reason that MarkCorrupt recorded. ok is false if there is no marker, or if
+// Renewed has removed it.
 func (d *Dir) Corruption() (reason string, ok bool, err error) {
 	text, ok, err := d.readFile(corruptionFile)
 	head, rest, _ := strings.Cut(strings.TrimSpace(text), "\n")
 	if _, err := time.Parse(quarantineTimeLayout, head); err != nil {
-		rest = strings.TrimSpace(text) // an operator wrote the file
+		rest = strings.TrimSpace(text) // there is no timestamp, so an operator wrote the file
 	}
 	return rest, ok, err
 }
 
-// Quarantine renames both damaged stores, so that new ones can be created. Call Renewed when the
-// node has the identity for these. If that is interrupted, begin again. Nothing removes what was
-// set aside: it may hold the only copy of something.
+// Quarantine renames both stores if the directory is marked as corrupt, so that new stores can be
+// created, and returns their new paths. Call Renewed once the node has saved its identity for the
+// new stores. If a crash interrupts this sequence, repeat it from the start. Quarantined stores are
+// never deleted automatically, because they may hold the only copy of some data.
 func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
 	text, ok, err := d.readFile(corruptionFile)
 	if err != nil || !ok {
@@ -77,8 +79,8 @@ func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
 	}
 	at, _, _ := strings.Cut(text, "\n")
 	if _, err := time.Parse(quarantineTimeLayout, at); err != nil {
-		// An operator wrote the file. After an interruption, Quarantine must be called with the
-		// same time.
+		// An operator wrote the file. Add a timestamp to it, so that a retry after a crash uses the
+		// same names for the quarantined stores.
 		at = now.UTC().Format(quarantineTimeLayout)
 		if err := d.writeFile(corruptionFile, at+"\n"+text); err != nil {
 			return nil, err
@@ -94,25 +96,25 @@ func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
 		case err == nil:
 			quarantined = append(quarantined, to)
 		case !errors.Is(err, os.ErrNotExist):
-			return nil, ioFault(err, "cannot set %s aside", store)
+			return nil, ioFault(err, "cannot quarantine the store %s", store)
 		}
 	}
 	return quarantined, syncDir(d.path)
 }
 
-// Renewed removes the record of MarkCorrupt durably.
+// Renewed completes a quarantine by durably removing the marker that MarkCorrupt wrote.
 func (d *Dir) Renewed() error {
 	if err := os.Remove(filepath.Join(d.path, corruptionFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return ioFault(err, "cannot note in %s that its stores were set aside", d.path)
+		return ioFault(err, "cannot remove the corruption marker from %s after quarantining its stores", d.path)
 	}
 	return syncDir(d.path)
 }
 
-// MarkRefused records durably that the cluster continues with another data directory of this
-// node, and how the node found out.
+// MarkRefused durably records that the cluster has rejected this data directory, because it uses
+// another data directory for the same node. reason describes how the node detected this.
 func (d *Dir) MarkRefused(reason string) error { return d.writeFile(rejectedFile, reason+"\n") }
 
-// Refused returns the record of MarkRefused.
+// Refused returns the reason that MarkRefused recorded. ok is false if there is none.
 func (d *Dir) Refused() (reason string, ok bool, err error) {
 	text, ok, err := d.readFile(rejectedFile)
 	return strings.TrimSpace(text), ok, err
@@ -129,12 +131,12 @@ func (d *Dir) readFile(name string) (text string, ok bool, err error) {
 	return string(b), true, nil
 }
 
-// writeFile replaces a file of the directory.
+// writeFile atomically and durably replaces a file in the data directory.
 func (d *Dir) writeFile(name, text string) error {
 	return Replace(filepath.Join(d.path, name), text, 0o640)
 }
 
-// Replace replaces a file, or creates it, atomically and durably.
+// Replace creates or replaces the file at path, atomically and durably.
 func Replace(path, text string, mode os.FileMode) error {
 	f, err := os.OpenFile(path+".tmp", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, mode)
 	if err == nil {

@@ -117,7 +117,7 @@ func TestQuarantine(t *testing.T) {
 	}
 }
 
-// An operator who distrusts a store can create the file by hand.
+// An operator who suspects corruption can create the marker file manually.
 func TestQuarantineAcceptsHandWrittenMarker(t *testing.T) {
 	for _, text := range []string{"", "I do not trust it\n"} {
 		d := open(t, filepath.Join(t.TempDir(), "data"))

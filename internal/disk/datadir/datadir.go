@@ -1,5 +1,5 @@
-// Package datadir manages the data directory of a node: its lock, its format version and the
-// names of the files in it. It does not know what the stores contain.
+// Package datadir manages the data directory of a node: its lock, its format version and the names
+// of the files in it. It does not interpret the contents of the stores.
 package datadir
 
 import (
@@ -15,16 +15,17 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Format is the version of the data directory's format that this binary reads and writes. It
-// covers all that the directory holds: files, keys and records of both stores. It only ever
-// goes up.
+// Format is the version of the data directory format that this binary reads and writes. It covers
+// everything in the directory: its files, and the keys and records of both stores. It never
+// decreases.
 //
-// Raise it with every change that a binary of the format before would misread, and have every
-// released format converted: 1, 8 and 9 so far (convert.go). A record begins with a format version
-// of its own, so one whose reader still knows the version before can stay as it is.
+// Raise it with every change that a binary of the previous format would misread, and provide a
+// conversion from every released format: 1, 8 and 9 so far (see convert.go). Each record starts
+// with its own format version, so a record needs no conversion if its decoder still supports the
+// older version.
 //
-// A command in a log is no matter of this version: new ones wait for the range's feature level
-// (K10).
+// This version does not cover the commands in a log. New commands are gated by the range's feature
+// level (K12).
 const Format = 10
 
 const (
@@ -36,24 +37,24 @@ const (
 	certsDir     = "certs"
 )
 
-// Dir is an open data directory. Only this process uses it.
+// Dir is an open data directory, which this process has locked for exclusive use.
 type Dir struct {
 	path   string
 	lock   *os.File
 	format uint64
 }
 
-// Open opens a data directory for this process alone, and creates it if it does not exist. The
-// error says what is wrong and what to do. Its kind is Unavailable if another process uses the
-// directory, Invalid if it is not a data directory, Unimplemented if this binary does not know
-// the format or the system, and Corrupt if FORMAT is damaged.
+// Open opens and locks a data directory, and creates it if it does not exist. Its errors include a
+// remedy. The error kind is Unavailable if another process uses the directory, Invalid if the path
+// is not a data directory, Unimplemented if this binary does not support the format or the
+// operating system, and Corrupt if the FORMAT file is corrupt.
 func Open(path string) (*Dir, error) {
 	if err := checkPlatform(); err != nil {
 		return nil, err
 	}
 	path, err := filepath.Abs(path)
 	if err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "data directory %q", path)
+		return nil, fault.Wrap(fault.Invalid, err, "cannot resolve the path of data directory %q", path)
 	}
 	if err := makeDir(path); err != nil {
 		return nil, err
@@ -82,8 +83,8 @@ func (d *Dir) Log() string { return filepath.Join(d.path, "journal") }
 // State returns the directory of the state store.
 func (d *Dir) State() string { return filepath.Join(d.path, "state") }
 
-// Certs returns where the certificates of a node are by default. An operator may put them there
-// before the first start.
+// Certs returns the default directory for a node's certificates, within the data directory dir. An
+// operator may put certificates there before the first start.
 func Certs(dir string) string { return filepath.Join(dir, certsDir) }
 
 // Close unlocks the directory. Close the stores in it first.
@@ -91,9 +92,9 @@ func (d *Dir) Close() error { return d.lock.Close() }
 
 func ioFault(err error, format string, args ...any) error {
 	f := fault.Wrap(fault.Internal, err, format, args...).
-		WithRemedy("check the disk, and that this user may read and write there")
+		WithRemedy("check the disk, and that this user has read and write permission for the path")
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
-		f.Kind, f.Remedy = fault.DiskFull, "free space or add a disk"
+		f.Kind, f.Remedy = fault.DiskFull, "free some disk space, or add a disk"
 	}
 	return f
 }
@@ -104,13 +105,13 @@ func (d *Dir) takeLock() error {
 	}
 	f, err := os.OpenFile(filepath.Join(d.path, lockFile), os.O_RDWR|os.O_CREATE, 0o640)
 	if err != nil {
-		return ioFault(err, "cannot open the lock of data directory %s", d.path)
+		return ioFault(err, "cannot open the lock file of data directory %s", d.path)
 	}
 	if held, err := lock(f); err != nil || held {
 		f.Close()
 		if held {
 			return fault.New(fault.Unavailable, "data directory %s is in use by another process", d.path).
-				WithRemedy("stop the other node, or give this one a directory of its own")
+				WithRemedy("stop the other node, or give this node its own data directory")
 		}
 		return ioFault(err, "cannot lock data directory %s", d.path)
 	}
@@ -118,8 +119,9 @@ func (d *Dir) takeLock() error {
 	return nil
 }
 
-// rejectForeign returns an error if a directory without FORMAT contains other files than those
-// that an interrupted first start leaves, and certificates.
+// rejectForeign returns an error if the directory appears to belong to another program. Without a
+// FORMAT file, it may contain only certificates, lost+found, and the files that an interrupted
+// first start leaves behind.
 func (d *Dir) rejectForeign() error {
 	entries, err := os.ReadDir(d.path)
 	if err != nil {
@@ -136,8 +138,9 @@ func (d *Dir) rejectForeign() error {
 		}
 	}
 	if foreign != "" {
-		return fault.New(fault.Invalid, "%s is no data directory: it has no FORMAT but holds %q", d.path, foreign).
-			WithRemedy("name an empty directory, or one that Almanac made")
+		return fault.New(fault.Invalid, "%s is not an Almanac data directory: it has no FORMAT file, but contains %q",
+			d.path, foreign).
+			WithRemedy("specify an empty directory, or one that Almanac created")
 	}
 	return nil
 }
@@ -155,29 +158,33 @@ func (d *Dir) checkFormat() error {
 	d.format = n
 	switch {
 	case !ok || n == First && exists(d.Log()):
-		return fault.New(fault.Corrupt, "data directory %s: its FORMAT file is damaged", d.path).
-			WithRemedy("copy %s from another node of the same version; nothing else was read",
+		return fault.New(fault.Corrupt, "data directory %s: its FORMAT file is corrupt", d.path).
+			WithRemedy("copy %s from another node that runs the same version; no other file has been read",
 				filepath.Join(d.path, formatFile))
 	case n > Format:
 		return fault.New(fault.Unimplemented,
-			"data directory %s has format %d, says its FORMAT file; this binary knows up to %d", d.path, n, Format).
-			WithRemedy("start the version of Almanac that last used it, or a newer one; if none has that format the " +
-				"file is damaged: copy another node's")
+			"data directory %s has format %d according to its FORMAT file, but this binary supports only formats "+
+				"up to %d", d.path, n, Format).
+			WithRemedy("run the version of Almanac that last used the directory, or a newer one; if no version has " +
+				"that format, the " +
+				"FORMAT file is corrupt: copy it from another node")
 	case n < lastPebbleLogFormat && n != First:
 		return fault.New(fault.Unimplemented,
-			"data directory %s has format %d, says its FORMAT file, which no release of Almanac wrote", d.path, n).
-			WithRemedy("start the build of Almanac that wrote it, or give the node an empty --data-dir: it gets " +
-				"replicas from the others")
+			"data directory %s has format %d according to its FORMAT file, but no release of Almanac uses that format",
+			d.path, n).
+			WithRemedy("run the build of Almanac that wrote the directory, or give the node an empty --data-dir so " +
+				"that it receives " +
+				"replicas from the other nodes")
 	}
 	return nil
 }
 
-// SaveInstance stores the id of the instance durably.
+// SaveInstance durably stores the node's instance ID.
 func (d *Dir) SaveInstance(id base.InstanceID) error {
 	return d.writeFile(instanceFile, fmt.Sprintf("%016x\n", uint64(id)))
 }
 
-// Instance returns the saved id of the instance; 0 if there is none yet.
+// Instance returns the saved instance ID, or 0 if there is none yet.
 func (d *Dir) Instance() (base.InstanceID, error) {
 	text, ok, err := d.readFile(instanceFile)
 	if err != nil || !ok {
@@ -185,8 +192,8 @@ func (d *Dir) Instance() (base.InstanceID, error) {
 	}
 	id, err := strconv.ParseUint(strings.TrimSpace(text), 16, 64)
 	if err != nil || id == 0 {
-		return 0, fault.New(fault.Corrupt, "data directory %s: its INSTANCE file is damaged", d.path).
-			WithRemedy("give the node an empty --data-dir; it has not been a member of a cluster with this one")
+		return 0, fault.New(fault.Corrupt, "data directory %s: its INSTANCE file is corrupt", d.path).
+			WithRemedy("give the node an empty --data-dir; it has never joined a cluster with this directory")
 	}
 	return base.InstanceID(id), nil
 }

@@ -47,7 +47,8 @@ func TestCreateAndReopen(t *testing.T) {
 	mustOpen(t, path).Close()
 }
 
-// TestOpenRejectsSecondProcess runs this test again as another process while the directory is held.
+// TestOpenRejectsSecondProcess runs itself in a second process while the first holds the
+// directory's lock.
 func TestOpenRejectsSecondProcess(t *testing.T) {
 	if path := os.Getenv("ALMANAC_TEST_DATADIR"); path != "" {
 		refused(t, path, fault.Unavailable)

@@ -10,10 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// MakeDir is os.MkdirAll, and calls sync with each directory in which it has made one.
+// MakeDir is like os.MkdirAll, but calls sync with the parent of each directory that it creates, so
+// that the caller can make the new entry durable.
 func MakeDir(path string, mode fs.FileMode, sync func(dir string) error) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
-		return os.MkdirAll(path, mode) // which says what is wrong, if anything is
+		return os.MkdirAll(path, mode) // succeeds for an existing directory, and otherwise reports the problem
 	}
 	parent := filepath.Dir(path)
 	if parent != path {
@@ -27,7 +28,7 @@ func MakeDir(path string, mode fs.FileMode, sync func(dir string) error) error {
 	return sync(parent)
 }
 
-// SyncDir makes the names in a directory durable.
+// SyncDir calls fsync on a directory, which makes its entries durable.
 func SyncDir(path string) error {
 	d, err := os.Open(path)
 	if err != nil {
@@ -44,11 +45,12 @@ func makeDir(path string) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, syscall.ENOTDIR):
-		return fault.New(fault.Invalid, "data directory %s: it, or something above it, is not a directory", path).
-			WithRemedy("name a directory, or a path that does not exist yet")
+		return fault.New(fault.Invalid,
+			"cannot use %s as the data directory: the path or one of its parents is not a directory", path).
+			WithRemedy("specify a directory, or a path that does not exist yet")
 	case errors.Is(err, fs.ErrPermission) && errors.As(err, &at):
 		return fault.As(ioFault(err, "cannot create data directory %s", path)).
-			WithRemedy("check that this user may write to %s", filepath.Dir(at.Path))
+			WithRemedy("check that this user has write permission for %s", filepath.Dir(at.Path))
 	}
 	return ioFault(err, "cannot create data directory %s", path)
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// A new directory is durable only once the one above it is synced.
+// A new directory is durable only after its parent has been synced.
 func TestEachNewDirectoryIsSynced(t *testing.T) {
 	top := t.TempDir()
 	// the second time it is there

@@ -24,9 +24,10 @@ var (
 // ShellSyntax returns the first part of a path that only a shell interprets, or the empty string.
 func ShellSyntax(path string) string { return shellSyntax.FindString(path) }
 
-// LocalPath checks a path that a user has given, and returns the path to open. It expands a leading
-// ~/, because no shell reads a configuration file or a service definition. It rejects all other
-// shell syntax and remote locations, which would silently become local files with those names.
+// LocalPath validates a path that a user has supplied, and returns the path to open. It expands a
+// leading ~/, because paths in configuration files and service definitions do not pass through a
+// shell. It rejects all other shell syntax and remote locations, which would otherwise be created
+// as local files with those literal names.
 //
 // A path that exists literally is returned unchanged, because it may hold data, unless it can only
 // mean a remote location. The empty path is returned unchanged too.

@@ -10,10 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// checkPlatform returns an error: nobody has tested on this system what nodes need of a disk.
+// checkPlatform returns an error, because the disk operations that a node relies on are untested on
+// this operating system.
 func checkPlatform() error {
 	return fault.New(fault.Unimplemented, "nodes run on Linux and macOS, not on %s", runtime.GOOS).
-		WithRemedy("run the node there; every other command works here, with --endpoints")
+		WithRemedy("run the node on Linux or macOS; all other commands work on this system, with --endpoints")
 }
 
 func lock(*os.File) (held bool, err error) { return false, errors.ErrUnsupported }

@@ -9,11 +9,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// checkPlatform returns an error if nodes cannot run on this system.
+// checkPlatform returns an error if nodes cannot run on this operating system.
 func checkPlatform() error { return nil }
 
-// lock locks a file. The lock ends with the process, even if the process is killed. held says
-// that another process has the lock.
+// lock takes an exclusive lock on a file, without blocking. The kernel releases the lock when the
+// process exits, even if it is killed. held is true if another process has the lock.
 func lock(f *os.File) (held bool, err error) {
 	err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 	if errors.Is(err, unix.EWOULDBLOCK) {

@@ -13,8 +13,8 @@ import (
 // rootFile holds a record and its CRC32C.
 const rootFile = "ROOT"
 
-// SaveRoot durably stores the record by which the node authenticates root after a restart. If that
-// fails, it removes the previous record, which may accept revoked credentials.
+// SaveRoot durably stores the record that the node uses to authenticate the user root after a
+// restart. If that fails, it removes the previous record, which might accept revoked credentials.
 func (d *Dir) SaveRoot(record []byte) error {
 	path := filepath.Join(d.path, rootFile)
 	sum := binary.BigEndian.AppendUint32(nil, crc32.Checksum(record, castagnoli))
@@ -27,7 +27,7 @@ func (d *Dir) SaveRoot(record []byte) error {
 	return err
 }
 
-// Root returns the record of SaveRoot. ok is false if there is none.
+// Root returns the record that SaveRoot stored. ok is false if there is none.
 func (d *Dir) Root() (record []byte, ok bool, err error) {
 	text, ok, err := d.readFile(rootFile)
 	if err != nil || !ok {
@@ -37,7 +37,7 @@ func (d *Dir) Root() (record []byte, ok bool, err error) {
 	record = []byte(text[:end])
 	if text[end:] != string(binary.BigEndian.AppendUint32(nil, crc32.Checksum(record, castagnoli))) {
 		return nil, false, fault.New(fault.Corrupt, "data directory %s: its %s file is corrupt", d.path, rootFile).
-			WithRemedy("the node rewrites it as soon as it reaches a quorum")
+			WithRemedy("wait until the node reaches a quorum; it then rewrites the file")
 	}
 	return record, true, nil
 }

@@ -1,7 +1,9 @@
-// Package engine stores keys and values in order on one node. It has three implementations: Pebble
-// for state stores, a journal for log stores, and a small one in memory for both, whose flushes,
-// syncs and crashes a simulator controls (S5). The same conformance suite tests the first and the
-// last. To the engine, keys are only bytes, with the division into prefix and suffix that package
+// Package engine defines the interfaces of a node's storage engines, which are ordered key-value
+// stores, and implements them on Pebble for the state store (S5). Two other packages implement them
+// too: journal for the log store, and memengine for tests. Package enginetest has the conformance
+// suite for implementations of Engine.
+//
+// An engine treats keys as opaque bytes, except for the split into prefix and suffix that package
 // keys defines.
 package engine
 
@@ -10,26 +12,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// KV is what all engines can do, and all that a log store needs: there a synced commit is durable
-// when it returns. Its methods are safe for concurrent use unless a comment says otherwise.
+// KV is the subset of operations that every engine supports, and is all that a log store needs. In
+// the engine of a log store, a synced commit is durable when it returns. The methods are safe for
+// concurrent use unless their comments state otherwise.
 type KV interface {
-	// Get returns the value of key, owned by the caller; ok is false if there is none.
+	// Get returns the value of key, which the caller owns. ok is false if the key does not exist.
 	Get(key []byte) (value []byte, ok bool, err error)
 
-	// Scan calls visit for all keys in [lower, upper) of one moment, in order, until it returns an
-	// error, and returns that. nil is no bound. Keys and values are valid during the call.
+	// Scan calls visit for each key in [lower, upper), in order, on a consistent snapshot. It stops
+	// at the first error that visit returns, and returns that error. A nil bound means unbounded.
+	// Keys and values are valid only during the call to visit.
 	Scan(lower, upper []byte, visit func(key, value []byte) error) error
 
-	// NewBatch returns an empty batch. An indexed batch can be read: it shows its own writes on
-	// top of the engine. A batch that is not indexed has only the writing methods and Commit.
+	// NewBatch returns an empty batch. An indexed batch also supports reads, which see the batch's
+	// own writes on top of the engine's contents. A batch that is not indexed supports only writes
+	// and Commit.
 	NewBatch(indexed bool) Batch
 
 	// Close closes the engine. It does not flush.
 	Close() error
 }
 
-// Engine is the engine of a state store. There a commit is durable only after a later Flush or
-// ingest.
+// Engine is the storage engine of a state store. A state store has no write-ahead log, so a commit
+// becomes durable only with a later flush or ingestion.
 type Engine interface {
 	KV
 	storage.Reader
@@ -40,44 +45,47 @@ type Engine interface {
 	// DurableGet returns the value that key would have if the machine crashed now.
 	DurableGet(key []byte) (value []byte, ok bool, err error)
 
-	// Flush makes everything durable that was committed before the call.
+	// Flush makes all commits that preceded the call durable.
 	Flush() error
 
-	// NewSST returns a writer for one sorted file in memory, which Stage can then store.
+	// NewSST returns a writer that builds one SSTable in memory. Pass the finished file to Stage.
 	NewSST() SSTWriter
 
-	// Stage stores a finished file durably under a name, but does not make it visible. Opening
-	// an engine removes files that an earlier process staged.
+	// Stage durably stores a finished SSTable under the given name, for a later Ingest. Its
+	// contents are not visible until then. Opening an engine removes the files that an earlier
+	// process staged.
 	Stage(name string, sst []byte) error
 
-	// StageSST does the same with a file that write writes.
+	// StageSST is like Stage, but calls write to produce the contents of the SSTable.
 	StageSST(name string, write func(SSTWriter) error) error
 
 	// Unstage removes staged files. It ignores unknown names.
 	Unstage(names ...string)
 
-	// Ingest makes staged files visible, atomically and durably, and removes them from staging.
-	// Their range deletes cover everything older (S2). The files must not overlap. The versions
-	// that they write or delete lie in [lower, upper), but for those that are forgotten before
-	// somebody reads them (storage.Forgetter).
+	// Ingest makes the staged files visible, atomically and durably, and removes them from the
+	// staging area. The files must not overlap. Their range deletions cover all older data (S2).
+	//
+	// The version cache is invalidated for [lower, upper). That span must therefore contain every
+	// MVCC version that the files write or delete, unless the caller invalidates those versions
+	// with storage.Forgetter before they are read.
 	Ingest(lower, upper []byte, names ...string) error
 
-	// Compact frees the disk space of what was deleted in [lower, upper). It may take a minute, and
-	// changes nothing else. It is over early if the engine is closed.
+	// Compact reclaims the disk space of deleted data in [lower, upper), and has no other effect.
+	// It may take a minute. It returns early if the engine is closed.
 	Compact(lower, upper []byte) error
 
 	// DiskUsage estimates the size of [lower, upper) on disk, in bytes.
 	DiskUsage(lower, upper []byte) (uint64, error)
 }
 
-// Scan is Scan for what has iterators.
+// Scan implements KV.Scan on top of the iterators of r.
 func Scan(r storage.Reader, lower, upper []byte, visit func(key, value []byte) error) (err error) {
 	it, err := r.NewIter(lower, upper)
 	if err != nil {
 		return err
 	}
 	defer func() {
-		if e := it.Close(); err == nil { // else the error of visit comes back as it is
+		if e := it.Close(); err == nil { // an earlier error, such as that of visit, is returned unwrapped
 			err = e
 		}
 	}()
@@ -96,32 +104,33 @@ func Scan(r storage.Reader, lower, upper []byte, visit func(key, value []byte) e
 // Batch collects writes. It is not safe for concurrent use.
 type Batch interface {
 	storage.View
-	// Empty says whether the batch has no writes.
+	// Empty reports whether the batch has no writes.
 	Empty() bool
-	// Commit applies the batch atomically. With sync it waits until the batch is durable; that
-	// fails on an engine without a write-ahead log. Don't use the batch afterwards.
+	// Commit applies the batch atomically. If sync is set, Commit waits until the batch is durable,
+	// and fails on an engine without a write-ahead log. The batch must not be used afterwards.
 	Commit(sync bool) error
-	// Close drops a batch that was not committed. After Commit it does nothing.
+	// Close discards an uncommitted batch. After Commit, it does nothing.
 	Close() error
 }
 
-// Snapshot is a view of one state of the engine. Close it soon, because it keeps old data on
-// disk.
+// Snapshot is a read-only, point-in-time view of the engine. Close it promptly, because it prevents
+// the engine from reclaiming the disk space of old data.
 type Snapshot interface {
 	storage.Reader
 	Close() error
 }
 
-// SSTWriter writes one sorted file. Add keys in strictly rising order, and range deletes too.
-// Range deletes cover only data that is older than the file. It is not safe for concurrent use.
+// SSTWriter writes one SSTable. Keys must be added in strictly increasing order, and so must range
+// deletions. A range deletion covers only data that is older than the file, not the file's own
+// keys. An SSTWriter is not safe for concurrent use.
 type SSTWriter interface {
 	Set(key, value []byte) error
 	DeleteRange(lower, upper []byte) error
 	// Size estimates the size of the file so far, in bytes.
 	Size() int
-	// Finish returns the file. Don't use the writer afterwards.
+	// Finish returns the contents of the file. The writer must not be used afterwards.
 	Finish() ([]byte, error)
 }
 
-// ErrBatchDone is the error for the use of a batch after Commit or Close.
+// ErrBatchDone is returned if a batch is used after Commit or Close.
 var ErrBatchDone = fault.New(fault.Internal, "batch used after it was committed or closed")

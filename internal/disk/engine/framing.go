@@ -15,16 +15,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// After a crash, the end of a manifest or of the newest write-ahead log may be cut off. When
-// Pebble finds a chunk there that fails its checksum, it assumes that this is the place, and
-// ignores the rest. So a flipped bit could silently undo synced writes. checkFiles runs before
-// Pebble opens the store and tells the two cases apart: a bad chunk is damage if later data
-// shows that it was synced.
+// A crash can leave a torn write at the end of Pebble's manifest or of its newest write-ahead log.
+// When Pebble finds a chunk with a bad checksum in one of these files, it assumes a torn write and
+// ignores the rest of the file. A flipped bit could therefore undo synced writes without any error.
+// checkFiles runs before Pebble opens the store and distinguishes the two cases: a bad chunk is
+// corruption if later data shows that the chunk had been synced.
 //
-// Both files consist of blocks of 32 KiB, which contain chunks. A chunk has a masked CRC32C of
-// everything after it, the length of its payload and a type. In logs it also has the number of
-// the log and, in newer formats, the offset up to which the log was synced when the chunk was
-// written.
+// Both files consist of 32 KiB blocks, which contain chunks. A chunk header has a masked CRC32C,
+// the payload length and a type. In a write-ahead log, the header also has the log's number and, in
+// newer formats, the offset up to which the log had been synced when the chunk was written.
 
 const (
 	frameBlock     = 32 << 10
@@ -34,16 +33,16 @@ const (
 	lastLegacyType = 4
 	lastNumberType = 8
 	lastSyncedType = 12
-	sectorBytes    = 512 // a disk writes at least this many bytes at once
+	sectorBytes    = 512 // the smallest unit that a disk writes
 )
 
-// checkFiles returns an error of kind Corrupt if the newest options, the manifest or the newest
-// log is damaged.
+// checkFiles returns a Corrupt error if the newest OPTIONS file, the manifest or the newest
+// write-ahead log is corrupt.
 func (p *Pebble) checkFiles(dir string) error {
 	fs := p.fs
 	desc, err := pebble.Peek(dir, fs)
 	if err != nil || !desc.Exists {
-		return nil // Pebble has a better error
+		return nil // pebble.Open reports any problem with a better error
 	}
 	if desc.OptionsFilename != "" {
 		if err := p.checkOptions(dir, fs.PathJoin(dir, fs.PathBase(desc.OptionsFilename))); err != nil {
@@ -70,13 +69,13 @@ func (p *Pebble) checkFiles(dir string) error {
 	return checkFile(fs, dir, fmt.Sprintf("%06d.log", newest), uint32(newest))
 }
 
-// checkOptions checks the newest file of options. We never change the options that Pebble
-// compares, so if they differ, the file is damaged. Pebble would blame its caller instead.
-// Damage in the other options does no harm.
+// checkOptions checks the newest OPTIONS file. Almanac never changes the options that Pebble
+// compares at startup, so a mismatch means that the file is corrupt. Pebble itself would report it
+// as a configuration error. Corruption in the other options is harmless.
 func (p *Pebble) checkOptions(dir, path string) error {
 	f, err := p.fs.Open(path)
 	if err != nil {
-		return nil // Pebble has a better error
+		return nil // pebble.Open reports the problem with a better error
 	}
 	defer f.Close()
 	b, err := io.ReadAll(f)
@@ -89,12 +88,12 @@ func (p *Pebble) checkOptions(dir, path string) error {
 	return nil
 }
 
-// checkFile checks a log, or a manifest if number is 0: the chunks of a manifest have no
-// number.
+// checkFile checks the write-ahead log with the given number, or a manifest if number is 0. The
+// chunks of a manifest carry no number.
 func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 	f, err := fs.Open(fs.PathJoin(dir, name))
 	if err != nil {
-		return nil // Pebble has a better error
+		return nil // pebble.Open reports the problem with a better error
 	}
 	defer f.Close()
 	b, err := io.ReadAll(f)
@@ -105,14 +104,14 @@ func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 	if bad == len(b) || !wasSynced(b, bad, number) {
 		return nil
 	}
-	return fault.New(fault.Corrupt, "file %s is damaged at offset %d of %d", fs.PathJoin(dir, name), bad, len(b))
+	return fault.New(fault.Corrupt, "file %s is corrupt at offset %d of %d", fs.PathJoin(dir, name), bad, len(b))
 }
 
-// chunk is a chunk whose checksum is right.
+// chunk describes a chunk with a valid checksum.
 type chunk struct {
 	end    int
 	kind   byte
-	synced uint64 // 0 in older formats
+	synced uint64 // offset up to which the log had been synced; 0 in older formats
 }
 
 // chunkAt reads the chunk at an offset. ok is false if its checksum is wrong.
@@ -145,7 +144,8 @@ func chunkAt(b []byte, at int, number uint32) (c chunk, ok bool) {
 	return c, binary.LittleEndian.Uint32(b[at:]) == (sum>>15|sum<<17)+0xa282ead8
 }
 
-// firstBadChunk returns the offset of the first chunk with a wrong checksum, or the end.
+// firstBadChunk returns the offset of the first chunk with a bad checksum, or len(b) if all chunks
+// are valid.
 func firstBadChunk(b []byte, number uint32) int {
 	at := 0
 	for at < len(b) {
@@ -153,7 +153,7 @@ func firstBadChunk(b []byte, number uint32) int {
 			at = c.end
 			continue
 		}
-		// Zeros fill the end of a block that has no room for another chunk.
+		// The end of a block is padded with zeros if it is too short for another chunk.
 		block := min(len(b), (at/frameBlock+1)*frameBlock)
 		if block-at >= headerSynced || len(bytes.Trim(b[at:block], "\x00")) > 0 {
 			return at
@@ -163,7 +163,8 @@ func firstBadChunk(b []byte, number uint32) int {
 	return at
 }
 
-// wasSynced says whether the bad chunk at an offset was synced.
+// wasSynced reports whether the chunk at offset bad had been synced, in which case it cannot be a
+// torn write.
 func wasSynced(b []byte, bad int, number uint32) bool {
 	for at := bad + 1; at < len(b); at++ {
 		c, ok := chunkAt(b, at, number)
@@ -175,8 +176,9 @@ func wasSynced(b []byte, bad int, number uint32) bool {
 	return number == 0 && isCompleteLastChunk(b, bad)
 }
 
-// isCompleteLastChunk says whether the last chunk of a manifest is complete but has a wrong checksum. A
-// write that was cut off leaves a chunk that is too short or contains sectors of zeros.
+// isCompleteLastChunk reports whether the bad chunk at the given offset is the last chunk of a
+// manifest and was written completely. A torn write would have left a chunk that is too short or
+// contains sectors of zeros.
 func isCompleteLastChunk(b []byte, at int) bool {
 	if at+headerLegacy > len(b) || at+headerLegacy+int(binary.LittleEndian.Uint16(b[at+4:])) != len(b) {
 		return false

@@ -73,8 +73,8 @@ func opens(dir string, n int) (int, error) {
 	return held, nil
 }
 
-// A flipped bit in synced data is found. The only exception is the very last write, because it
-// looks like an interrupted one.
+// A flipped bit in synced data is detected. The only exception is the very last write, where it is
+// indistinguishable from a torn write.
 func TestCorruptionIsNotMistakenForTornWrite(t *testing.T) {
 	const n = 60
 	for _, size := range []int{20, 900} { // within a block, over several
@@ -123,7 +123,7 @@ func TestCorruptionIsNotMistakenForTornWrite(t *testing.T) {
 	}
 }
 
-// An interrupted write is no damage, wherever it was cut off.
+// A torn write is not reported as corruption, at whichever offset it ends.
 func TestTornWriteIsNotCorruption(t *testing.T) {
 	const n = 60
 	dir := image(t, n, 20)
@@ -185,7 +185,7 @@ func checked(dir string) error {
 	return p.checkFiles(dir)
 }
 
-// If a file of options has changed, the error is about a damaged file and not about the caller.
+// A modified OPTIONS file is reported as corruption, not as a configuration error.
 func TestCorruptOptionsFileIsReported(t *testing.T) {
 	for name, spoil := range map[string]func(b []byte) []byte{
 		"comparer": func(b []byte) []byte { return bytes.Replace(b, []byte("almanac.v1"), []byte("almanac.v3"), 1) },

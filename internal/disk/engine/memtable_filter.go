@@ -10,28 +10,29 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// memtableFilter knows which keys may be in memtables: those that were written since the last flush but one.
-// A search for any other key can leave out the memtables, where it would take longest, because
-// nothing filters them. What is flushed has filters of its own.
+// memtableFilter is a Bloom filter of the keys that may be in Pebble's memtables, that is, the keys
+// written since the second most recent flush. A lookup of any other key can skip the memtables.
+// They are the slowest place to search for a missing key, because only SSTables have Bloom filters
+// of their own.
 //
-// Two Bloom filters take turns. Before a flush begins, the sieve turns: later writes go to the
-// other filter. Once everything before the turn is flushed, that filter is emptied. It is safe for
-// concurrent use.
+// Keys cannot be removed from a Bloom filter, so there are two that alternate. Before a flush
+// starts, rotate retires the active one and directs later writes to the other. When the flush has
+// completed, the retired filter is cleared. A memtableFilter is safe for concurrent use.
 type memtableFilter struct {
-	// mu is read-locked while a batch is committed, so that no commit is under way when the sieve
-	// turns.
+	// mu is read-locked while a batch commits, so that no commit is in progress during a rotation.
 	mu           sync.RWMutex
-	rotations    atomic.Uint64 // number of turns; its last bit says which filter takes the writes
-	retiredInUse bool          // the other filter is not empty
-	flushPending bool          // a flush is under way that will empty it
+	rotations    atomic.Uint64 // its lowest bit is the index of the active filter
+	retiredInUse bool          // the retired filter has not been cleared yet
+	flushPending bool          // a flush is in progress that will clear the retired filter
 	epoch        atomic.Uint64
 	blooms       [2]bloomFilter
 }
 
-// bloomFilter is a Bloom filter of keys, each without its suffix, and of families in which spans were
-// deleted.
+// bloomFilter is a Bloom filter of key prefixes (keys without their suffixes). It also records the
+// key families in which spans were deleted.
 type bloomFilter struct {
-	// 128 KiB: of the 60,000 keys of three busy seconds, it takes one in a hundred for another
+	// bits takes 128 KiB. With 60,000 keys, the writes of three busy seconds, the false positive
+	// rate is about 1%.
 	bits     [1 << 14]atomic.Uint64
 	families atomic.Uint64
 }
@@ -52,8 +53,9 @@ func (f *bloomFilter) reset() {
 	f.families.Store(0)
 }
 
-// rotate has later writes go to the other filter. wait says that the caller must tell with flushed
-// how the flush ended that it begins now.
+// rotate prepares for a flush by directing later writes to the other filter, if that one is clear.
+// If mustReport is true, the caller must call flushed with the outcome of the flush that it is
+// about to start.
 func (s *memtableFilter) rotate() (mustReport bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -68,46 +70,51 @@ func (s *memtableFilter) rotate() (mustReport bool) {
 	return true
 }
 
-// flushed empties the filter of everything before the last turn, if that is flushed.
+// flushed reports the end of a flush. If the flush succeeded, all writes from before the last
+// rotation are in SSTables, and the retired filter is cleared.
 func (s *memtableFilter) flushed(ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.flushPending = false; ok {
-		s.epoch.Add(1) // first, so that nobody takes an emptied filter for an answer
+		// Advance the epoch first, so that no batch trusts a miss in the cleared filter.
+		s.epoch.Add(1)
 		s.blooms[(s.rotations.Load()+1)&1].reset()
 		s.retiredInUse = false
 	}
 }
 
-// batchFilter is a batch's use of the sieve. It ends when keys are forgotten: then the batch searches
-// everywhere.
+// batchFilter is one batch's handle on the memtableFilter. It becomes invalid when the filter's
+// epoch advances, because the batch's iterator may predate the SSTables that hold the cleared keys.
+// From then on, the batch also searches the memtables.
 type batchFilter struct {
 	s                *memtableFilter
-	rotations, epoch uint64 // of the sieve when the batch began
+	rotations, epoch uint64 // the filter's values when the batch was created
 }
 
 func (s *memtableFilter) begin() batchFilter {
 	return batchFilter{s, s.rotations.Load(), s.epoch.Load()}
 }
 
-// isFiltered says whether the sieve is about keys of this family: those that commands look for and
-// mostly do not find. Others would only fill it.
+// isFiltered reports whether the filter tracks the family of key. It tracks the families in which
+// commands look up keys that mostly do not exist. Other keys would only raise the false positive
+// rate.
 func isFiltered(key []byte) bool {
 	return len(key) > 0 && (keys.Family(key[0]) == keys.FamilyVersion || keys.Family(key[0]) == keys.FamilyMessageID)
 }
 
-// add notes that the batch writes or deletes a key.
+// add records that the batch writes or deletes key.
 func (b batchFilter) add(key []byte) {
 	if isFiltered(key) {
 		b.s.blooms[b.rotations&1].add(xxhash.Sum64(key[:keys.Split(key)]))
 	}
 }
 
-// commit makes sure that the sieve knows all writes of the batch until they are flushed. The caller
-// commits the batch, and then calls done.
+// commit ensures that all writes of the batch stay in the filter until they are flushed. The caller
+// must commit the batch and then call done.
 func (b batchFilter) commit(batch *pebble.Batch) (done func()) {
 	b.s.mu.RLock()
-	// the filter that knows them may be emptied before they are flushed
+	// After a rotation, the batch's keys are in the retired filter, which may be cleared before
+	// they are flushed. Add them to the active filter too.
 	if rotations := b.s.rotations.Load(); rotations != b.rotations {
 		b.rotations = rotations
 		r := batch.Reader()
@@ -122,12 +129,12 @@ func (b batchFilter) commit(batch *pebble.Batch) (done func()) {
 	return b.s.mu.RUnlock
 }
 
-// addSpan notes that the batch deletes a span.
+// addSpan records that the batch deletes a span.
 func (b batchFilter) addSpan(lower, upper []byte) {
 	b.s.blooms[b.rotations&1].families.Or(families(lower, upper))
 }
 
-// families returns the set of families that have keys in [lower, upper).
+// families returns a bit set of the key families that overlap [lower, upper).
 func families(lower, upper []byte) (set uint64) {
 	if len(lower) == 0 || len(upper) == 0 || upper[0] > 63 {
 		return ^uint64(0)
@@ -138,7 +145,8 @@ func families(lower, upper []byte) (set uint64) {
 	return set
 }
 
-// onlyFlushed says that no memtable and no write of the batch has anything about a key.
+// onlyFlushed reports whether it is certain that neither a memtable nor the batch has a write or
+// deletion of key, so that a lookup needs only the SSTables.
 func (b batchFilter) onlyFlushed(key []byte) bool {
 	if !isFiltered(key) {
 		return false

@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Whatever is in memtables, being flushed or flushed, a batch reads the newest version of a key,
-// its own writes included.
+// A batch reads the newest version of a key, including its own writes, whether that version is in a
+// memtable, is being flushed or is in an SSTable.
 func TestBatchReadsNewestVersionDuringFlushes(t *testing.T) {
 	for seed := range uint64(30) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { readAmidFlushes(t, rand.New(rand.NewPCG(seed, 0))) })

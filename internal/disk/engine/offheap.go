@@ -2,6 +2,6 @@
 
 package engine
 
-// OffHeap says whether C allocates block caches and memtables. Then Go's memory limit does not
-// count them.
+// OffHeap reports whether Pebble allocates block caches and memtables with cgo, outside the Go
+// heap. If so, they do not count towards the Go runtime's memory limit.
 const OffHeap = false

@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Pebble is the engine on disk. Besides Pebble's own goroutines it has a timer, which flushes
-// old commits if there is no write-ahead log.
+// Pebble implements Engine on disk, with the Pebble LSM tree. If there is no write-ahead log, a
+// timer flushes the memtables so that no commit stays in memory for longer than Options.FlushAge.
 type Pebble struct {
 	opts          Options
 	db            *pebble.DB
@@ -27,21 +27,23 @@ type Pebble struct {
 	fs            vfs.FS
 	fsCloser      io.Closer
 	staging       string
-	version       atomic.Uint64 // number of commits and ingests
-	unsynced      atomic.Bool   // some commit was not synced to the write-ahead log
-	backgroundErr chan error    // error of the last failed flush or compaction, for Flush
+	version       atomic.Uint64 // number of commits and ingestions so far
+	unsynced      atomic.Bool   // a commit has not been synced to the write-ahead log
+	backgroundErr chan error    // passes the error of a failed flush or compaction to Flush
 
-	flushFailed atomic.Bool // a flush or compaction failed, and none has been tried since
+	flushFailed atomic.Bool // a flush or compaction failed and has not been retried yet
 	closing     chan struct{}
 	closeOnce   sync.Once
 
-	flushDue atomic.Bool // flushByAge has set its timer
+	flushDue atomic.Bool // flushByAge has started its timer
 
 	sequences *sequences
-	memFilter *memtableFilter // nil if there is a write-ahead log, because nobody searches such an engine for new keys
+	// memFilter is nil if there is a write-ahead log, because such an engine serves no lookups of
+	// keys that mostly do not exist.
+	memFilter *memtableFilter
 
-	// mu is read-locked while db is used. Only Close locks it, so that nobody has to wait for a
-	// long flush.
+	// mu is read-locked while db is in use. Only Close takes the write lock, so a long flush does
+	// not block other operations.
 	mu     sync.RWMutex
 	closed bool
 
@@ -52,8 +54,8 @@ type Pebble struct {
 
 var _ Engine = (*Pebble)(nil)
 
-// OpenPebble opens the engine in a directory, creates the directory if necessary, and removes
-// staged files. It fails with fault.Corrupt if files are damaged.
+// OpenPebble opens the engine in dir, creates the directory if necessary, and removes staged files.
+// It fails with fault.Corrupt if a file is corrupt.
 func OpenPebble(dir string, opts Options) (Engine, error) {
 	p := &Pebble{
 		opts: opts, backgroundErr: make(chan error, 1), failed: make(chan struct{}), closing: make(chan struct{}),
@@ -92,8 +94,9 @@ func (p *Pebble) prepare() error {
 		return err
 	}
 	if p.opts.WAL {
-		// Pebble begins the first log of a new store before it raises the format, so damage in
-		// this log would look like its end. Continue in a new log.
+		// In a new store, Pebble creates the first write-ahead log before it raises the format
+		// version. Corruption in that log would be indistinguishable from a torn write, so flush in
+		// order to switch to a new log.
 		if err := p.Flush(); err != nil {
 			return err
 		}
@@ -101,13 +104,15 @@ func (p *Pebble) prepare() error {
 	return p.err()
 }
 
+// OpenError wraps an error from opening the store in dir, and adds a remedy. It classifies err as
+// MapError does, except that a missing file counts as corruption.
 func OpenError(dir string, err error) error {
 	f := fault.As(MapError(err))
 	if errors.Is(err, os.ErrNotExist) {
 		f = fault.New(fault.Corrupt, "a file is missing")
 	}
 	return fault.Wrap(f.Kind, err, "cannot open the store in %s", dir).
-		WithRemedy("check the disk, and restore the store from a copy")
+		WithRemedy("check the disk, and restore the store from a copy if its files are corrupt")
 }
 
 func (p *Pebble) closeFS() {
@@ -116,36 +121,41 @@ func (p *Pebble) closeFS() {
 	}
 }
 
-// MapError converts Pebble's errors to faults.
+// MapError converts an error of Pebble or of the file system to a fault.Error of the matching kind:
+// Corrupt, DiskFull, Stopped or Internal. It returns nil and errors that are already faults
+// unchanged.
 func MapError(err error) error {
 	if err == nil {
-		return nil // first, because f is an allocation, and this is the way of each put
+		// Return before f is declared: f escapes to the heap, and every write takes this path.
+		return nil
 	}
 	var f *fault.Error
 	switch {
 	case errors.As(err, &f):
 		return err
 	case pebble.IsCorruptionError(err), strings.Contains(err.Error(), "object size mismatch"):
-		// Pebble does not report a sorted file with a wrong size as corruption.
+		// Pebble does not classify an SSTable of the wrong size as corruption, hence the string
+		// match.
 		if i := pebble.ExtractDataCorruptionInfo(err); i != nil {
 			return CorruptFile(i.Path, err)
 		}
-		return fault.Wrap(fault.Corrupt, err, "stored data is damaged")
+		return fault.Wrap(fault.Corrupt, err, "stored data is corrupt")
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
-		return fault.Wrap(fault.DiskFull, err, "the disk is full").WithRemedy("free space or add a disk")
+		return fault.Wrap(fault.DiskFull, err, "the disk is full").WithRemedy("free some disk space, or add a disk")
 	case errors.Is(err, pebble.ErrClosed):
 		return errPebbleClosed
 	}
 	return fault.Wrap(fault.Internal, err, "storage error")
 }
 
+// CorruptFile returns a Corrupt error that names the file at path and wraps cause.
 func CorruptFile(path string, cause error) error {
-	return fault.Wrap(fault.Corrupt, cause, "file %s is damaged", path)
+	return fault.Wrap(fault.Corrupt, cause, "file %s is corrupt", path)
 }
 
 var errPebbleClosed = fault.New(fault.Stopped, "the store is closed")
 
-// fail stores the first failure and reports it to Options.Fatal.
+// fail records the first fatal error and reports it to Options.Fatal.
 func (p *Pebble) fail(err error) {
 	p.failOnce.Do(func() {
 		p.failure = err
@@ -156,7 +166,7 @@ func (p *Pebble) fail(err error) {
 	})
 }
 
-// err returns the stored failure.
+// err returns the error that fail recorded, or nil.
 func (p *Pebble) err() error {
 	select {
 	case <-p.failed:
@@ -166,7 +176,8 @@ func (p *Pebble) err() error {
 	}
 }
 
-// acquire keeps the engine open until release. It fails if the engine is closed.
+// acquire prevents the engine from closing until release is called. It fails if the engine is
+// already closed.
 func (p *Pebble) acquire() error {
 	p.mu.RLock()
 	if p.closed {
@@ -280,7 +291,7 @@ func (p *Pebble) DurableGet(key []byte) ([]byte, bool, error) {
 	return v, ok, nil
 }
 
-// Flush implements Engine. Pebble repeats a failed flush in the background.
+// Flush implements Engine. If the flush fails, Pebble retries it in the background.
 func (p *Pebble) Flush() error {
 	if err := p.acquire(); err != nil {
 		return err
@@ -307,7 +318,8 @@ func (p *Pebble) Flush() error {
 	}
 }
 
-// flushByAge starts a flush soon after a commit.
+// flushByAge schedules a flush after Options.FlushAge, unless one is already scheduled. It is
+// called after each commit.
 func (p *Pebble) flushByAge() {
 	if p.opts.WAL || p.flushDue.Swap(true) {
 		return
@@ -324,7 +336,8 @@ func (p *Pebble) flushByAge() {
 	})
 }
 
-// startFlush starts a flush. The listener hears of a failure.
+// startFlush starts an asynchronous flush and rotates the memtable filter. A failure is reported to
+// Listener.BackgroundError.
 func (p *Pebble) startFlush() {
 	mustReport := p.memFilter.rotate()
 	done, err := p.db.AsyncFlush()
@@ -344,7 +357,7 @@ func (p *Pebble) startFlush() {
 	}()
 }
 
-// DiskUsage implements Engine. It counts only sorted files.
+// DiskUsage implements Engine. It counts only SSTables, not memtables.
 func (p *Pebble) DiskUsage(lower, upper []byte) (uint64, error) {
 	if err := p.acquire(); err != nil {
 		return 0, err

@@ -15,13 +15,13 @@ type iterSource interface {
 	NewIter(*pebble.IterOptions) (*pebble.Iterator, error)
 }
 
-// pebbleIter is an iterator of Pebble that returns faults. Closing the iterator of a batch
-// returns it to the batch, and the next NewIter uses it again.
+// pebbleIter wraps a Pebble iterator and converts its errors to faults. Closing an iterator that
+// belongs to a batch returns it to the batch, whose next NewIter reuses it.
 type pebbleIter struct {
 	*pebble.Iterator
-	b           *pebbleBatch // nil if the iterator is not used again
-	version     uint64       // of the engine when the iterator was created
-	flushedOnly bool         // it leaves out the memtables and the batch
+	b           *pebbleBatch // the batch that reuses the iterator after Close, or nil
+	version     uint64       // Pebble.version when the iterator was created
+	flushedOnly bool         // the iterator reads only SSTables, not the memtables or the batch
 }
 
 func iterOptions(lower, upper []byte) pebble.IterOptions {
@@ -72,10 +72,10 @@ type pebbleBatch struct {
 	p            *Pebble
 	b            *pebble.Batch // nil after Commit or Close
 	indexed      bool
-	spare        *pebbleIter // closed iterator for the next NewIter
+	spare        *pebbleIter // a closed iterator that the next NewIter reuses
 	filter       batchFilter
-	spareFlushed *pebbleIter // the same, over what is flushed alone
-	last         *sequence   // of the last key that had one
+	spareFlushed *pebbleIter // like spare, for iterators that read only SSTables
+	last         *sequence   // the sequence that was written most recently; saves a lookup
 }
 
 // NewBatch implements Engine.
@@ -134,13 +134,14 @@ func (b *pebbleBatch) readable() error {
 		return ErrBatchDone
 	}
 	if !b.indexed {
-		return fault.New(fault.Internal, "read through a batch that is not indexed")
+		return fault.New(fault.Internal, "cannot read from a batch that is not indexed")
 	}
 	return b.p.acquire()
 }
 
-// Get does not use the spare iterator, which would look for the key everywhere. Pebble's Get stops
-// where it finds the key, and most of the records that commands read were just written.
+// Get does not use the spare iterator, because an iterator seeks in every level of the LSM tree.
+// Pebble's Get stops at the first level that has the key, and most records that commands read were
+// written recently.
 func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 	if err := b.readable(); err != nil {
 		return nil, false, err
@@ -169,8 +170,8 @@ func (b *pebbleBatch) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return it, nil
 }
 
-// iter reuses the last closed iterator if the engine has not changed since. That costs a third
-// of a new one.
+// iter returns an iterator over the batch and the engine. It reuses the last closed iterator if the
+// engine has not changed since, which costs a third as much as creating one.
 func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 	if err := b.readable(); err != nil {
 		return nil, err
@@ -199,8 +200,8 @@ func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 	return it, nil
 }
 
-// flushedIter returns an iterator for keys that no memtable and no write of the batch has. Those of
-// a batch share one of Pebble's.
+// flushedIter returns an iterator that reads only SSTables. It may be used only for keys that are
+// neither in a memtable nor in the batch. Successive calls reuse one Pebble iterator.
 func (b *pebbleBatch) flushedIter(lower, upper []byte) (*pebbleIter, error) {
 	o := iterOptions(lower, upper)
 	o.OnlyReadGuaranteedDurable = true
@@ -234,7 +235,7 @@ func (b *pebbleBatch) Commit(sync bool) error {
 		return err
 	}
 	if sync && !b.p.opts.WAL {
-		return fault.New(fault.Internal, "synced commit on an engine without a write-ahead log")
+		return fault.New(fault.Internal, "cannot sync a commit: the engine has no write-ahead log")
 	}
 	if b.p.memFilter != nil {
 		defer b.filter.commit(b.b)()
@@ -266,7 +267,8 @@ func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
 		p.fail(err)
 		return err
 	}
-	// If Pebble cannot write to its log, it calls its logger's Fatalf and returns no error.
+	// If Pebble cannot write to its write-ahead log, it calls the logger's Fatalf and returns no
+	// error.
 	return p.err()
 }
 

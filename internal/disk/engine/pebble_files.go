@@ -11,23 +11,25 @@ import (
 )
 
 const (
-	unlimitedFiles = 1 << 20 // as good as no limit
-	maxOpenTables  = 1024    // sorted files that an engine keeps open, if the process may open enough
-	otherOpenFiles = 50      // logs, manifests, and files that are being written
+	unlimitedFiles = 1 << 20 // stands for no limit on open files
+	maxOpenTables  = 1024    // SSTables that an engine keeps open, if the process's limit allows
+	otherOpenFiles = 50      // allowance for logs, manifests and files that are being written
 )
 
-// openTables returns how many sorted files an engine keeps open.
+// openTables returns how many SSTables an engine keeps open.
 func openTables() int { return min(maxOpenTables, maxOpenFiles()/4) }
 
-// SpareFiles returns how many files the process may open beside those of so many engines. A flush
-// fails that cannot open its file.
+// SpareFiles returns how many file descriptors remain for other uses after the given number of
+// engines have taken theirs. The process must stay within that number, because a flush fails if it
+// cannot open its output file.
 func SpareFiles(engines int) int { return maxOpenFiles() - engines*(openTables()+otherOpenFiles) }
 
-// flushRetryDelay is the pause after a failed flush or compaction. Pebble itself tries again at once, a
-// thousand times a second.
+// flushRetryDelay is the delay before a failed flush or compaction is retried. Without it, Pebble
+// would retry immediately, about a thousand times a second.
 const flushRetryDelay = time.Second
 
-// backoffFS keeps Pebble from writing sorted files until it is time to try again.
+// backoffFS enforces flushRetryDelay: after a failed flush or compaction, it delays the creation of
+// the next SSTable.
 type backoffFS struct {
 	vfs.FS
 	p *Pebble
@@ -46,8 +48,9 @@ func (f backoffFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error
 	return f.FS.Create(path, c)
 }
 
-// WatchedFS returns the file system of an engine: it tells the listener of slow operations and of a
-// full disk, and its errors name the file. Close the closer after the engine, unless it is nil.
+// WatchedFS wraps the file system of an engine, so that it notifies l of a full disk and its errors
+// include the file's path. If fs is nil, it uses the operating system's file system, and also
+// notifies l of slow operations. If the returned closer is not nil, close it after the engine.
 func WatchedFS(fs vfs.FS, l Listener) (vfs.FS, io.Closer) {
 	var closer io.Closer
 	if fs == nil {
@@ -64,8 +67,8 @@ func WatchedFS(fs vfs.FS, l Listener) (vfs.FS, io.Closer) {
 	})}, closer
 }
 
-// namedFS adds the name of the file to errors of writing and syncing. The system's errors don't
-// have it, but an operator who must replace a disk needs it.
+// namedFS adds the file's path to write and sync errors. The underlying errors lack it, but an
+// operator needs it to identify a failing disk.
 type namedFS struct{ vfs.FS }
 
 type namedFile struct {

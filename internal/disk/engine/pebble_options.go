@@ -15,55 +15,54 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Cache is a cache of blocks. The engines of a node share one.
+// Cache is a block cache. The engines of a node share one.
 type Cache = pebble.Cache
 
-// NewCache returns a cache of this many bytes. Call Unref after closing the engines that use
+// NewCache returns a block cache of the given size. Call Unref after closing the engines that use
 // it.
 func NewCache(bytes int64) *Cache { return pebble.NewCache(bytes) }
 
-// Options are the settings of an engine on disk. The zero value works. A journal uses PartBytes,
-// and those about files and failures.
+// Options configure a Pebble engine. The zero value is valid.
 type Options struct {
-	// WAL gives Pebble a write-ahead log, so that synced commits are durable. Without it, data
-	// becomes durable by Flush, Ingest, and flushes that Pebble starts because of size or age. Only
-	// the log stores of earlier releases have one.
+	// WAL enables Pebble's write-ahead log, so that synced commits are durable. Without it, data
+	// becomes durable through Flush, Ingest, and the flushes that memtable size or FlushAge
+	// trigger. Only the log stores of earlier releases use a write-ahead log.
 	WAL bool
-	// Cache is the shared cache of blocks. If it is nil, the engine creates one of CacheBytes.
+	// Cache is a shared block cache. If it is nil, the engine creates its own, of CacheBytes.
 	Cache *Cache
 	// CacheBytes is the size of the engine's own cache. 0 means 8 MiB.
 	CacheBytes int64
-	// MemtableBytes is the size at which a memtable is flushed. 0 means 16 MiB. The limit is 32
-	// MiB, so that replay at start is short (S4).
+	// MemtableBytes is the size at which a memtable is flushed. 0 means 16 MiB. It is capped at 32
+	// MiB, which keeps log replay at startup short (S4).
 	MemtableBytes int64
-	// Memtables is how many memtables may be in memory before writes wait for a flush. 0 means
-	// 4.
+	// Memtables is how many memtables may be in memory before writes stall until a flush completes.
+	// 0 means 4.
 	Memtables int
 	// FlushAge is how long a commit may stay in memory before a flush starts, if there is no
 	// write-ahead log. 0 means 3 s.
 	FlushAge time.Duration
-	// FS is the file system. nil means the machine's, with a check for slow operations.
+	// FS is the file system. nil means the operating system's, monitored for slow operations.
 	FS vfs.FS
-	// Fatal is called once if storage has failed so badly that the engine can promise nothing.
-	// The node must stop (S6). Until then all writes return the error. Fatal must not call the
-	// engine.
+	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6), and
+	// all writes return the error until it does. Fatal must not call the engine.
 	Fatal func(error)
-	// Listener is told about problems and flushes.
+	// Listener is notified of disk problems and completed flushes.
 	Listener Listener
-	// Logger gets Pebble's own log. nil drops it.
+	// Logger receives Pebble's own log messages. If it is nil, they are discarded.
 	Logger *slog.Logger
 }
 
-// Listener has functions that the engine calls when something happens. Each may be nil. The
-// engine's goroutines call them, so they must return soon and do no I/O.
+// Listener holds callbacks for storage events. Each may be nil. They run on the engine's
+// goroutines, so they must return quickly and must not do I/O.
 type Listener struct {
-	// writes wait for flushes or compactions, or no longer do
-	WriteStall      func(stalled bool, reason string)
-	DiskSlow        func(path, op string, elapsed time.Duration) // an operation took too long
-	DiskFull        func()                                       // an operation failed because the disk is full
-	BackgroundError func(error)                                  // a flush or compaction failed; Pebble repeats it
-	Corruption      func(error)                                  // a file failed its checksum; the error names it
-	Flushed         func()                                       // a flush has ended, so more data is durable
+	// WriteStall is called when writes start or stop waiting for flushes or compactions.
+	WriteStall func(stalled bool, reason string)
+	DiskSlow   func(path, op string, elapsed time.Duration) // an operation took too long
+	DiskFull   func()                                       // an operation failed because the disk is full
+	// a flush or compaction failed, and Pebble will retry it
+	BackgroundError func(error)
+	Corruption      func(error) // a file failed its checksum; the error names the file
+	Flushed         func()      // a flush has completed, so more data is durable
 }
 
 const (
@@ -72,32 +71,35 @@ const (
 	defaultFlushAge   = 3 * time.Second
 	slowDiskThreshold = 2 * time.Second
 
-	// These are twice the numbers of flushed files that may overlap before Pebble compacts them.
-	// With random keys a compaction rewrites the whole level below, so compacting more at once
-	// costs less for each byte. But every flushed file is another place where reads must look.
+	// l0CompactionThreshold is twice the number of overlapping L0 files at which Pebble starts a
+	// compaction. With random keys, a compaction rewrites the whole level below, so compacting more
+	// files at once reduces write amplification. But every overlapping L0 file adds to read
+	// amplification.
 	l0CompactionThreshold = 8
 
-	// This is how many flushed files may rest beside each other before Pebble moves them down.
-	// Pebble drops deleted files as a whole only below the first level, so this bounds how much
-	// space events keep after they were deleted: about 128 MiB. With a smaller number, compactions
-	// rewrite more.
+	// l0FileThreshold is the number of L0 files, overlapping or not, at which Pebble moves them to
+	// a lower level. Pebble can drop a fully deleted file without rewriting it only below L0. This
+	// number therefore bounds the disk space that deleted events still occupy, to about 128 MiB. A
+	// smaller number would make compactions rewrite more data.
 	l0FileThreshold = 64
 
-	// These are the sizes of sorted files: l0FileBytes for flushed memtables, baseFileBytes for the
-	// first level below. Each further level has files of twice the size. A compaction also takes
-	// flushed files that overlap nothing below, as long as it takes less than 25 times baseFileBytes in
-	// total. This must be less than the flushes that start a compaction, or compactions rewrite
-	// files that Pebble can just move.
+	// l0FileBytes and baseFileBytes are the target sizes of SSTables in L0 and in the base level
+	// below it. The size doubles with each further level.
+	//
+	// Pebble extends a compaction with L0 files that overlap nothing below, as long as the total
+	// stays under 25 times baseFileBytes. That limit must be smaller than the amount of flushed
+	// data that triggers a compaction. Otherwise compactions rewrite files that Pebble could simply
+	// move.
 	l0FileBytes   = 2 << 20
 	baseFileBytes = 512 << 10
 
-	// This is the format of Pebble's files. Sorted files have a checksum in the footer, and the
-	// write-ahead log can tell damage from its end. Raise it only together with the format
-	// version of the data directory.
+	// pebbleFormat is the format version of Pebble's files. In this version, SSTable footers have a
+	// checksum, and corruption of the write-ahead log can be distinguished from a torn write. Raise
+	// it only together with the format version of the data directory.
 	pebbleFormat = pebble.FormatTableFormatV6
 )
 
-// comparer orders keys by their bytes. Its name is on disk, so it can never change.
+// comparer orders keys bytewise. Its name is stored on disk and must never change.
 var comparer = func() *pebble.Comparer {
 	c := *pebble.DefaultComparer
 	c.Name = "almanac.v1"
@@ -106,9 +108,10 @@ var comparer = func() *pebble.Comparer {
 	return &c
 }()
 
-// immediateSuccessor appends the smallest key above prefix that is itself a prefix. Every key
-// that starts with the terminated prefix of a version belongs to that prefix. So the successor
-// is the first key that does not start with it.
+// immediateSuccessor appends to dst the smallest key above prefix that is itself a prefix. That is
+// usually prefix followed by a zero byte. The prefix of an MVCC version, however, ends with a
+// terminator, and any bytes after it are a suffix. Its successor is therefore the first key that
+// does not start with it.
 func immediateSuccessor(dst, prefix []byte) []byte {
 	n := len(dst)
 	dst = append(append(dst, prefix...), 0)
@@ -169,8 +172,10 @@ func (p *Pebble) listener(o Options) *pebble.EventListener {
 			if l.BackgroundError != nil {
 				l.BackgroundError(err)
 			}
-			if o.WAL && fault.KindOf(err) != fault.DiskFull { // the log also has the data that could not be written
-				p.fail(err) // don't trust the log store's disk any more (S6)
+			// A full disk is not fatal, because the write-ahead log still has the unflushed data.
+			if o.WAL && fault.KindOf(err) != fault.DiskFull {
+				// After any other error, the log store's disk cannot be trusted (S6).
+				p.fail(err)
 			}
 		},
 		DataCorruption: func(i pebble.DataCorruptionInfo) {
@@ -197,8 +202,8 @@ func (p *Pebble) listener(o Options) *pebble.EventListener {
 	}
 }
 
-// pebbleLogger prevents Pebble from ending the process. It stores a fatal error of Pebble as
-// the engine's failure.
+// pebbleLogger adapts slog to Pebble's logger interface. Its Fatalf records the error as the
+// engine's failure instead of exiting the process.
 type pebbleLogger struct {
 	p *Pebble
 	l *slog.Logger
@@ -224,8 +229,8 @@ func (g pebbleLogger) Fatalf(format string, args ...any) {
 	g.p.fail(err)
 }
 
-// firstErr returns the formatted message as an error. It wraps the first error among the
-// arguments, which keeps that error's kind.
+// firstErr returns the first error among args, which preserves that error's kind. If there is none,
+// it returns the formatted message as an error.
 func firstErr(format string, args []any) error {
 	for _, a := range args {
 		if err, ok := a.(error); ok {

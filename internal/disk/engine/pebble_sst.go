@@ -16,7 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// memObject is a sorted file that is being written to memory.
+// memObject is an SSTable that is being written to memory.
 type memObject struct{ b []byte }
 
 func (o *memObject) Write(p []byte) error {
@@ -26,18 +26,18 @@ func (o *memObject) Write(p []byte) error {
 func (o *memObject) Finish() error { return nil }
 func (o *memObject) Abort()        {}
 
-// fileObject is a sorted file that is being written to disk.
+// fileObject is an SSTable that is being written to disk.
 type fileObject struct {
 	f   vfs.File
-	buf []byte // not written yet
+	buf []byte // data that has not been written to f yet
 }
 
-// writeBufferBytes is how much of a staged file is written at once.
+// writeBufferBytes is the size of each write to a staged file.
 const writeBufferBytes = 256 << 10
 
 var writeBuffers = sync.Pool{New: func() any { b := make([]byte, 0, writeBufferBytes); return &b }}
 
-// Write copies what it is given, because a vfs.File may change the bytes that it writes.
+// Write copies p into the buffer, because a vfs.File may modify the slice that it writes.
 func (o *fileObject) Write(p []byte) error {
 	for len(p) > 0 {
 		n := min(len(p), writeBufferBytes-len(o.buf))
@@ -116,7 +116,7 @@ func (p *Pebble) StageSST(name string, write func(SSTWriter) error) error {
 	return p.stage(name, func(o *fileObject) error {
 		w := &pebbleSSTWriter{w: p.newTable(o)}
 		err := write(w)
-		return cmp.Or(err, w.w.Close()) // which finishes the file
+		return cmp.Or(err, w.w.Close()) // closing the writer also flushes and syncs the file
 	})
 }
 
@@ -126,7 +126,7 @@ func (p *Pebble) stage(name string, write func(*fileObject) error) error {
 	}
 	defer p.release()
 	if strings.ContainsAny(name, `/\`) || name == "" || name[0] == '.' {
-		return fault.New(fault.Internal, "%q is no name for a staged file", name)
+		return fault.New(fault.Internal, "%q is not a valid name for a staged file", name)
 	}
 	path := p.fs.PathJoin(p.staging, name)
 	f, err := p.fs.Create(path, vfs.WriteCategoryUnspecified)
@@ -150,12 +150,12 @@ func (p *Pebble) Unstage(names ...string) {
 	}
 	defer p.release()
 	for _, n := range names {
-		p.fs.Remove(p.fs.PathJoin(p.staging, n)) // the next start removes files that remain
+		p.fs.Remove(p.fs.PathJoin(p.staging, n)) // if this fails, the next startup removes the file
 	}
 }
 
-// Ingest implements Engine. It is durable when it returns: Pebble first flushes memtables that
-// the files overlap, and syncs the links and the manifest.
+// Ingest implements Engine. The ingestion is durable when it returns: Pebble first flushes the
+// memtables that overlap the files, and then syncs the files' hard links and the manifest.
 func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 	if err := p.acquire(); err != nil {
 		return err
@@ -168,7 +168,7 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 	for i, n := range names {
 		paths[i] = p.fs.PathJoin(p.staging, n)
 		if _, err := p.fs.Stat(paths[i]); err != nil {
-			return fault.Wrap(fault.NotFound, err, "no staged file %q", n)
+			return fault.Wrap(fault.NotFound, err, "staged file %q does not exist", n)
 		}
 	}
 	if err := p.db.Ingest(context.Background(), paths); err != nil {
@@ -176,7 +176,7 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 	}
 	p.version.Add(1)
 	if p.memFilter != nil {
-		p.memFilter.epoch.Add(1) // what batches have found out is outdated
+		p.memFilter.epoch.Add(1) // the SSTable-only iterators of open batches miss the new files
 	}
 	for _, path := range paths {
 		p.fs.Remove(path) // Pebble removes the files itself, except empty ones
@@ -184,24 +184,29 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 	return p.err()
 }
 
-// SSTOrder checks the order of keys and range deletes. Both engines use it.
+// SSTOrder enforces the ordering rules of SSTWriter, so that all implementations reject the same
+// input. The zero value is ready to use.
 type SSTOrder struct {
 	lastKey, lastUpper []byte
 	hasKey             bool
 }
 
+// Set records key. It fails if key is not greater than the previous key.
 func (o *SSTOrder) Set(key []byte) error {
 	if o.hasKey && bytes.Compare(key, o.lastKey) <= 0 {
-		return fault.New(fault.Internal, "sorted file: key %x is not above %x", key, o.lastKey)
+		return fault.New(fault.Internal, "SSTable keys are out of order: %x must be greater than the previous key %x",
+			key, o.lastKey)
 	}
 	o.hasKey = true
 	o.lastKey = append(o.lastKey[:0], key...)
 	return nil
 }
 
+// DeleteRange records the range deletion [lower, upper). It fails if the span is empty or starts
+// before the end of the previous one.
 func (o *SSTOrder) DeleteRange(lower, upper []byte) error {
 	if bytes.Compare(lower, upper) >= 0 || bytes.Compare(lower, o.lastUpper) < 0 {
-		return fault.New(fault.Internal, "sorted file: range delete [%x, %x) is empty or out of order", lower, upper)
+		return fault.New(fault.Internal, "SSTable range deletion [%x, %x) is empty or out of order", lower, upper)
 	}
 	o.lastUpper = append(o.lastUpper[:0], upper...)
 	return nil

@@ -126,8 +126,8 @@ func writeFile(t *testing.T, fs vfs.FS, name string, b []byte) {
 	f.Close()
 }
 
-// TestCorruptSSTableIsDetected flips bytes of a sorted file. Each read must fail with Corrupt or return the
-// right value, and some must fail.
+// TestCorruptSSTableIsDetected flips bytes of an SSTable. Each read must fail with Corrupt or
+// return the right value, and some must fail.
 func TestCorruptSSTableIsDetected(t *testing.T) {
 	fs := vfs.NewMem()
 	e := mustOpenPebble(t, Options{FS: fs})
@@ -191,7 +191,7 @@ func TestCorruptSSTableIsDetected(t *testing.T) {
 	}
 }
 
-// Damage that nobody reads is found when a compaction rewrites the file.
+// Corruption in data that is never read is detected when a compaction rewrites the file.
 func TestCompactionDetectsCorruption(t *testing.T) {
 	fs := vfs.NewMem()
 	write := func(e Engine) {
@@ -227,9 +227,9 @@ func TestCompactionDetectsCorruption(t *testing.T) {
 	}
 }
 
-// TestCorruptWALIsDetected flips a byte of the write-ahead log. Synced writes after it must not be
-// dropped silently. The test leaves out the last blocks of 32 KiB, where damage looks like an
-// interrupted write.
+// TestCorruptWALIsDetected flips a byte of the write-ahead log. Later synced writes must not be
+// dropped without an error. The test skips the last 32 KiB blocks, where corruption looks like a
+// torn write.
 func TestCorruptWALIsDetected(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	e := mustOpenPebble(t, Options{WAL: true, FS: fs})
@@ -259,8 +259,8 @@ func TestCorruptWALIsDetected(t *testing.T) {
 	mustOpenPebble(t, Options{WAL: true, FS: clone}).Close()
 }
 
-// TestTornWALKeepsSyncedWrites cuts the power when any part of the unsynced data may have reached the disk. The
-// store must open with all synced writes and the first of the others.
+// TestTornWALKeepsSyncedWrites simulates power losses in which any part of the unsynced data may
+// have reached the disk. The store must open with all synced writes and a prefix of the others.
 func TestTornWALKeepsSyncedWrites(t *testing.T) {
 	for seed := range uint64(40) {
 		rng := rand.New(rand.NewPCG(seed, 0))
@@ -339,7 +339,7 @@ func TestLogFailureIsFatal(t *testing.T) {
 	}
 }
 
-// The write-ahead log reuses old files. Their failures must be fatal too.
+// Pebble recycles write-ahead log files. A failure in a recycled file must be fatal too.
 func TestFailureOfARecycledLogIsFatal(t *testing.T) {
 	var broken, recycled atomic.Bool
 	var fatal atomic.Int32
@@ -378,7 +378,7 @@ func TestFailureOfARecycledLogIsFatal(t *testing.T) {
 	}
 }
 
-// TestDiskFullFlush checks that a flush without space reports that, and that Pebble repeats it.
+// TestDiskFullFlush checks that a flush reports a full disk, and that Pebble retries the flush.
 func TestDiskFullFlush(t *testing.T) {
 	var full, heard atomic.Bool
 	fs := faultfs.Wrap(vfs.NewMem(), func(op errorfs.Op) error {
@@ -408,7 +408,8 @@ func TestDiskFullFlush(t *testing.T) {
 	}
 }
 
-// A disk that stays full costs a try each second. The flush works by itself once there is room.
+// While the disk stays full, the flush is retried once per second. It succeeds as soon as there is
+// free space.
 func TestFailedFlushIsRetriedAfterDelay(t *testing.T) {
 	var full atomic.Bool
 	var tries atomic.Int32
@@ -460,7 +461,7 @@ func TestFlushByAge(t *testing.T) {
 	e.Close()
 }
 
-// What was deleted takes disk space until somebody compacts its span.
+// Deleted data occupies disk space until its span is compacted.
 func TestCompactFreesDiskSpace(t *testing.T) {
 	e := mustOpenPebble(t, Options{FS: vfs.NewMem()})
 	write := func(f func(b Batch, key []byte) error) {
@@ -570,8 +571,8 @@ func BenchmarkBatch(b *testing.B) {
 	}
 }
 
-// TestPebbleOnRealFileSystem does a commit, an ingest, a close and a reopen on the real file system.
-// Both kinds of engine share a cache.
+// TestPebbleOnRealFileSystem commits, ingests, closes and reopens on the real file system. Engines
+// with and without a write-ahead log share one cache.
 func TestPebbleOnRealFileSystem(t *testing.T) {
 	dir := t.TempDir()
 	cache := NewCache(1 << 20)

@@ -12,10 +12,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// sequences finds sequences of keys (keys.Sequence) that grow fast, so that each gets sorted
-// files of its own. A file with parts of several sequences would span everything between them,
-// and each compaction would rewrite it together with all older data there. A file with part of
-// only one sequence overlaps nothing, so Pebble moves it from level to level unchanged. It is
+// sequences reduces write amplification for append-only data. A sequence is a set of keys that
+// share a prefix and are written in increasing order (see keys.Sequence), such as the events of a
+// partition. This type finds the sequences that grow fast and gives each its own SSTables.
+//
+// An SSTable with parts of several sequences would span all keys between them, and each compaction
+// would rewrite it together with all older data in that span. An SSTable with part of a single
+// sequence overlaps nothing, so Pebble moves it down the levels without rewriting it. The type is
 // safe for concurrent use.
 type sequences struct {
 	mu   sync.Mutex
@@ -25,19 +28,21 @@ type sequences struct {
 
 // sequence counts the writes to one sequence.
 type sequence struct {
-	prefix        string
-	bytes         atomic.Int64 // written since the last flush
-	bytesPerFlush int64        // bytes per flush: rises at once with the writes, and halves at each flush with fewer
+	prefix string
+	bytes  atomic.Int64 // written since the last flush
+	// bytesPerFlush estimates the write rate. It rises immediately with the writes, and decays by
+	// averaging at each flush with fewer writes.
+	bytesPerFlush int64
 }
 
-// busyBytes is how much of a sequence a flush must contain to give the sequence its own file. A
-// flush has about 11 MiB, so this is enough for 16 sequences that grow side by side.
+// busyBytes is how many bytes per flush a sequence needs to get its own SSTables. A flush holds
+// about 11 MiB, so 16 sequences that grow at the same rate all qualify.
 const busyBytes = 512 << 10
 
 func newSequences() *sequences { return &sequences{all: make(map[string]*sequence)} }
 
-// of returns the sequence of a key, or nil. last is the result for an earlier key and may save
-// the search.
+// of returns the sequence that contains key, or nil. last is the result for an earlier key, and
+// saves the map lookup if it matches.
 func (s *sequences) of(key []byte, last *sequence) *sequence {
 	if last != nil && len(key) > len(last.prefix) && string(key[:len(last.prefix)]) == last.prefix {
 		return last
@@ -56,8 +61,8 @@ func (s *sequences) of(key []byte, last *sequence) *sequence {
 	return q
 }
 
-// onFlush chooses the sequences that get their own files, by how much was written to them
-// recently.
+// onFlush runs at the start of each flush. It selects the sequences that get their own SSTables,
+// based on their recent write rate.
 func (s *sequences) onFlush() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -75,8 +80,9 @@ func (s *sequences) onFlush() {
 	slices.Sort(s.busy)
 }
 
-// fileLimit returns where a sorted file must end that begins with start: before the first key of
-// another busy sequence. An empty result means no limit.
+// fileLimit returns the key before which an SSTable that begins at start must end. If start is in a
+// busy sequence, that is the end of the sequence; otherwise it is the start of the next busy one.
+// nil means no limit.
 func (s *sequences) fileLimit(start []byte) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -90,15 +96,17 @@ func (s *sequences) fileLimit(start []byte) []byte {
 	return nil
 }
 
-// sequenceEnd returns the first key after a sequence. Its prefix ends with a terminator.
+// sequenceEnd returns the first key after the sequence with the given prefix, by incrementing the
+// terminator at the end of the prefix.
 func sequenceEnd(prefix string) []byte {
 	e := []byte(prefix)
 	e[len(e)-1]++
 	return e
 }
 
-// policy is Pebble's SpanPolicyFunc. It keeps old versions in the same blocks as new ones,
-// because Pebble would hold blocks of old values in memory until their file is complete.
+// policy is Pebble's SpanPolicyFunc. It splits SSTables at fileLimit. It also keeps old MVCC
+// versions in the same blocks as new ones, because Pebble would buffer separate value blocks in
+// memory until their file is complete.
 func (s *sequences) policy(start []byte) (pebble.SpanPolicy, []byte, error) {
 	p := pebble.SpanPolicy{DisableValueSeparationBySuffix: true, ValueStoragePolicy: pebble.ValueStorageLowReadLatency}
 	return p, s.fileLimit(start), nil

@@ -63,9 +63,9 @@ func TestSequencesLimitSSTables(t *testing.T) {
 	}
 }
 
-// When events are appended to 16 partitions at the same time, compactions mostly move their files
-// and hardly rewrite them. All events can be read. Without files of their own they would be written
-// about two more times.
+// When events are appended to 16 partitions concurrently, compactions mostly move their SSTables
+// instead of rewriting them, and all events stay readable. Without separate SSTables, each event
+// would be written about two more times.
 func TestSequencesAreHardlyRewritten(t *testing.T) {
 	e := mustOpenPebble(t, Options{MemtableBytes: 16 << 20, FlushAge: time.Hour, FS: vfs.NewMem()})
 	defer e.Close()
@@ -146,7 +146,7 @@ func TestSequencesAreHardlyRewritten(t *testing.T) {
 	}
 }
 
-// Disks get the space of deleted events back, except for the youngest files.
+// The disk space of deleted events is reclaimed, except in the newest SSTables.
 func TestDeletedSequencesFreeTheirFiles(t *testing.T) {
 	e := mustOpenPebble(t, Options{FlushAge: time.Hour, FS: vfs.NewMem()})
 	defer e.Close()

@@ -2,6 +2,6 @@
 
 package engine
 
-// Syncs says whether synced commits really sync. A build with the tag nosync turns that off, so
-// that the tests of power cuts can show that they would notice.
+// Syncs reports whether synced commits really call fsync. The build tag nosync turns it off, to
+// verify that the power-loss tests detect a missing fsync.
 const Syncs = true

@@ -11,14 +11,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// WithVersionCache returns e with a cache of about this many bytes for heads. A head is the newest
-// version of a key. The cache keeps the heads of the keys that were used last, so that reads
-// need not search for them. If bytes is 0 or less, WithVersionCache returns e. All writes must go
-// through the result, and a new version must be newer than all others of its key.
+// WithVersionCache wraps e with a cache of the newest MVCC version of recently used keys, which
+// saves reads a seek. The cache uses about the given number of bytes. If bytes is 0 or less,
+// WithVersionCache returns e unchanged. All writes must go through the returned engine, and each
+// version written must be newer than all existing versions of its key.
 //
-// The cache knows a head as soon as a batch sets it, before the batch is committed. A reader
-// that wants an older state sees from the version's timestamp that it is too new, and searches
-// the engine.
+// A version enters the cache as soon as a batch sets it, before the batch commits. A reader of an
+// older state recognizes by the version's timestamp that it is too new, and searches the engine
+// instead.
 func WithVersionCache(e Engine, bytes int) Engine {
 	if bytes <= 0 {
 		return e
@@ -30,44 +30,47 @@ func WithVersionCache(e Engine, bytes int) Engine {
 	return &cachedEngine{e, h}
 }
 
-// cachedEngine is an engine with a cache of heads.
+// cachedEngine is an Engine with a version cache.
 type cachedEngine struct {
 	Engine
 	cache *versionCache
 }
 
-// versionCache is the cache, divided into shards by prefix.
+// versionCache maps a key prefix to the newest version under it. It is sharded by a hash of the
+// prefix.
 type versionCache struct {
-	limit  int // bytes of one generation in one shard
+	limit  int // maximum size of one generation of one shard, in bytes
 	shards [16]shard
 }
 
-// shard has two generations. When the young one is full, it becomes the old one, and the heads
-// of the old one that were not used since are forgotten.
+// shard approximates LRU eviction with two generations. When the young generation is full, it
+// becomes the old one. That evicts the entries of the previous old generation that were not used in
+// the meantime.
 type shard struct {
 	mu         sync.RWMutex
 	bytes      int // size of the young generation
 	young, old map[string]*cachedVersion
 
-	changes     uint64 // rises with every change of the engine, committed or not
-	openBatches int    // number of batches with changes that are not committed
+	changes     uint64 // incremented by every change to the shard's keys, committed or not
+	openBatches int    // number of batches with uncommitted changes to the shard's keys
 }
 
-// cachedVersion is a version. Its bytes never change, because readers hold them.
+// cachedVersion is a cache entry. The bytes of its slices are immutable, because readers share
+// them.
 type cachedVersion struct{ suffix, value []byte }
 
 func (d *cachedVersion) size(prefix []byte) int {
 	return entryOverheadBytes + len(prefix) + len(d.suffix) + len(d.value)
 }
 
-// entryOverheadBytes is about how much memory a head needs besides its key and value.
+// entryOverheadBytes is the approximate memory use of a cache entry, excluding its key and value.
 const entryOverheadBytes = 200
 
 func (h *versionCache) shard(prefix []byte) *shard {
 	return &h.shards[xxhash.Sum64(prefix)%uint64(len(h.shards))]
 }
 
-// Head implements storage.Heads.
+// Head implements storage.VersionCache.
 func (h *versionCache) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
 	s := h.shard(prefix)
 	s.mu.RLock()
@@ -88,13 +91,13 @@ func (h *versionCache) Head(prefix []byte) (suffix, value []byte, t storage.Head
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if found = h.promote(s, prefix); found == nil {
-		return nil, nil, t, false // forgotten meanwhile
+		return nil, nil, t, false // evicted or invalidated while the lock was released
 	}
 	return found.suffix, found.value, t, true
 }
 
-// promote returns the head of a key, or nil. If the head is in the old generation, renew moves it
-// to the young one. s.mu is held.
+// promote returns the entry for prefix, or nil. If the entry is in the old generation, promote
+// moves it to the young one. s.mu must be held.
 func (h *versionCache) promote(s *shard, prefix []byte) *cachedVersion {
 	found := s.young[string(prefix)]
 	if found == nil {
@@ -106,8 +109,9 @@ func (h *versionCache) promote(s *shard, prefix []byte) *cachedVersion {
 	return found
 }
 
-// Learn implements storage.Heads. It keeps the version that a reader found, unless something
-// changed since the reader started, or was about to change then.
+// Learn implements storage.VersionCache. It caches the version that a reader found after a miss.
+// The version may be stale, and is discarded, if the shard has changed since the miss or had
+// uncommitted changes at that time.
 func (h *versionCache) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
 	if t.Moment == 0 || len(suffix) == 0 {
 		return
@@ -124,7 +128,8 @@ func (h *versionCache) Learn(t storage.HeadTicket, prefix, suffix, value []byte)
 	}
 }
 
-// copy returns a copy of a head. ok is false if the head is too large for the cache.
+// copy returns a cache entry with its own copy of suffix and value. ok is false if the entry is too
+// large for the cache.
 func (h *versionCache) copy(prefix, suffix, value []byte) (entry cachedVersion, ok bool) {
 	if entry = (cachedVersion{suffix, value}); entry.size(prefix) > h.limit/2 {
 		return cachedVersion{}, false
@@ -134,7 +139,7 @@ func (h *versionCache) copy(prefix, suffix, value []byte) (entry cachedVersion, 
 	return cachedVersion{b[:n:n], b[n:]}, true
 }
 
-// add adds a head that the young generation does not have. s.mu is held.
+// add inserts an entry for a prefix that is not in the young generation. s.mu must be held.
 func (h *versionCache) add(s *shard, prefix []byte, entry *cachedVersion) {
 	size := entry.size(prefix)
 	if s.bytes+size > h.limit {
@@ -144,7 +149,7 @@ func (h *versionCache) add(s *shard, prefix []byte, entry *cachedVersion) {
 	s.bytes += size
 }
 
-// set records that a batch sets a version. touched is the set of shards that the batch has
+// set caches a version that a batch writes. touched is the bit set of the shards that the batch has
 // changed.
 func (h *versionCache) set(key, value []byte, touched *uint16) {
 	n := keys.Split(key)
@@ -170,7 +175,7 @@ func (h *versionCache) set(key, value []byte, touched *uint16) {
 	}
 }
 
-// change records that a batch changes shard i. s.mu is held.
+// change records that a batch changes s, which is shard number i. s.mu must be held.
 func (s *shard) change(i uint64, touched *uint16) {
 	s.changes++
 	if *touched&(1<<i) == 0 {
@@ -179,7 +184,8 @@ func (s *shard) change(i uint64, touched *uint16) {
 	}
 }
 
-// invalidate forgets the head of a key, unless it is newer than the version that a batch deletes.
+// invalidate is called when a batch deletes a version. It removes the cache entry for prefix,
+// unless the cached version is newer than the deleted one.
 func (h *versionCache) invalidate(prefix, suffix []byte, touched *uint16) {
 	i := xxhash.Sum64(prefix) % uint64(len(h.shards))
 	s := &h.shards[i]
@@ -190,13 +196,13 @@ func (h *versionCache) invalidate(prefix, suffix []byte, touched *uint16) {
 	if known == nil {
 		known = s.old[string(prefix)]
 	}
-	if known != nil && bytes.Compare(known.suffix, suffix) >= 0 { // newer versions stand first
+	if known != nil && bytes.Compare(known.suffix, suffix) >= 0 { // newer versions sort first
 		s.drop(string(prefix))
 	}
 }
 
-// invalidateSpan forgets the heads of the keys that have versions in [lower, upper), because a batch or
-// an ingest may delete or replace these.
+// invalidateSpan removes the entries of all keys that can have versions in [lower, upper), because
+// a batch or an ingestion may delete or replace those versions.
 func (h *versionCache) invalidateSpan(lower, upper []byte, touched *uint16) {
 	from, to := string(lower), string(upper)
 	within := func(prefix string) bool { return prefix < to && (prefix >= from || strings.HasPrefix(from, prefix)) }
@@ -215,7 +221,7 @@ func (h *versionCache) invalidateSpan(lower, upper []byte, touched *uint16) {
 	}
 }
 
-// drop forgets the head of a key. s.mu is held.
+// drop removes the entry for prefix. s.mu must be held.
 func (s *shard) drop(prefix string) {
 	if known := s.young[prefix]; known != nil {
 		s.bytes -= known.size([]byte(prefix))
@@ -224,7 +230,8 @@ func (s *shard) drop(prefix string) {
 	delete(s.old, prefix)
 }
 
-// endBatch records that a batch has ended. held says whether it was committed.
+// endBatch records that a batch has ended. If the batch was not committed, endBatch clears the
+// shards that it touched, because they may hold its uncommitted versions.
 func (h *versionCache) endBatch(touched uint16, committed bool) {
 	for i := range h.shards {
 		if touched&(1<<i) == 0 {
@@ -241,12 +248,12 @@ func (h *versionCache) endBatch(touched uint16, committed bool) {
 	}
 }
 
-// Head implements storage.Heads.
+// Head implements storage.VersionCache.
 func (e *cachedEngine) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
 	return e.cache.Head(prefix)
 }
 
-// Learn implements storage.Heads.
+// Learn implements storage.VersionCache.
 func (e *cachedEngine) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
 	e.cache.Learn(t, prefix, suffix, value)
 }
@@ -267,21 +274,21 @@ func (e *cachedEngine) Ingest(lower, upper []byte, names ...string) error {
 	return err
 }
 
-// cachedBatch is a batch that adds the versions that it sets to the cache before it is
-// committed.
+// cachedBatch is a Batch that updates the version cache with each write, before the commit.
 type cachedBatch struct {
 	Batch
 	cache   *versionCache
-	touched uint16 // set of the shards that the batch has changed
+	touched uint16 // bit set of the shards that the batch has changed
 }
 
-// Head implements storage.Heads. Reads through a batch teach the cache nothing.
+// Head implements storage.VersionCache. It returns the zero ticket, because the results of reads
+// through a batch are not cached.
 func (b *cachedBatch) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
 	suffix, value, _, ok = b.cache.Head(prefix)
 	return suffix, value, t, ok
 }
 
-// Learn implements storage.Heads.
+// Learn implements storage.VersionCache. It does nothing.
 func (b *cachedBatch) Learn(storage.HeadTicket, []byte, []byte, []byte) {}
 
 // Forget implements storage.Forgetter.

@@ -193,8 +193,8 @@ func (w *headWorld) step(t *rapid.T) {
 	w.check(t, key)
 }
 
-// A cached head is always the newest version in the engine or in an open batch, whatever the
-// order of batches, ingests and reads.
+// A cached version is always the newest one in the engine or in an open batch, in any order of
+// batches, ingestions and reads.
 func TestVersionCacheHoldsNewestVersion(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		w := &headWorld{newest: map[string]string{}}
@@ -208,7 +208,7 @@ func TestVersionCacheHoldsNewestVersion(t *testing.T) {
 	})
 }
 
-// The cache returns heads and learns them from reads. It does not learn old versions.
+// The cache serves newest versions and is filled by reads. It does not accept outdated versions.
 func TestVersionCacheLearnsFromReads(t *testing.T) {
 	e := WithVersionCache(NewInMemory(), 1<<20)
 	put := func(at base.Timestamp, value string) {
@@ -254,7 +254,7 @@ func TestVersionCacheLearnsFromReads(t *testing.T) {
 	}
 }
 
-// Deletes and snapshots forget the heads of the keys that they touch, and no others.
+// Deletions and snapshot ingestions invalidate only the entries of the keys that they touch.
 func TestVersionCacheInvalidatesOnlyAffectedKeys(t *testing.T) {
 	e := WithVersionCache(NewInMemory(), 1<<20)
 	change := func(f func(b Batch) error) {
@@ -306,7 +306,7 @@ func TestVersionCacheInvalidatesOnlyAffectedKeys(t *testing.T) {
 	wants("a snapshot", "ae")
 }
 
-// The cache stays within its size and keeps heads that are used.
+// The cache stays within its size limit and keeps the entries that are in use.
 func TestVersionCacheIsBounded(t *testing.T) {
 	const limit = 1 << 20
 	e := WithVersionCache(NewInMemory(), limit)

@@ -9,31 +9,32 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// These are the writes in a frame, on disk for ever. Each is followed by byte strings with their
-// lengths.
+// These tags identify the writes in a frame. They are stored on disk and must never change. A tag
+// is followed by its arguments, as length-prefixed byte strings.
 const (
-	writeBegin       = 1 // the only write in the first frame of a part: see segmentStart
+	writeBegin       = 1 // the only write in the first frame of a segment; see segmentStart
 	writeSet         = 2 // key, value
 	writeDelete      = 3 // key
 	writeDeleteRange = 4 // lower, upper
-	writeNothing     = 5 // the frame is there for its header
+	writeNothing     = 5 // a no-op, for a frame that is written only for its header
 )
 
-// emptyFrame returns a frame without writes.
+// emptyFrame returns a frame that changes no keys.
 func emptyFrame() []byte { return append(make([]byte, headerBytes), writeNothing) }
 
-// batch is a frame in the making: space for its header, then writes.
+// batch builds a frame: space for the header, followed by the writes.
 type batch struct {
 	j     *Journal
 	frame *[]byte // nil once the batch is committed or closed
 }
 
-// framePool are buffers for batches. Larger ones are not kept.
+// framePool recycles the buffers of batches, up to a capacity of maxPooledFrameBytes.
 var framePool = sync.Pool{New: func() any { b := make([]byte, headerBytes, 4<<10); return &b }}
 
 const maxPooledFrameBytes = 4 << 20
 
-// NewBatch implements KV. A journal has no indexed batches.
+// NewBatch implements engine.KV. It ignores indexed, because a journal does not support reads from
+// a batch.
 func (j *Journal) NewBatch(indexed bool) engine.Batch {
 	b := &batch{j: j, frame: framePool.Get().(*[]byte)}
 	*b.frame = (*b.frame)[:headerBytes]
@@ -63,7 +64,7 @@ func (b *batch) Empty() bool {
 func (b *batch) Get([]byte) ([]byte, bool, error)              { return nil, false, errNotIndexed }
 func (b *batch) NewIter(_, _ []byte) (storage.Iterator, error) { return nil, errNotIndexed }
 
-var errNotIndexed = fault.New(fault.Internal, "read through a batch that is not indexed")
+var errNotIndexed = fault.New(fault.Internal, "cannot read from a batch that is not indexed")
 
 func (b *batch) Commit(sync bool) error {
 	if b.frame == nil {
@@ -83,8 +84,8 @@ func (b *batch) Close() error {
 	return nil
 }
 
-// commit appends a frame, unless it is empty, and makes its writes visible. With sync, it and all
-// earlier ones are durable afterwards. writing is held.
+// commit appends a frame, unless it is empty, and makes its writes visible. If sync is set, this
+// frame and all earlier ones are durable when it returns. writeMu must be held.
 func (j *Journal) commit(frame []byte, sync bool) error {
 	if j.failed != nil {
 		return j.failed
@@ -122,8 +123,8 @@ func (j *Journal) write(frame []byte, sync bool) error {
 	return j.sync()
 }
 
-// apply does the writes of a frame whose writes begin at an offset of p. mu is held, or nobody else
-// knows the journal yet.
+// apply updates the index with the writes of one frame, which start at offset at in segment p. mu
+// must be held, except while the journal is being opened.
 func (j *Journal) apply(p *segment, at int64, writes []byte) error {
 	r := codec.NewReader(writes)
 	for r.Len() > 0 && !r.Failed() {
@@ -147,13 +148,14 @@ func (j *Journal) apply(p *segment, at int64, writes []byte) error {
 			lower, upper := r.Bytes(), r.Bytes()
 			j.locations.remove(lower, upper, j.markDead)
 		default:
-			r.Fail("there is no write %d", write)
+			r.Fail("unknown write tag %d", write)
 		}
 	}
 	return r.End("a commit")
 }
 
-// markDead is told that a value is not needed any more.
+// markDead updates the live byte counts after the value at the given location was overwritten or
+// deleted.
 func (j *Journal) markDead(at location) {
 	j.live -= at.weight()
 	j.segmentOf(at).live -= at.weight()

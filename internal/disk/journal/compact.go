@@ -3,13 +3,16 @@ package journal
 import "bytes"
 
 const (
-	// slackSegments is how many parts the journal may have beyond twice the size of what it holds.
+	// slackSegments is how many closed segments the journal may keep in addition to twice the size
+	// of its live data.
 	slackSegments = 2
-	// rewriteBatchBytes is about how much of an old part is appended again at once. Commits wait meanwhile.
+	// rewriteBatchBytes is the approximate amount of live data that compaction rewrites in one
+	// commit. Other commits wait meanwhile.
 	rewriteBatchBytes = 256 << 10
 )
 
-// needsCompaction says whether the oldest part should go. mu is held.
+// needsCompaction reports whether the oldest segment should be reclaimed, because it has no live
+// data or the journal takes too much space. mu must be held.
 func (j *Journal) needsCompaction() bool {
 	closed := int64(len(j.segments) - 1)
 	return closed > 0 && (j.segments[0].live == 0 || (closed-slackSegments)*j.segmentBytes > 2*j.live)
@@ -22,8 +25,8 @@ func (j *Journal) scheduleCompaction() {
 	}
 }
 
-// compactLoop gives old parts back. It is the journal's goroutine, because commits must not wait for files
-// to be removed.
+// compactLoop reclaims old segments. It runs on its own goroutine, because commits must not wait
+// for files to be removed.
 func (j *Journal) compactLoop() {
 	defer close(j.compactDone)
 	for range j.compactSignal {
@@ -32,8 +35,8 @@ func (j *Journal) compactLoop() {
 	}
 }
 
-// compactOldest gives back the oldest part if there is excess. If it cannot, the part stays for a later
-// try.
+// compactOldest reclaims the oldest segment if the journal needs compaction, and reports whether it
+// did. After an error, the segment stays until a later attempt.
 func (j *Journal) compactOldest() bool {
 	j.mu.Lock()
 	p, due := j.segments[0], j.needsCompaction() && !j.closed
@@ -61,7 +64,7 @@ func (j *Journal) compactOldest() bool {
 	return true
 }
 
-// rewriteLive appends again what p still has.
+// rewriteLive copies the live records of p to the end of the journal.
 func (j *Journal) rewriteLive(p *segment) error {
 	j.mu.Lock()
 	if p.live == 0 {
@@ -90,13 +93,14 @@ func (j *Journal) rewriteLive(p *segment) error {
 	return nil
 }
 
-// liveRecord is a key whose value an old part has.
+// liveRecord is a key whose current value is in the segment that is being compacted.
 type liveRecord struct {
 	key []byte
 	at  location
 }
 
-// rewrite appends those again that were not changed meanwhile.
+// rewrite appends the listed records of p again, except those that have been overwritten or deleted
+// since the list was built.
 func (j *Journal) rewrite(p *segment, list []liveRecord) error {
 	b := j.NewBatch(false).(*batch)
 	defer b.Close()
@@ -120,7 +124,7 @@ func (j *Journal) rewrite(p *segment, list []liveRecord) error {
 	return j.commit(*b.frame, false)
 }
 
-// markObsolete notes durably that p is not needed any more.
+// markObsolete durably records that recovery no longer needs p.
 func (j *Journal) markObsolete(p *segment) error {
 	j.writeMu.Lock()
 	defer j.writeMu.Unlock()
@@ -128,11 +132,12 @@ func (j *Journal) markObsolete(p *segment) error {
 	return j.commit(emptyFrame(), true)
 }
 
-// recycle makes the file of a part that is gone the spare one.
+// recycle keeps the file of an obsolete segment as the spare file for the next segment. It deletes
+// the file instead if it is oversized or cannot be renamed.
 func (j *Journal) recycle(p *segment) {
 	err := p.file.Close()
 	if path := j.path(p.number); err != nil || p.size > 2*j.segmentBytes ||
 		j.fs.Rename(path, j.fs.PathJoin(j.dir, spareName)) != nil {
-		_ = j.fs.Remove(path) // if this fails, the next start does it
+		_ = j.fs.Remove(path) // if this fails, the next startup removes the file
 	}
 }

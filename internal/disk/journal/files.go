@@ -17,34 +17,39 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// A part is a file of frames, one for each commit. A frame is a header followed by the commit's
-// writes. The header has six numbers of 4 bytes:
+// A segment is a file of frames, one for each commit. A frame is a header followed by the commit's
+// writes. The header has six 4-byte fields:
+//  1. The CRC32C of the rest of the frame.
+//  2. The length of the writes.
+//  3. The segment number.
+//  4. The offset of the frame.
+//  5. The durable length of the segment when the frame was written.
+//  6. The number of the oldest segment that recovery needs.
 //
-//	CRC32C of what follows | length of the writes | number of the part | offset of the frame
-//	| durable length of the part when the frame was written | number of the oldest needed part
+// The first frame of a segment holds the format version, the length of the previous segment, and a
+// random salt. The salt is the initial value of the checksum of all later frames. Files are
+// recycled, so the last frame is followed by zeros or by stale data, which includes values that
+// clients chose. Without the salt, such a value could be mistaken for a frame. Segments of format 1
+// have no salt.
 //
-// The first frame of a part holds the format, the length of the previous part, and a random salt.
-// The salt is the initial value of the checksum of all later frames. Files are recycled, so the
-// last frame is followed by zeros or by stale data, which includes values that clients chose.
-// Without the salt, such a value could pass for a frame. Parts of format 1 have no salt.
-//
-// A power cut can only tear data that was not durable. A broken frame is therefore the end of the
-// journal, unless a later frame or the head file shows that it had been durable: then it is
-// corrupt. A part begins only after the previous one is durable.
+// A power loss can tear only data that was not yet durable. An invalid frame therefore marks the
+// end of the journal, unless a later frame or the HEAD file shows that it had been durable, in
+// which case it is corrupt. A new segment starts only after the previous one is durable.
 const (
 	headerBytes    = 24
 	currentFormat  = 2
 	unsaltedFormat = 1
 
 	defaultSegmentBytes = 4 << 20
-	// spareName is the file of a part that is gone, for the next one to use.
+	// spareName is the name under which the file of an obsolete segment waits to be reused.
 	spareName     = "spare"
 	segmentSuffix = ".log"
 )
 
 type header struct{ length, number, offset, synced, first uint32 }
 
-// encode fills in the header of a frame. The salt of a part's first frame is 0.
+// encode writes the header, including the checksum, to the start of frame. For the first frame of a
+// segment, salt must be 0.
 func (h header) encode(frame []byte, salt uint32) {
 	for i, n := range []uint32{h.length, h.number, h.offset, h.synced, h.first} {
 		binary.BigEndian.PutUint32(frame[4+4*i:], n)
@@ -52,7 +57,8 @@ func (h header) encode(frame []byte, salt uint32) {
 	binary.BigEndian.PutUint32(frame, crc32.Update(salt, castagnoli, frame[4:]))
 }
 
-// frameAt returns the frame at an offset of a part. ok is false if there is none, or a broken one.
+// frameAt parses the frame at offset at of a segment's file. ok is false if there is no valid frame
+// at that offset.
 func frameAt(file []byte, number, salt uint32, at int) (h header, writes []byte, ok bool) {
 	if len(file)-at < headerBytes {
 		return h, nil, false
@@ -68,7 +74,7 @@ func frameAt(file []byte, number, salt uint32, at int) (h header, writes []byte,
 	return h, b[headerBytes:end], crc32.Update(salt, castagnoli, b[4:end]) == binary.BigEndian.Uint32(b)
 }
 
-// segmentStart is the content of a part's first frame.
+// segmentStart is the content of a segment's first frame.
 type segmentStart struct {
 	previousSize int64
 	salt         uint32
@@ -82,7 +88,7 @@ func (s segmentStart) frame() []byte {
 func readSegmentStart(writes []byte) (s segmentStart, err error) {
 	r := codec.NewReader(writes)
 	if r.Byte() != writeBegin {
-		return s, fault.New(fault.Corrupt, "its first frame is not the start of a file")
+		return s, fault.New(fault.Corrupt, "its first frame is not a segment header")
 	}
 	format := r.Uvarint()
 	if format != currentFormat && format != unsaltedFormat && !r.Failed() {
@@ -91,17 +97,18 @@ func readSegmentStart(writes []byte) (s segmentStart, err error) {
 	if s.previousSize = int64(r.Uvarint()); format != unsaltedFormat {
 		s.salt = r.Uint32()
 	}
-	return s, r.End("the start of a file")
+	return s, r.End("a segment header")
 }
 
-// segmentContent summarizes the frames of a part.
+// segmentContent summarizes the valid frames of a segment.
 type segmentContent struct {
 	segmentStart
-	size  int64  // of all frames; 0 if the first one is missing or broken
-	first uint32 // the oldest needed part, according to the last frame
+	size  int64  // total size of the frames; 0 if the first one is missing or invalid
+	first uint32 // the oldest segment that recovery needs, according to the last frame
 }
 
-// readFrames calls visit, unless it is nil, with the writes of each frame after the first one.
+// readFrames reads a segment up to its first invalid frame. If visit is not nil, it is called with
+// the writes of each frame except the first.
 func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) error) (c segmentContent, err error) {
 	for {
 		h, writes, ok := frameAt(file, number, c.salt, int(c.size))
@@ -121,14 +128,15 @@ func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) 
 	}
 }
 
-// checkTail fails if a frame after the readable ones shows that more of the part had been durable.
+// checkTail distinguishes corruption from a torn write. It searches the data after the first
+// invalid frame, and fails if a valid frame there shows that the invalid one had been durable.
 func checkTail(file []byte, number uint32, c segmentContent) error {
 	for at := int(c.size) + 1; at < len(file)-headerBytes; at++ {
-		if binary.BigEndian.Uint32(file[at+8:]) != number { // quick: nearly always
+		if binary.BigEndian.Uint32(file[at+8:]) != number { // a cheap test that rules out almost every offset
 			continue
 		}
 		if h, _, ok := frameAt(file, number, c.salt, at); ok && int64(h.synced) > c.size {
-			return fault.New(fault.Corrupt, "a commit at %d is broken", c.size)
+			return fault.New(fault.Corrupt, "the commit at offset %d was synced but is invalid", c.size)
 		}
 	}
 	return nil
@@ -138,7 +146,7 @@ func (j *Journal) path(number uint32) string {
 	return j.fs.PathJoin(j.dir, fmt.Sprintf("%09d%s", number, segmentSuffix))
 }
 
-// listSegments returns the numbers of the parts in the directory, in order.
+// listSegments returns the numbers of the segment files in the directory, in ascending order.
 func (j *Journal) listSegments() ([]uint32, error) {
 	names, err := j.fs.List(j.dir)
 	if err != nil {
@@ -180,9 +188,9 @@ func (j *Journal) readFile(path string) ([]byte, error) {
 	return readAll(f)
 }
 
-// openForWrite renames the file old to path, which may be the same, and opens it with its content
-// intact. If there is no such file, it creates path. The journal avoids OpenReadWrite, because the
-// check for slow operations does not cover files that are opened that way.
+// openForWrite renames the file old to path, which may be the same, and opens it without truncating
+// it. If old does not exist, it creates path. The journal avoids OpenReadWrite, because the
+// monitoring of slow operations does not cover files that are opened that way.
 func (j *Journal) openForWrite(old, path string) (vfs.File, error) {
 	f, err := j.fs.ReuseForWrite(old, path, vfs.WriteCategoryUnspecified)
 	if errors.Is(err, os.ErrNotExist) {
@@ -191,7 +199,7 @@ func (j *Journal) openForWrite(old, path string) (vfs.File, error) {
 	return f, err
 }
 
-// startSegment begins the next part. It first makes the previous part durable, including data that an
+// startSegment starts the next segment. It first syncs the previous one, including any data that an
 // earlier process left in the page cache.
 func (j *Journal) startSegment() error {
 	p, start := &segment{number: 1}, segmentStart{}
@@ -250,15 +258,16 @@ func (j *Journal) syncDir(path string) error {
 	return d.Sync()
 }
 
-// preallocate puts zeros ahead of the frames, as many as the part has already, so that small parts stay
-// small. To sync a write into a new part of a file, the file system also commits the file's new
-// size and blocks to its own journal, which takes as long again.
+// preallocate extends the active segment's file with zeros, starting at offset from. An fsync of a
+// write that grows a file takes twice as long, because the file system must also commit the new
+// size and blocks to its own journal. The file at most doubles in size, so that small segments stay
+// small.
 func (j *Journal) preallocate(from int64) {
 	if j.zeros == nil {
 		j.zeros = make([]byte, zeroBytes)
 	}
 	clear(j.zeros)
-	// else syncs take longer, and nothing is lost
+	// An error is ignored: without preallocation, syncs are slower but no data is lost.
 	if n, err := j.writer.WriteAt(j.zeros[:min(from, zeroBytes)], from); err == nil {
 		j.fileSize = from + int64(n)
 	}
@@ -266,7 +275,7 @@ func (j *Journal) preallocate(from int64) {
 
 const zeroBytes = 1 << 20
 
-// append writes a frame behind the last one, and returns where it is.
+// append writes a frame at the end of the journal, and returns its offset in the active segment.
 func (j *Journal) append(frame []byte) (at int64, err error) {
 	if j.active.size >= j.segmentBytes {
 		if err := j.startSegment(); err != nil {
@@ -308,5 +317,5 @@ func (j *Journal) sync() error {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// maxWriteBytes is the size of one write to a file.
+// maxWriteBytes limits the size of a single write to a file.
 const maxWriteBytes = 256 << 10

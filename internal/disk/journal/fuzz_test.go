@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// The test gives the writes a frame with the right checksum, so that the fuzzer reaches the parser.
+// The test wraps the input in a frame with a valid checksum, so that the fuzzer reaches the parser.
 func FuzzJournal(f *testing.F) {
 	j := &Journal{}
 	b := j.NewBatch(false).(*batch)

@@ -9,28 +9,34 @@ import (
 	"github.com/google/btree"
 )
 
-// location is where the journal has a value.
+// location identifies where a value is stored: its segment, and its offset and length in bytes.
 type location struct{ segment, offset, length uint32 }
 
-// run has the places of consecutive keys: each key is the one before, with its last 8 bytes raised
-// by one. A log is a sequence of such keys, so an entry costs little more than its place. Clones of
-// an index share runs, so what is in places never changes, but more may be appended.
+// run holds the locations of consecutive keys. Each key equals the previous one, with its last 8
+// bytes incremented as a big-endian number. The entries of a log have such keys, so an entry needs
+// little more memory than its location.
+//
+// Clones of an index share runs. The existing elements of locations are therefore immutable,
+// although new ones may be appended.
 type run struct {
-	key       []byte // the first one
+	key       []byte // the first key of the run
 	locations []location
 }
 
-// maxRunLength bounds what a change in the middle of a run copies.
+// maxRunLength limits the number of keys in a run, and thus the cost of copying the run when one of
+// its keys is overwritten.
 const maxRunLength = 256
 
-// index is copy-on-write, as a tree is.
+// index maps keys to the locations of their values. It is a copy-on-write B-tree of runs, so
+// cloning it is cheap.
 type index struct{ *btree.BTreeG[run] }
 
 func newIndex() index {
 	return index{btree.NewG(16, func(a, b run) bool { return bytes.Compare(a.key, b.key) < 0 })}
 }
 
-// keyDistance returns how many steps lead from a key to another one that is not below it.
+// keyDistance returns how often from must be incremented to reach to, which must not be smaller. ok
+// is false if the keys differ in length or before their last 8 bytes.
 func keyDistance(from, to []byte) (n uint64, ok bool) {
 	if bytes.Equal(from, to) {
 		return 0, true
@@ -42,7 +48,7 @@ func keyDistance(from, to []byte) (n uint64, ok bool) {
 	return binary.BigEndian.Uint64(to[prefix:]) - binary.BigEndian.Uint64(from[prefix:]), true
 }
 
-// appendKey appends the key of the i-th place.
+// appendKey appends the i-th key of the run to b.
 func (r *run) appendKey(b []byte, i int) []byte {
 	b = append(b, r.key...)
 	if i > 0 {
@@ -52,7 +58,7 @@ func (r *run) appendKey(b []byte, i int) []byte {
 	return b
 }
 
-// lowerBound returns the number of the first place whose key is not below key.
+// lowerBound returns the position of the first key in the run that is greater than or equal to key.
 func (r *run) lowerBound(key []byte) int {
 	var b []byte
 	return sort.Search(len(r.locations), func(i int) bool {
@@ -61,8 +67,8 @@ func (r *run) lowerBound(key []byte) int {
 	})
 }
 
-// findRun returns the run that has a key, or would have it as its next one, and the number of its
-// place.
+// findRun returns the run that contains key, or that key would extend, and the position of key in
+// that run.
 func (x index) findRun(key []byte) (r run, i int, ok bool) {
 	x.DescendLessOrEqual(run{key: key}, func(it run) bool {
 		if n, related := keyDistance(it.key, key); related && n <= uint64(len(it.locations)) {
@@ -80,7 +86,7 @@ func (x index) get(key []byte) (location, bool) {
 	return location{}, false
 }
 
-// set returns the place that the key had.
+// set stores the location of key, and returns its previous location, if any.
 func (x index) set(key []byte, p location) (old location, had bool) {
 	r, i, ok := x.findRun(key)
 	switch {
@@ -97,7 +103,7 @@ func (x index) set(key []byte, p location) (old location, had bool) {
 	return old, had
 }
 
-// remove removes the keys in [lower, upper) and calls forget for their places.
+// remove removes the keys in [lower, upper) and calls forget with the location of each.
 func (x index) remove(lower, upper []byte, forget func(location)) {
 	var hit []run
 	x.DescendLessOrEqual(run{key: lower}, func(r run) bool {
@@ -129,8 +135,8 @@ func (x index) remove(lower, upper []byte, forget func(location)) {
 	}
 }
 
-// each calls visit for the keys in [lower, upper) until it returns false. nil is no bound. The key
-// is valid during the call.
+// each calls visit for the keys in [lower, upper), in order, until visit returns false. A nil bound
+// means unbounded. The key is valid only during the call.
 func (x index) each(lower, upper []byte, visit func(key []byte, p location) bool) {
 	first := lower
 	x.DescendLessOrEqual(run{key: lower}, func(r run) bool {

@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// TestIndexModel compares an index with a map, and clones with what it was when they were made.
+// TestIndexModel compares an index with a map, and checks that clones are unaffected by later
+// changes.
 func TestIndexModel(t *testing.T) {
 	key := rapid.Custom(func(t *rapid.T) string {
 		k := rapid.SampledFrom([]string{"", "a", "abcdefgh", "abcdefg", "\x01abcdefgh"}).Draw(t, "prefix")
@@ -62,7 +63,9 @@ func TestIndexModel(t *testing.T) {
 				var gone []location
 				x.remove([]byte(lower), []byte(upper), func(p location) { gone = append(gone, p) })
 				for _, p := range gone {
-					maps.DeleteFunc(want, func(k string, was location) bool { return was == p && lower <= k && k < upper })
+					maps.DeleteFunc(want, func(k string, was location) bool {
+						return was == p && lower <= k && k < upper
+					})
 				}
 				for k := range want {
 					if lower <= k && k < upper {
@@ -100,8 +103,8 @@ func TestIndexModel(t *testing.T) {
 	})
 }
 
-// A long log costs little more than its places, and a step over the end of the last byte is one
-// too.
+// The index of a long log needs little more memory than its locations. A run continues across a
+// carry out of the key's last byte.
 func TestIndexHoldsLogsInRuns(t *testing.T) {
 	x, key := newIndex(), bytes.Repeat([]byte{1}, 18)
 	for i := range 10_000 {

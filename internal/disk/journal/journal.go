@@ -1,5 +1,6 @@
-// Package journal is the engine of the log store: an append-only set of files with an index in
-// memory. One fsync makes a commit durable. To the journal, keys and values are only bytes.
+// Package journal is the storage engine of the log store. It is a log-structured key-value store:
+// append-only segment files, with an in-memory index. One fsync makes a commit durable. The journal
+// treats keys and values as opaque bytes.
 package journal
 
 import (
@@ -14,65 +15,69 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// Journal is the engine of a log store. It appends each commit to a file, and keeps keys in memory
-// with the places of their values. So a synced commit costs one write and one sync, and reading a
-// value costs one read.
+// Journal implements engine.KV for a log store. It appends each commit to the active segment, and
+// keeps all keys in memory with the locations of their values. A synced commit therefore costs one
+// write and one fsync, and reading a value costs one read.
 //
-// Most of what a log store writes is soon deleted again, in the order in which it was written.
-// Files go from the oldest on. What one of them still has when it must go is appended again, so a
-// record that outlives its neighbours never keeps them. That file is then used for later commits,
-// because a sync is quicker in a file that keeps its size.
+// A log store deletes most of its records soon, in the order in which it wrote them, so compaction
+// reclaims segments oldest first. Any records that are still live in such a segment are appended
+// again, so a long-lived record never pins a segment. The file is then reused for a new segment,
+// because an fsync is faster if the file does not grow.
 type Journal struct {
 	opts     Options
 	dir      string
 	fs       vfs.FS
 	fsCloser io.Closer
 
-	writeMu      sync.Mutex // held while a commit is written; guards these:
-	active       *segment   // takes the commits
-	writer       vfs.File   // of head
-	salt         uint32     // of head
-	fileSize     int64      // size of head's file; what has no commits yet is zeros, or what the file had before
-	synced       int64      // so much of head is durable
-	first        uint32     // number of the oldest part that is needed
-	segmentBytes int64      // size at which a part takes no more commits
-	failed       error      // why nothing can be written any more: after a failure nobody knows what is on disk (S6)
+	writeMu      sync.Mutex // held while a commit is written; guards the fields down to zeros
+	active       *segment   // the segment that receives new commits
+	writer       vfs.File   // write handle of the active segment
+	salt         uint32     // checksum salt of the active segment
+	fileSize     int64      // size of the active file, including preallocated zeros and stale data
+	synced       int64      // durable length of the active segment
+	first        uint32     // number of the oldest segment that recovery needs
+	segmentBytes int64      // size at which a new segment is started
+	// failed is the error that all further writes return. A write error is permanent, because the
+	// state on disk is unknown afterwards (S6).
+	failed error
 
 	headFile     vfs.File // see headName
-	recordedSize int64    // the room that headFile records; 0 until it names the newest part
+	recordedSize int64    // fileSize as recorded in headFile; 0 until that names the active segment
 
-	out, zeros []byte // what files are given, because a vfs.File may change what it writes
+	out, zeros []byte // scratch buffers, because a vfs.File may modify the slice that it writes
 
-	mu        sync.Mutex // never held during input or output; guards these, and the parts' counts:
-	locations index      // of values, by key
-	segments  []*segment // from the oldest one on
-	live      int64      // bytes that places refers to
+	// mu guards the following fields, and the live, readers and obsolete fields of the segments. It
+	// is never held during I/O.
+	mu        sync.Mutex
+	locations index      // the location of each key's value
+	segments  []*segment // oldest first
+	live      int64      // total weight of the values in the index
 	closed    bool
 
-	compactSignal chan struct{} // capacity 1: something may be given back
-	compactDone   chan struct{} // closed when tidy has ended
+	compactSignal chan struct{} // wakes compactLoop; has capacity 1
+	compactDone   chan struct{} // closed when compactLoop has returned
 }
 
-// segment is a file of the journal.
+// segment is one file of the journal.
 type segment struct {
 	number   uint32
 	file     vfs.File // read-only
-	size     int64    // of its commits
-	live     int64    // bytes of it that places refers to
-	readers  int      // while there are some, the file stays
-	obsolete bool     // nothing refers to it any more
+	size     int64    // total size of its frames, in bytes
+	live     int64    // total weight of its values that are in the index
+	readers  int      // number of reads in progress, which keep the file from being recycled
+	obsolete bool     // compaction has removed the segment from Journal.segments
 }
 
-// weight is what a key and its value count.
+// weight estimates the disk space of a record in bytes: its value, plus an allowance for its key.
 func (p location) weight() int64 { return int64(p.length) + 32 }
 
 var _ engine.KV = (*Journal)(nil)
 
 // Options configure a journal.
 type Options struct {
-	// PartBytes is the size at which the journal starts a new file. The default is 4 MiB.
+	// PartBytes is the size at which the journal starts a new segment. The default is 4 MiB.
 	PartBytes int64
-	// FS is the file system. The default is the machine's, with a check for slow operations.
+	// FS is the file system. The default is the operating system's, monitored for slow operations.
 	FS vfs.FS
 	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6), and
 	// all writes return the error until it does. Fatal must not call the journal.
@@ -81,8 +86,8 @@ type Options struct {
 	Listener engine.Listener
 }
 
-// Open opens the journal in a directory, and creates the directory if necessary. It fails
-// with fault.Corrupt if files are damaged or missing.
+// Open opens the journal in dir, and creates the directory if necessary. It fails with
+// fault.Corrupt if a file is corrupt or missing.
 func Open(dir string, opts Options) (engine.KV, error) {
 	j := &Journal{
 		opts:          opts,
@@ -111,7 +116,7 @@ func Open(dir string, opts Options) (engine.KV, error) {
 
 var errClosed = fault.New(fault.Stopped, "the journal is closed")
 
-// Get implements KV.
+// Get implements engine.KV.
 func (j *Journal) Get(key []byte) ([]byte, bool, error) {
 	j.mu.Lock()
 	if j.closed {
@@ -131,7 +136,7 @@ func (j *Journal) Get(key []byte) ([]byte, bool, error) {
 	return v, err == nil, err
 }
 
-// segmentOf returns the part that has a value. mu is held.
+// segmentOf returns the segment that contains the given location. mu must be held.
 func (j *Journal) segmentOf(at location) *segment { return j.segments[at.segment-j.segments[0].number] }
 
 func (p *segment) read(at location) ([]byte, error) {
@@ -142,7 +147,7 @@ func (p *segment) read(at location) ([]byte, error) {
 	return v, nil
 }
 
-// release ends the reading of parts.
+// release ends one read of each segment, and recycles obsolete segments that have no readers left.
 func (j *Journal) release(segments ...*segment) {
 	j.mu.Lock()
 	var obsolete []*segment
@@ -157,7 +162,7 @@ func (j *Journal) release(segments ...*segment) {
 	}
 }
 
-// Scan implements KV.
+// Scan implements engine.KV.
 func (j *Journal) Scan(lower, upper []byte, visit func(key, value []byte) error) (err error) {
 	j.mu.Lock()
 	if j.closed {
@@ -180,7 +185,7 @@ func (j *Journal) Scan(lower, upper []byte, visit func(key, value []byte) error)
 	return err
 }
 
-// Close implements KV.
+// Close implements engine.KV.
 func (j *Journal) Close() error {
 	j.writeMu.Lock()
 	if j.failed == errClosed {

@@ -81,9 +81,9 @@ func journalBytes(t failer, fs vfs.FS) (total int64) {
 	return total
 }
 
-// TestJournalModel compares a journal with a map, across kills, power cuts that keep any part of
-// what was not synced, and files that go. After a power cut the journal has the first commits, and
-// all those up to the last sync.
+// TestJournalModel compares a journal with a map across process kills, compactions, and power
+// losses that preserve any part of the unsynced data. After a power loss, the journal must hold a
+// prefix of the commits that includes all synced ones.
 func TestJournalModel(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		o := Options{PartBytes: int64(rapid.SampledFrom([]int{1, 200, 4000, 1 << 20}).Draw(rt, "part"))}
@@ -137,8 +137,12 @@ func TestJournalModel(t *testing.T) {
 				err := j.Scan(nil, nil, func(k, v []byte) error {
 					got[string(k)] = string(v)
 					if len(got)%4 == 1 {
-						write(rt, j, true, func(b engine.Batch) error { return b.DeleteRange([]byte("10"), []byte("25")) })
-						write(rt, j, true, func(b engine.Batch) error { return b.Set([]byte("11"), make([]byte, 3000)) })
+						write(rt, j, true, func(b engine.Batch) error {
+							return b.DeleteRange([]byte("10"), []byte("25"))
+						})
+						write(rt, j, true, func(b engine.Batch) error {
+							return b.Set([]byte("11"), make([]byte, 3000))
+						})
 						maps.DeleteFunc(next, func(x, _ string) bool { return "10" <= x && x < "25" })
 						next["11"] = string(make([]byte, 3000))
 						states = []map[string]string{next}
@@ -203,7 +207,7 @@ func write(t failer, j engine.KV, sync bool, do func(b engine.Batch) error) {
 	}
 }
 
-// A journal writes large commits in several pieces.
+// A large commit is written to the file in several writes.
 func TestJournalLargeCommit(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	j := openTestJournal(t, fs, Options{})
@@ -224,7 +228,8 @@ func TestJournalLargeCommit(t *testing.T) {
 	}
 }
 
-// The files have what is needed and little more, and one old record keeps none of them.
+// The segments take little more space than the live data, and a long-lived record pins none of
+// them.
 func TestJournalReclaimsSegments(t *testing.T) {
 	fs := vfs.NewMem()
 	j := openTestJournal(t, fs, Options{PartBytes: 64 << 10})
@@ -258,8 +263,8 @@ func TestJournalReclaimsSegments(t *testing.T) {
 	}
 }
 
-// A byte that changes on disk is damage, or took only what came after the last commit that says it
-// was durable.
+// A changed byte on disk is either reported as corruption, or loses only commits that no later
+// frame records as durable.
 func TestJournalDetectsCorruption(t *testing.T) {
 	fs := vfs.NewMem()
 	o := Options{PartBytes: 500}
@@ -352,7 +357,7 @@ func putFile(t failer, fs *vfs.MemFS, name string, b []byte) {
 	f.Close()
 }
 
-// S6: after a failed write or sync nobody knows what is on disk, so no later one may succeed.
+// After a failed write or sync, the state on disk is unknown, so all later writes must fail (S6).
 func TestJournalWriteFailureIsPermanent(t *testing.T) {
 	for _, kind := range []errorfs.OpKind{errorfs.OpFileWrite, errorfs.OpFileSyncData} {
 		var broken atomic.Bool

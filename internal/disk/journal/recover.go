@@ -10,13 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// headName is the file that records the newest part, a length up to which it is durable, and the
-// size of its file. No part refers to its successor, so without this record a journal that lost its
-// newest file, or the end of it, would look like an intact, older journal.
+// headName is the name of the file that records the newest segment's number, a length up to which
+// that segment is durable, and the size of its file. No segment refers to its successor. Without
+// this record, a journal that lost its newest file, or the end of that file, would look like an
+// intact, older journal.
 //
-// The record is a frame with the part number headNumber, whose content is the file size. It holds
-// lower bounds that are only written after the data they describe is durable. A missing or torn
-// record therefore loses nothing, and the journal opens without it.
+// The record is a frame with the segment number headNumber, whose content is the file size. Its
+// values are lower bounds, which are written only after the data that they describe is durable. A
+// missing or torn record therefore loses no data, and the journal opens without it.
 const (
 	headName   = "HEAD"
 	headNumber = 0
@@ -25,11 +26,11 @@ const (
 // durableEnd is a position up to which the journal was durable. The zero value means unknown.
 type durableEnd struct {
 	segment  uint32
-	size     int64 // of the commits
-	fileSize int64 // includes the space that was allocated for later commits
+	size     int64 // durable length of the segment's frames, in bytes
+	fileSize int64 // includes the space that was preallocated for later commits
 }
 
-// saveHead durably records the end of the journal in the head file. The journal must be synced.
+// saveHead durably records the end of the journal in the HEAD file. The journal must be synced.
 func (j *Journal) saveHead() error {
 	if err := j.writeHead(); err != nil {
 		return err
@@ -37,7 +38,7 @@ func (j *Journal) saveHead() error {
 	return j.headFile.SyncData()
 }
 
-// writeHead is saveHead without a sync, which a commit must not wait for.
+// writeHead is saveHead without the fsync, so that a commit does not wait for a second one.
 func (j *Journal) writeHead() error {
 	record := binary.BigEndian.AppendUint32(make([]byte, headerBytes), uint32(j.fileSize))
 	header{length: 4, number: headNumber, synced: uint32(j.synced), first: j.active.number}.encode(record, 0)
@@ -57,8 +58,8 @@ func (j *Journal) loadHead() (durableEnd, error) {
 	return durableEnd{}, nil
 }
 
-// open reads the existing parts, begins a new one, and removes obsolete files. It changes nothing
-// in a journal that is corrupt.
+// open reads the existing segments, starts a new one, and removes obsolete files. It does not
+// modify a corrupt journal.
 func (j *Journal) open() error {
 	numbers, err := j.listSegments()
 	if err != nil {
@@ -80,8 +81,8 @@ func (j *Journal) open() error {
 	if err := j.startSegment(); err != nil {
 		return err
 	}
-	// The frame that made these parts obsolete may have been in the page cache only. It is durable
-	// now that begin has synced it.
+	// The frame that made these segments obsolete may have been only in the page cache.
+	// startSegment has synced it, so they can be removed safely.
 	for _, n := range numbers {
 		if n < j.first {
 			if err := j.fs.Remove(j.path(n)); err != nil {
@@ -92,7 +93,7 @@ func (j *Journal) open() error {
 	return nil
 }
 
-// load builds the index from the parts that are still needed.
+// load builds the index from the segments that are not obsolete.
 func (j *Journal) load(numbers []uint32) error {
 	durable, err := j.loadHead()
 	if err != nil {
@@ -117,8 +118,8 @@ func (j *Journal) load(numbers []uint32) error {
 	return nil
 }
 
-// extent returns the numbers of the oldest needed part and of the newest part that was begun. Both
-// are 0 if the journal is empty.
+// extent returns the numbers of the oldest segment that recovery needs and of the newest segment
+// with a valid first frame. Both are 0 if the journal is empty.
 func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint32, err error) {
 	for i, n := range slices.Backward(numbers) {
 		file, err := j.readFile(j.path(n))
@@ -129,12 +130,13 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		switch {
 		case err != nil:
 		case n == durable.segment && c.size < durable.size:
-			err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d", c.size, durable.size)
+			err = fault.New(fault.Corrupt, "its valid commits end at offset %d, but it was synced up to offset %d",
+				c.size, durable.size)
 		case n == durable.segment && int64(len(file)) < durable.fileSize:
 			err = fault.New(fault.Corrupt, "it was truncated from %d bytes to %d", durable.fileSize, len(file))
 		case c.size > 0 || durable.segment == 0:
-			// Without a first frame the salt is unknown, and only a journal of format 1, which has
-			// no head file, can be searched for later frames.
+			// Without a first frame, the salt is unknown. Only a journal of format 1, which has
+			// neither salts nor a HEAD file, can then be searched for later frames.
 			err = checkTail(file, n, c)
 		}
 		if err != nil {
@@ -143,15 +145,16 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		if c.size > 0 {
 			return c.first, n, nil
 		}
-		// A power cut can interrupt the start of the newest part, whose predecessor is durable.
+		// A power loss can interrupt the creation of a segment. A missing first frame is therefore
+		// acceptable, but only in the newest segment, and only if its predecessor exists.
 		if i < len(numbers)-1 || n > 1 && !slices.Contains(numbers, n-1) {
-			return 0, 0, engine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "its first frame is broken"))
+			return 0, 0, engine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "its first frame is invalid"))
 		}
 	}
 	return 0, 0, nil
 }
 
-// loadSegment adds the part that follows the ones already loaded.
+// loadSegment adds the next segment to the index. Segments must be loaded in order.
 func (j *Journal) loadSegment(number uint32) error {
 	path := j.path(number)
 	f, err := j.fs.Open(path)
@@ -169,9 +172,9 @@ func (j *Journal) loadSegment(number uint32) error {
 	case err != nil:
 		return engine.CorruptFile(path, err)
 	case c.size == 0:
-		return engine.CorruptFile(path, fault.New(fault.Corrupt, "its first frame is broken"))
+		return engine.CorruptFile(path, fault.New(fault.Corrupt, "its first frame is invalid"))
 	case previous != nil && previous.size != c.previousSize:
-		err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d",
+		err = fault.New(fault.Corrupt, "its valid commits end at offset %d, but it was synced up to offset %d",
 			previous.size, c.previousSize)
 		return engine.CorruptFile(j.path(previous.number), err)
 	}

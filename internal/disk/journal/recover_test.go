@@ -70,7 +70,7 @@ func TestJournalDetectsLossOfNewestFile(t *testing.T) {
 }
 
 // The stale data of a recycled file includes values that clients chose. Here the file has a forged
-// frame at every offset, which deletes all keys and claims that the part was durable beyond it.
+// frame at every offset, which deletes all keys and claims that the segment was durable beyond it.
 func TestJournalIgnoresFramesInStaleData(t *testing.T) {
 	for shift := range 64 {
 		stale := make([]byte, 2048)
@@ -91,8 +91,8 @@ func TestJournalIgnoresFramesInStaleData(t *testing.T) {
 	}
 }
 
-// A process is killed after it wrote, but before it synced, the frame that makes a part obsolete.
-// The next process loses power before its first sync.
+// A process is killed after it wrote, but before it synced, the frame that makes a segment
+// obsolete. The next process loses power before its first sync.
 func TestJournalSyncsBeforeRemovingObsoleteFiles(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	j := openTestJournal(t, fs, Options{PartBytes: 4000})

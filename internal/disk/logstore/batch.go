@@ -8,37 +8,40 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Batch collects the writes of one turn to any number of logs. They become durable together.
-// The writing methods store their errors, and Write returns the first one.
+// Batch collects the writes of one worker iteration to any number of logs. They become durable
+// atomically. The methods that add writes do not return errors; Write returns the first one.
 //
-// The worker that owns the logs fills and seals the batch. Another goroutine may then write it.
-// The worker publishes it afterwards, and only then do the logs show its content. Meanwhile the
-// worker may fill the next batch, which continues where this one ends. Batches that share a log
-// must be written and published in the order in which they were sealed. Commit does all three
-// steps.
+// A batch passes through three steps, which Commit combines:
+//  1. The worker that owns the logs fills the batch and calls Finalize.
+//  2. Write stores the batch, possibly on another goroutine.
+//  3. The worker calls Publish. Only then do readers of the logs see the batch's content.
+//
+// Batches are pipelined: after Finalize, the worker may fill the next batch, which builds on this
+// one. Batches that share a log must be written and published in the order in which they were
+// finalized.
 type Batch struct {
 	s         *Store
 	b         engine.Batch
 	logs      []staged
 	finalized bool
 	err       error
-	key       []byte // buffers that the batch reuses
+	key       []byte // key and val are scratch buffers
 	val       []byte
 }
 
-// staged is a log that the batch changes.
+// staged describes the changes of a batch to one log.
 type staged struct {
 	l          *Log
-	meta       meta         // state of the log after this batch; set by Seal
+	meta       meta         // state of the log after this batch; set by Finalize
 	before     meta         // state of the log before this batch, with earlier batches applied
-	prev       *Batch       // the sealed batch before this one that changes the log, or nil
+	prev       *Batch       // the previous unpublished batch that changes the log, or nil
 	truncateTo base.LogMark // the batch truncates the log up to this mark
 }
 
-// NewBatch returns an empty batch. Commit or close it.
+// NewBatch returns an empty batch. The caller must commit or close it.
 func (s *Store) NewBatch() *Batch { return &Batch{s: s, b: s.e.NewBatch(false)} }
 
-// Empty says whether the batch has no writes.
+// Empty reports whether the batch has no writes and no recorded error.
 func (b *Batch) Empty() bool { return b.b.Empty() && b.err == nil }
 
 func (b *Batch) recordError(err error) {
@@ -47,14 +50,16 @@ func (b *Batch) recordError(err error) {
 	}
 }
 
-// touch returns the state that l will have after the batch. The caller may change it.
+// touch adds l to the batch and returns the state that l will have after the batch, for the caller
+// to update.
 func (b *Batch) touch(l *Log) *meta {
 	if l.b != b {
 		switch {
 		case l.b == nil:
 			l.next = l.published
 		case !l.b.finalized:
-			b.recordError(fault.New(fault.Internal, "log of range %d is written by two batches at once", l.r).OnRange(l.r))
+			b.recordError(fault.New(fault.Internal,
+				"log of range %d: a batch writes to it before the previous batch is finalized", l.r).OnRange(l.r))
 		}
 		b.logs = append(b.logs, staged{l: l, before: l.next, prev: l.b})
 		l.b = b
@@ -67,22 +72,25 @@ func (b *Batch) set(key, value []byte) {
 	b.recordError(b.b.Set(key, setChecksum(key, value)))
 }
 
-// Append adds consecutive entries to the log. They replace all entries from the first new index
-// on.
+// Append adds consecutive entries to the log. They replace all existing entries at or above the
+// index of the first new one.
 func (b *Batch) Append(l *Log, entries []base.Entry) {
 	if len(entries) == 0 {
 		return
 	}
 	m := b.touch(l)
 	if lo := entries[0].Index; lo <= m.truncated.Index || lo > m.last.Index+1 {
-		b.recordError(fault.New(fault.Internal, "log of range %d: append at %d to [%d, %d]",
+		b.recordError(fault.New(fault.Internal,
+			"log of range %d: cannot append at index %d, which is neither in nor directly after its entries [%d, %d]",
 			l.r, lo, m.truncated.Index+1, m.last.Index).OnRange(l.r))
 		return
 	}
 	for i := range entries {
 		e := &entries[i]
 		if e.Index != entries[0].Index+uint64(i) {
-			b.recordError(fault.New(fault.Internal, "log of range %d: append with a gap at %d", l.r, e.Index).OnRange(l.r))
+			b.recordError(fault.New(fault.Internal,
+				"log of range %d: appended entries must be consecutive, but there is a gap before index %d",
+				l.r, e.Index).OnRange(l.r))
 			return
 		}
 		b.set(appendEntryKey(b.key[:0], l.r, e.Index), appendEntry(newValue(b.val), e))
@@ -103,7 +111,9 @@ func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 	m.hard, m.exists = hs, true
 }
 
-// Begin begins a new life of the range. The log is empty, and its next entry is the one after mark.
+// Begin starts a new protocol epoch, after the range has changed its replication protocol (C7). It
+// empties the log, whose next entry is the one after mark, and writes the epoch and its first hard
+// state.
 func (b *Batch) Begin(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
@@ -111,15 +121,16 @@ func (b *Batch) Begin(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replic
 	b.touch(l).protocolEpoch = epoch
 }
 
-// Truncate removes all entries up to truncateTo and remembers that mark. It does nothing if the log
-// was truncated further already.
+// Truncate removes all entries up to and including upTo, and records that mark. It does nothing if
+// the log is already truncated at least that far.
 func (b *Batch) Truncate(l *Log, upTo base.LogMark) {
 	m := b.touch(l)
 	if upTo.Index <= m.truncated.Index {
 		return
 	}
 	if upTo.Index > m.last.Index {
-		b.recordError(fault.New(fault.Internal, "log of range %d: truncation at %d above the last index %d",
+		b.recordError(fault.New(fault.Internal,
+			"log of range %d: cannot truncate at index %d, which is above the last index %d",
 			l.r, upTo.Index, m.last.Index).OnRange(l.r))
 		return
 	}
@@ -145,7 +156,8 @@ func (b *Batch) setTruncated(l *Log, m *meta, mark base.LogMark) {
 	m.truncated, m.exists = mark, true
 }
 
-// With this many entries, one range delete is cheaper than a delete for each entry.
+// minRangeDelete is the number of entries above which one range deletion is cheaper than deleting
+// each entry.
 const minRangeDelete = 32
 
 func (b *Batch) deleteEntries(r base.RangeID, from, to uint64) {
@@ -167,20 +179,22 @@ func (b *Batch) SetInitial(l *Log, record []byte) {
 	b.set(appendRecord(b.key[:0], l.r, recordInitial), append(newValue(b.val), record...))
 }
 
-// DeleteRange deletes everything about a range except tombstones. Rule S3 says when to call it.
-// Don't use the range's handle after the batch: Store.Log returns another one.
+// DeleteRange deletes all records of a range except its tombstones. Rule S3 specifies when that is
+// safe. The range's Log must not be used after this batch; call Store.Log for a new one.
 func (b *Batch) DeleteRange(r base.RangeID) {
 	m := b.touch(b.s.Log(r))
 	b.recordError(b.b.DeleteRange(appendRange(nil, r), appendRecord(nil, r, 0xff)))
 	*m = meta{}
 }
 
-// SetTombstone records that a replica was removed from this node for ever.
+// SetTombstone records that a replica was permanently removed from this node.
 func (b *Batch) SetTombstone(t Tombstone) {
 	b.set(appendTombstone(b.key[:0], t.Range, t.Replica), newValue(b.val))
 }
 
-// ForgetTombstones removes tombstones that only orders from before asOf could need.
+// ForgetTombstones deletes the listed tombstones and records asOf, which Store.Forgotten returns.
+// Only requests to create a replica that are based on a catalogue older than asOf could still need
+// these tombstones, so the caller must reject such requests from then on.
 func (b *Batch) ForgetTombstones(list []Tombstone, asOf base.Timestamp) {
 	for _, t := range list {
 		b.recordError(b.b.Delete(appendTombstone(nil, t.Range, t.Replica)))
@@ -193,8 +207,8 @@ func (b *Batch) SetNode(record []byte) {
 	b.set(append(b.key[:0], keyNode), append(newValue(b.val), record...))
 }
 
-// Commit seals, writes and publishes the batch. With sync it waits until the batch is durable.
-// Don't use the batch afterwards. An empty batch costs nothing.
+// Commit finalizes, writes and publishes the batch. If sync is set, it waits until the batch is
+// durable. An empty batch causes no I/O. The batch must not be used afterwards.
 func (b *Batch) Commit(sync bool) error {
 	defer b.Close()
 	b.Finalize()
@@ -205,9 +219,9 @@ func (b *Batch) Commit(sync bool) error {
 	return nil
 }
 
-// Finalize ends the filling of the batch. From now on the next batch of these logs continues where
-// this one ends. The logs no longer offer the entries that this batch truncates, because Write
-// may remove them at any time.
+// Finalize marks the batch as complete, so that the next batch for the same logs can build on it.
+// The logs immediately stop serving the entries that this batch truncates, because Write may delete
+// them at any time.
 func (b *Batch) Finalize() {
 	for i := range b.logs {
 		l := b.logs[i].l
@@ -220,12 +234,12 @@ func (b *Batch) Finalize() {
 	b.finalized = true
 }
 
-// FinalizedBatch says whether Seal was called.
+// FinalizedBatch reports whether Finalize has been called.
 func (b *Batch) FinalizedBatch() bool { return b.finalized }
 
-// Write writes a sealed batch to the engine. With sync it waits until this batch and all
-// earlier ones are durable. If it fails, all later writes fail too, because nobody knows what
-// is on disk (S6). Another goroutine may call it than the one that uses the logs.
+// Write writes a finalized batch to the engine. If sync is set, it waits until this batch and all
+// earlier ones are durable. If it fails, all later writes fail too, because the state on disk is
+// unknown (S6). Write need not run on the goroutine that owns the logs.
 func (b *Batch) Write(sync bool) error {
 	if err := b.s.Failed(); err != nil {
 		return err
@@ -240,7 +254,8 @@ func (b *Batch) Write(sync bool) error {
 	return err
 }
 
-// Publish makes the logs show the content of the batch. Don't use the batch afterwards.
+// Publish makes the content of a written batch visible to readers of the logs. The batch must not
+// be used afterwards.
 func (b *Batch) Publish() {
 	for _, w := range b.logs {
 		if w.truncateTo == w.l.pendingTruncation {
@@ -259,8 +274,8 @@ func (b *Batch) Publish() {
 	b.b.Close()
 }
 
-// Close drops a batch that was not published, and the logs stay as they were. After Publish it
-// does nothing.
+// Close discards an unpublished batch, and leaves the logs as they were before it. After Publish,
+// it does nothing.
 func (b *Batch) Close() error {
 	for _, w := range b.logs {
 		if w.l.b == b {

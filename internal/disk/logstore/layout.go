@@ -10,18 +10,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Keys, on disk for ever; numbers are 8 bytes, big-endian:
+// The keys of the log store are part of the on-disk format and must never change. Numbers are 8
+// bytes, big-endian.
 //
 //	0x01                            node record
 //	0x02 range replica              tombstone
 //	0x03 range 0x01                 hard state
 //	0x03 range 0x02                 truncated mark; absent means (0, 0)
 //	0x03 range 0x03                 initial state record
-//	0x03 range 0x04                 life; absent while the range has the protocol that it was made with
+//	0x03 range 0x04                 protocol epoch; absent until the range changes its protocol
 //	0x03 range 0x10 index           entry
-//	0x04                            when tombstones were forgotten last
+//	0x04                            timestamp of the last ForgetTombstones
 //
-// Every value is a CRC32C of key and body, then the body.
+// Every value consists of a CRC32C of the key and the body, followed by the body.
 const (
 	keyNode      = 0x01
 	keyTombstone = 0x02
@@ -58,7 +59,7 @@ func checksum(key, body []byte) uint32 {
 	return crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, body)
 }
 
-// newValue starts a value with space for the checksum, which seal fills in.
+// newValue starts a value in the buffer b, with space for the checksum that setChecksum fills in.
 func newValue(b []byte) []byte { return append(b[:0], 0, 0, 0, 0) }
 
 func setChecksum(key, value []byte) []byte {
@@ -66,7 +67,8 @@ func setChecksum(key, value []byte) []byte {
 	return value
 }
 
-// verifyChecksum checks a value and returns its body, a part of value.
+// verifyChecksum returns the body of a value, which aliases value, and whether its checksum is
+// valid.
 func verifyChecksum(key, value []byte) ([]byte, bool) {
 	if len(value) < 4 || binary.BigEndian.Uint32(value) != checksum(key, value[4:]) {
 		return nil, false
@@ -86,7 +88,7 @@ func appendEntry(b []byte, e *base.Entry) []byte {
 	return append(b, e.Data...)
 }
 
-// decodeEntry decodes a stored entry. Its Data is a part of value.
+// decodeEntry decodes a stored entry. The entry's Data aliases value.
 func decodeEntry(r base.RangeID, index uint64, key, value []byte) (base.Entry, error) {
 	body, ok := verifyChecksum(key, value)
 	if !ok {
@@ -95,13 +97,14 @@ func decodeEntry(r base.RangeID, index uint64, key, value []byte) (base.Entry, e
 	d := codec.NewReader(body)
 	e := base.Entry{Index: index, Type: base.EntryType(d.Byte()), Term: d.Uvarint()}
 	if d.Failed() {
-		return base.Entry{}, corrupt(r, "entry %d does not parse", index)
+		return base.Entry{}, corrupt(r, "entry %d is malformed", index)
 	}
 	e.Data = d.Take(uint64(d.Len()))
 	return e, nil
 }
 
-// A mark is two plain numbers, and so is a hard state, with the protocol's own part after them.
+// A mark is encoded as two varints. A hard state is two varints, followed by a protocol-specific
+// body.
 
 func appendNumbers(b []byte, ns ...uint64) []byte {
 	for _, n := range ns {
@@ -120,7 +123,7 @@ func decodeNumbers(r base.RangeID, what string, key, value []byte, ns ...*uint64
 		*n = d.Uvarint()
 	}
 	if d.End(what) != nil {
-		return corrupt(r, "%s does not parse", what)
+		return corrupt(r, "%s is malformed", what)
 	}
 	return nil
 }
@@ -133,7 +136,7 @@ func decodeHard(r base.RangeID, key, value []byte) (hs replication.HardState, er
 	d := codec.NewReader(body)
 	hs = replication.HardState{Term: d.Uvarint(), Commit: d.Uvarint(), Body: string(d.Bytes())}
 	if d.End("hard state") != nil {
-		return hs, corrupt(r, "hard state does not parse")
+		return hs, corrupt(r, "hard state is malformed")
 	}
 	return hs, nil
 }

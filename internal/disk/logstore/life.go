@@ -6,15 +6,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ProtocolEpoch is the time in which one protocol keeps the logs of a range equal. A range that
-// changes its protocol begins another life, and its log then has the entries of that one alone.
+// ProtocolEpoch describes a period during which a range uses one replication protocol. When a range
+// changes its protocol, it starts a new protocol epoch with an empty log, so a log never mixes the
+// entries of two protocols.
 //
-// The state store learns of a life with the first entry that is applied in it. Until then, and
-// after a crash, only this record says by which protocol the range goes on, and with whom.
+// The state store reflects a new protocol epoch only once the first entry of that epoch has been
+// applied. Until then, or if a crash loses that entry's effect, this record is the only source of
+// the range's protocol and replicas.
 type ProtocolEpoch struct {
 	Protocol base.Protocol
-	// Configuration is that with which the life began. Messages of lower epochs belong to earlier
-	// lives.
+	// Configuration is the initial configuration of the protocol epoch. Messages with a lower
+	// configuration epoch belong to an earlier protocol epoch.
 	replication.Configuration
 }
 
@@ -25,12 +27,12 @@ func (x *ProtocolEpoch) append(b []byte) []byte {
 func decodeProtocolEpoch(r base.RangeID, key, value []byte) (*ProtocolEpoch, error) {
 	body, ok := verifyChecksum(key, value)
 	if !ok {
-		return nil, corrupt(r, "its life fails its checksum")
+		return nil, corrupt(r, "the protocol epoch record fails its checksum")
 	}
 	d := codec.NewReader(body)
 	x := &ProtocolEpoch{Protocol: base.Protocol(d.Byte())}
-	if x.Read(&d); d.End("a life") != nil {
-		return nil, corrupt(r, "its life does not parse")
+	if x.Read(&d); d.End("a protocol epoch") != nil {
+		return nil, corrupt(r, "the protocol epoch record is malformed")
 	}
 	return x, nil
 }

@@ -10,22 +10,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// These are the errors of reads outside the log.
+// Reads of an index that is outside the log return these errors.
 var (
-	ErrCompacted   = fault.New(fault.Compacted, "the log was truncated above this index")
-	ErrUnavailable = fault.New(fault.Unavailable, "the log ends below this index")
+	ErrCompacted   = fault.New(fault.Compacted, "the requested log entry has been truncated")
+	ErrUnavailable = fault.New(fault.Unavailable, "the requested index is beyond the end of the log")
 )
 
-// meta is what a Log knows without reading the engine.
+// meta is the metadata of a log, which a Log caches in memory.
 type meta struct {
-	exists        bool // the store has some record of the range
+	exists        bool // the store has at least one record of the range
 	protocolEpoch *ProtocolEpoch
 	hard          replication.HardState
 	truncated     base.LogMark
 	last          base.LogMark // the same as truncated if the log is empty
 }
 
-// truncate moves the beginning of the log up to a mark in it.
+// truncate advances the start of the log to mark. It does nothing if mark is outside the log.
 func (m *meta) truncate(mark base.LogMark) {
 	if m.truncated.Index < mark.Index && mark.Index <= m.last.Index {
 		m.truncated = mark
@@ -33,17 +33,17 @@ func (m *meta) truncate(mark base.LogMark) {
 }
 
 // Log is the handle of a range's log. Only one worker at a time may use a handle, but different
-// handles are independent. A handle shows the changes of a batch only once the batch is
-// published. There is one exception: it stops to offer truncated entries as soon as the batch
-// is sealed.
+// handles are independent. The changes of a batch become visible through the handle only when the
+// batch is published. The exception is truncation: truncated entries disappear as soon as the batch
+// is finalized.
 type Log struct {
 	s         *Store
 	r         base.RangeID
 	published meta
 	next      meta   // the state after b is published
-	b         *Batch // the last batch that changes this log, until it is published
+	b         *Batch // the latest unpublished batch that changes this log, or nil
 
-	pendingTruncation base.LogMark // mark up to which the last truncating batch removes entries, until it is published
+	pendingTruncation base.LogMark // truncation point of the latest finalized batch, until it is published
 }
 
 // Range returns the range of the log.
@@ -65,11 +65,11 @@ func (l *Log) Truncated() base.LogMark { return l.published.truncated }
 // HardState returns the saved hard state, or zero if there is none.
 func (l *Log) HardState() replication.HardState { return l.published.hard }
 
-// ProtocolEpoch returns what began when the range last changed its protocol; nil if it never did.
-// The caller must not change it.
+// ProtocolEpoch returns the protocol epoch that started when the range last changed its replication
+// protocol, or nil if it never has. The caller must not modify the result.
 func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.published.protocolEpoch }
 
-// Exists says whether the store has any record of the range.
+// Exists reports whether the store has any record of the range.
 func (l *Log) Exists() bool { return l.published.exists }
 
 // Initial returns the first state record of the range, if the log has one (S3).
@@ -111,10 +111,10 @@ func (l *Log) Term(i uint64) (uint64, error) {
 	return e.Term, err
 }
 
-// Entries returns consecutive entries from lo up to hi, without hi. It returns at least one
-// entry, and otherwise only as many as fit into maxBytes, by base.Entry.Size. They belong to
-// the caller. It fails with ErrCompacted or ErrUnavailable if the log does not have all of [lo,
-// hi), and with fault.Corrupt if an entry is damaged or missing.
+// Entries returns consecutive entries of [lo, hi), starting at lo. It returns as many as fit into
+// maxBytes, as measured by base.Entry.Size, but at least one. The caller owns the entries. It fails
+// with ErrCompacted or ErrUnavailable if the log does not cover all of [lo, hi), and with
+// fault.Corrupt if an entry is corrupt or missing.
 func (l *Log) Entries(lo, hi uint64, maxBytes int) ([]base.Entry, error) {
 	switch {
 	case lo >= hi:
@@ -157,18 +157,19 @@ func (l *Log) Entries(lo, hi uint64, maxBytes int) ([]base.Entry, error) {
 	return entries, nil
 }
 
-// errFull ends a scan that has found enough.
-var errFull = errors.New("enough")
+// errFull stops the scan in Entries when maxBytes is reached.
+var errFull = errors.New("size limit reached")
 
 func (l *Log) entryIndex(key []byte) (uint64, error) {
 	if len(key) != 18 || key[9] != recordEntry {
-		return 0, corrupt(l.r, "key %x is no entry's", key)
+		return 0, corrupt(l.r, "key %x is not a valid entry key", key)
 	}
 	return binary.BigEndian.Uint64(key[10:]), nil
 }
 
-// load is told all records of the log, in order, when the store opens. It checks the entries, too:
-// it is better to find damage at start than when a slow follower needs an entry.
+// load is called for each record of the log, in key order, when the store opens. It also verifies
+// every entry, because it is better to detect corruption at startup than when a lagging follower
+// needs the entry.
 func (l *Log) load(key, value []byte) (err error) {
 	m := &l.published
 	switch key[9] {

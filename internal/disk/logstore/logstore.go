@@ -1,7 +1,7 @@
-// Package logstore keeps the logs of all ranges of a node in one engine. It also keeps what each
-// group of replicas must remember (hard state, truncated mark, first state record, life), the node
-// record, and the tombstones of removed replicas. It defines the layout of that engine. It does not
-// know what entries mean or which protocol ordered them.
+// Package logstore stores the replication logs of all ranges of a node in one engine, and defines
+// the key layout of that engine. With each log, it stores the replica's hard state, truncated mark,
+// first state record and protocol epoch. It also stores the node record and the tombstones of
+// removed replicas. It does not interpret entries, and is independent of the replication protocol.
 package logstore
 
 import (
@@ -25,14 +25,14 @@ type Store struct {
 	failed error // error of the first failed write; all later writes return it (S6)
 }
 
-// Open opens the log store on an engine where synced commits are durable. It checks every entry.
+// Open opens the log store on an engine whose synced commits are durable. It verifies every entry.
 // The caller closes the engine.
 func Open(e engine.KV) (*Store, error) {
 	s := &Store{e: e, logs: map[base.RangeID]*Log{}}
 	var l *Log
 	err := s.e.Scan([]byte{keyRange}, []byte{keyRange + 1}, func(key, value []byte) error {
 		if len(key) < 10 {
-			return fault.New(fault.Corrupt, "log store: key %x is none of ours", key)
+			return fault.New(fault.Corrupt, "log store: key %x is too short for the record of a range", key)
 		}
 		if r := base.RangeID(binary.BigEndian.Uint64(key[1:])); l == nil || l.r != r {
 			l = &Log{s: s, r: r, published: meta{exists: true}}
@@ -56,8 +56,8 @@ func (s *Store) Log(r base.RangeID) *Log {
 	return l
 }
 
-// Has says whether the store has any record of a range. Call it only while nobody uses the range's
-// log.
+// Has reports whether the store has any record of a range. It must not be called while a worker
+// uses the range's log.
 func (s *Store) Has(r base.RangeID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -65,8 +65,8 @@ func (s *Store) Has(r base.RangeID) bool {
 	return l != nil && l.published.exists
 }
 
-// release forgets the handle of a log that was deleted, or the store would keep one for each range
-// that it ever had.
+// release drops the handle of a deleted log, so that the store does not accumulate a handle for
+// every range that it has ever held.
 func (s *Store) release(l *Log) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -75,8 +75,8 @@ func (s *Store) release(l *Log) {
 	}
 }
 
-// Ranges returns the ranges with any record in the store, in order. Don't call it during a
-// Commit.
+// Ranges returns the IDs of the ranges that have any record in the store, in ascending order. It
+// must not be called concurrently with Batch.Commit.
 func (s *Store) Ranges() []base.RangeID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -119,19 +119,19 @@ func (s *Store) Node() (record []byte, ok bool, err error) {
 	return body, true, nil
 }
 
-// Tombstone records that a replica was removed from this node for ever.
+// Tombstone records that a replica was permanently removed from this node.
 type Tombstone struct {
 	Range   base.RangeID
 	Replica base.ReplicaID
 }
 
-// HasTombstone says whether a replica was removed.
+// HasTombstone reports whether the store has a tombstone for the replica.
 func (s *Store) HasTombstone(t Tombstone) (bool, error) {
 	_, ok, err := s.e.Get(appendTombstone(nil, t.Range, t.Replica))
 	return ok, err
 }
 
-// Forgotten returns the asOf of the last ForgetTombstones, or 0.
+// Forgotten returns the timestamp that was passed to the last Batch.ForgetTombstones, or 0.
 func (s *Store) Forgotten() (asOf base.Timestamp, err error) {
 	key := []byte{keyForgotten}
 	v, ok, err := s.e.Get(key)
@@ -139,16 +139,16 @@ func (s *Store) Forgotten() (asOf base.Timestamp, err error) {
 		return 0, err
 	}
 	var n uint64
-	err = decodeNumbers(0, "when tombstones were forgotten", key, v, &n)
+	err = decodeNumbers(0, "the timestamp of the last tombstone deletion", key, v, &n)
 	return base.Timestamp(n), err
 }
 
-// Tombstones returns all tombstones, by range and replica.
+// Tombstones returns all tombstones, sorted by range and replica.
 func (s *Store) Tombstones() ([]Tombstone, error) {
 	var ts []Tombstone
 	err := s.e.Scan([]byte{keyTombstone}, []byte{keyTombstone + 1}, func(key, _ []byte) error {
 		if len(key) != 17 {
-			return fault.New(fault.Corrupt, "log store: key %x is no tombstone", key)
+			return fault.New(fault.Corrupt, "log store: key %x is not a valid tombstone key", key)
 		}
 		ts = append(ts, Tombstone{
 			Range:   base.RangeID(binary.BigEndian.Uint64(key[1:])),

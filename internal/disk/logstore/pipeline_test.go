@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// A committer writes a batch before the worker publishes it. As soon as truncated entries may
-// be gone, the log must not offer them any more: readers found them missing.
+// The committer writes a batch before the worker publishes it. The log must stop serving truncated
+// entries before that write, or readers would find them missing.
 func TestTruncatedEntriesAreHiddenBeforeDeletion(t *testing.T) {
 	s := open(t, newMem())
 	l := s.Log(1)

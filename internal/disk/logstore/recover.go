@@ -6,11 +6,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Recovery is the state with which a replica starts, by rule S4.
+// Recovery is the state with which a replica restarts (S4).
 type Recovery struct {
 	HardState replication.HardState
-	// Reset says that the log must first be reset to the applied mark, because its entries are
-	// older than the applied state or differ from it.
+	// Reset is set if the log must first be reset to the applied mark, because it ends before that
+	// mark or has a different term there.
 	Reset bool
 }
 
@@ -21,10 +21,10 @@ type Extent interface {
 	Term(i uint64) (uint64, error)
 }
 
-// Recover compares the saved state of a range in the log store with the mark up to which its
-// state store has applied, and returns the state to start with. It works after any kind of
-// stop. It fails with fault.Corrupt if entries between the two are missing, or with the error
-// of reading the log.
+// Recover reconciles a range's saved hard state and log with applied, the last entry that its state
+// store has applied, and returns the state to restart with. It handles both clean shutdowns and
+// crashes. It fails with fault.Corrupt if entries are missing between the applied index and the
+// start of the log, and also returns errors from reading the log.
 func Recover(r base.RangeID, saved replication.HardState, log Extent, applied base.LogMark) (Recovery, error) {
 	rec := Recovery{HardState: saved}
 	if applied.Term > saved.Term {
@@ -33,7 +33,8 @@ func Recover(r base.RangeID, saved replication.HardState, log Extent, applied ba
 	first, last := log.First(), log.Last()
 	switch {
 	case first > applied.Index+1:
-		return rec, corrupt(r, "it starts at index %d but only %d is applied", first, applied.Index)
+		return rec, corrupt(r, "entries are missing: the log starts at index %d, but the applied index is only %d",
+			first, applied.Index)
 	case last < applied.Index:
 		rec.Reset = true
 	default:

@@ -7,10 +7,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// CountLive reads all keys of a range and returns the command that makes its number of live bytes
-// known. It may take seconds. It fails with Unavailable once more returns false.
+// CountLive scans all keys of a range, and returns the command that initializes the range's count
+// of live bytes. The scan may take seconds. It is cancelled, and fails with Unavailable, as soon as
+// more returns false.
 func (s *Store) CountLive(r base.RangeID, more func() bool) (h command.Header, c *command.CountLive, err error) {
-	snap := s.e.NewSnapshot() // the keys and the state record of one moment
+	snap := s.e.NewSnapshot() // the keys must be consistent with the state record
 	defer snap.Close()
 	st, err := StateIn(snap, r)
 	if err != nil {
@@ -18,7 +19,7 @@ func (s *Store) CountLive(r base.RangeID, more func() bool) (h command.Header, c
 	}
 	live, err := mvcc.LiveBytes(snap, st.Descriptor.Span, more)
 	if err == nil && !more() {
-		err = fault.New(fault.Unavailable, "the count was given up").OnRange(r)
+		err = fault.New(fault.Unavailable, "counting the range's live bytes was cancelled").OnRange(r)
 	}
 	return command.Header{
 		Kind: command.KindCountLive, SpanEpoch: st.Descriptor.SpanEpoch,

@@ -267,8 +267,9 @@ func (s *space) check() {
 	}
 }
 
-// Keys and events stay what a pure model says while their ranges split and move within snapshots,
-// and a repeated request has one effect and one answer. For a long run use -steps 1000000.
+// Keys and events match a reference model while their ranges split and are transferred by
+// snapshots. A retried request takes effect once and receives the same response. For a long run,
+// use -steps 1000000.
 func TestRangesMatchModel(t *testing.T) {
 	const atOnce = 5000
 	for seed := range uint64(max(1, *steps/atOnce)) {

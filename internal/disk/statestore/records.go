@@ -17,26 +17,28 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// StateIn returns the state of a range in a view of the engine. It fails with RangeNotFound if
-// there is none.
+// StateIn reads the state record of a range from a view of the engine. It fails with RangeNotFound
+// if there is none.
 func StateIn(from storage.Reader, r base.RangeID) (*command.State, error) {
 	record, ok, err := from.Get(keys.RangeState(r))
 	if err != nil {
 		return nil, err
 	}
 	if !ok {
-		return nil, fault.New(fault.RangeNotFound, "no state record of range %d", r).OnRange(r)
+		return nil, fault.New(fault.RangeNotFound, "range %d has no state record", r).OnRange(r)
 	}
 	return command.DecodeState(record)
 }
 
-// ReadRecords returns the records of a range that a backup has, as command.Load takes them, from a
-// key on. next is the key of the record behind them; nil if there is none. They have size bytes on
-// average. Where they end depends on nothing but the last record, so that later backups cut
-// unchanged records at the same places. They use the memory of buf, as far as it goes.
+// ReadRecords reads one chunk of a range's records for a backup, starting at the key from, in the
+// encoding that command.Load accepts. It reuses buf if that is large enough. next is the first key
+// of the following chunk, or nil if there is none. The range must have no locks.
 //
-// Versions that may be collected are left out. Each replica deletes them in its own time, and all
-// are to give the same records. st has no locks.
+// Chunks are content-defined and have size bytes on average. A boundary depends only on the record
+// before it, so later backups split unchanged data at the same keys and can share chunks.
+//
+// Versions that are eligible for MVCC garbage collection are skipped. Each replica deletes them at
+// a different time, but all replicas must return the same records.
 func ReadRecords(
 	buf []byte, r storage.Reader, st *command.State, from []byte, size int,
 ) (records, next []byte, err error) {
@@ -80,21 +82,23 @@ func readFamily(it storage.Iterator, records []byte, size int) (_, next []byte, 
 	return records, nil, it.Error()
 }
 
-// maxChunkFactor is how many times as large as the average some records may become together. One in 20 is
-// cut there.
+// maxChunkFactor caps the size of a chunk, as a multiple of the average size. About one chunk in 20
+// reaches the cap.
 const maxChunkFactor = 3
 
-// isChunkBoundary says whether records end with this one, which has so many bytes. Of all bytes, one in size
-// is the last one.
+// isChunkBoundary reports whether a chunk ends after the record with the given key and length in
+// bytes. It decides by a hash of the key, with a probability that grows with the record's length,
+// so that chunks have size bytes on average.
 func isChunkBoundary(key []byte, bytes, size int) bool {
 	return xxhash.Sum64(key) < uint64(bytes)*(math.MaxUint64/uint64(bytes+size))
 }
 
-// Load makes records visible and durable that belong to a range and are in the order of their keys.
-// Nobody may have read there before.
+// Load durably ingests records of range r, which must be sorted by key. It does not invalidate the
+// version cache, so their keys must not have been read before.
 func Load(e engine.Engine, r base.RangeID, records []command.Record) (err error) {
 	var files []string
-	for len(records) > 0 && err == nil { // a file for each family, because keys of other ranges lie between
+	// Write one SSTable per key family, because keys of other ranges lie between the families.
+	for len(records) > 0 && err == nil {
 		files = append(files, fmt.Sprintf("load-%d-%d", r, len(files)))
 		err = e.StageSST(files[len(files)-1], func(w engine.SSTWriter) (err error) {
 			for family := records[0].Key[0]; len(records) > 0 && records[0].Key[0] == family &&

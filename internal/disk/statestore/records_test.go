@@ -18,8 +18,8 @@ func wholeKeyspace() *command.State {
 	return &command.State{Descriptor: base.RangeDescriptor{Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}
 }
 
-// A replica that has collected old versions gives the same records as one that has not, wherever
-// they are cut.
+// A replica that has garbage collected old versions returns the same records as one that has not,
+// regardless of the chunk boundaries.
 func TestReplicasGiveTheSameRecords(t *testing.T) {
 	forEachEngine(t, func(t *testing.T, open func() *disk) {
 		e, st := open(), wholeKeyspace()
@@ -73,8 +73,7 @@ func TestReplicasGiveTheSameRecords(t *testing.T) {
 	})
 }
 
-// Records are cut into parts of about the size that was asked for, and a new record moves no cut
-// but those beside it.
+// Chunks have about the requested size, and a new record moves only the boundaries next to it.
 func TestChunkBoundariesAreStable(t *testing.T) {
 	e := memengine.New(memengine.Options{})
 	put := func(i int) {

@@ -13,17 +13,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// FileBytes is the size at which a snapshot continues in a new file. A file can be larger by
-// one record and the overhead of the format.
+// FileBytes is the target size of a snapshot file. A file can exceed it by one record and the
+// overhead of the file format.
 const FileBytes = 2 << 20
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 func corruptKey(err error) error {
-	return fault.Wrap(fault.Corrupt, err, "the state store holds a bad key")
+	return fault.Wrap(fault.Corrupt, err, "the state store contains a malformed key")
 }
 
-// File is a part of a snapshot, in the engine's format for sorted files.
+// File is one part of a range snapshot: an SSTable in the engine's format.
 type File struct {
 	Seq  uint32 // starts at 0
 	Last bool
@@ -31,9 +31,10 @@ type File struct {
 	Sum  uint32 // CRC32C of Data
 }
 
-// SnapshotReader returns the data of a range at one moment, as a sequence of files. Together
-// the files delete the whole span of the range in every family, each key once, and then set its
-// records. It is not safe for concurrent use.
+// SnapshotReader produces a point-in-time snapshot of a range as a sequence of SSTables. Besides
+// the range's records, the files contain range deletions that cover the range's span in every key
+// family, without overlap. Ingesting them thus replaces all older data. A SnapshotReader is not
+// safe for concurrent use.
 type SnapshotReader struct {
 	e     engine.Engine
 	snap  engine.Snapshot
@@ -42,18 +43,18 @@ type SnapshotReader struct {
 	limit int
 
 	seq      uint32
-	family   int    // index into keys.SpanFamilies; everything is read when it reaches the end
-	from     []byte // where the next file goes on in the family; nil: at its start
+	family   int    // index of the current family in keys.SpanFamilies
+	from     []byte // key at which the next file resumes; nil means the start of the family
 	finished bool
 }
 
-// ReadSnapshot opens a snapshot of the current data of a range. Close it. It fails with
-// RangeNotFound if the range has no state record.
+// ReadSnapshot opens a snapshot of the current data of a range. The caller must close it. It fails
+// with RangeNotFound if the range has no state record.
 func (s *Store) ReadSnapshot(r base.RangeID) (*SnapshotReader, error) {
 	snap := s.e.NewSnapshot()
 	rec, ok, err := snap.Get(keys.RangeState(r))
 	if err == nil && !ok {
-		err = fault.New(fault.RangeNotFound, "no state record of range %d", r).OnRange(r)
+		err = fault.New(fault.RangeNotFound, "range %d has no state record", r).OnRange(r)
 	}
 	var st *command.State
 	if err == nil {
@@ -71,14 +72,15 @@ func (s *Store) ReadSnapshot(r base.RangeID) (*SnapshotReader, error) {
 // State returns the range's state record in the snapshot.
 func (r *SnapshotReader) State() []byte { return r.state }
 
-// Next returns the next file, which belongs to the caller. Don't call it again after the file
-// with Last set: it would fail with Internal.
+// Next returns the next file, which the caller owns. After the file with Last set, it fails with
+// Internal.
 //
-// A file has several families only if no keys of other ranges lie between. Else the engine would
-// have to flush those keys before it takes the file, and all writes would wait.
+// A file spans several key families only if no keys of other ranges lie between them. Otherwise the
+// receiving engine would have to flush those keys before it could ingest the file, which would
+// stall all writes.
 func (r *SnapshotReader) Next() (File, error) {
 	if r.finished {
-		return File{}, fault.New(fault.Internal, "read a snapshot past its last file")
+		return File{}, fault.New(fault.Internal, "cannot read past the last file of a snapshot")
 	}
 	w := r.e.NewSST()
 	for adjacent := true; adjacent; {
@@ -100,7 +102,8 @@ func (r *SnapshotReader) Next() (File, error) {
 	return r.finish(w)
 }
 
-// nextFamilyIsAdjacent says whether no key lies between the last family of the range and the next one.
+// nextFamilyIsAdjacent reports whether no key lies between the range's span in the previous family
+// and its span in the current one.
 func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 	_, from := keys.FamilySpan(keys.SpanFamilies[r.family-1], r.span)
 	to, _ := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
@@ -112,9 +115,9 @@ func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 	return !it.First(), it.Error()
 }
 
-// fill adds the rest of the current family to the file. If the file becomes full first, it returns
-// true. No iterator stays open from file to file: it would keep the engine's memtables in memory
-// after their flush, for as long as the snapshot is on its way.
+// fill adds the remaining records of the current family to the file, and returns true if the file
+// becomes full first. No iterator stays open between files, because it would pin the engine's
+// flushed memtables in memory for the duration of the transfer.
 func (r *SnapshotReader) fill(w engine.SSTWriter) (full bool, err error) {
 	lower, upper := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
 	if r.from != nil {
@@ -160,8 +163,8 @@ func (r *SnapshotReader) Close() error {
 	return r.snap.Close()
 }
 
-// Installer receives the files of a snapshot in order and stages them. Install then replaces
-// the range's data with them at once. It is not safe for concurrent use.
+// Installer receives the files of a snapshot in order and stages them. Install then atomically
+// replaces the range's data with them. An Installer is not safe for concurrent use.
 type Installer struct {
 	s      *Store
 	r      base.RangeID
@@ -171,15 +174,15 @@ type Installer struct {
 	done   bool
 }
 
-// NewInstaller starts to receive a snapshot of a range. There may be several installers at a
-// time.
+// NewInstaller returns an Installer for a snapshot of range r. Several installers may be active at
+// once.
 func (s *Store) NewInstaller(r base.RangeID) *Installer {
 	return &Installer{s: s, r: r, prefix: fmt.Sprintf("snapshot-%d-%d", r, s.staged.Add(1))}
 }
 
-// Add stages the next file durably; the last one may come again, because its sender did not hear
-// the answer. It fails with Corrupt if the checksum is wrong, and with Invalid if this is not the
-// next file. Call Abort after an error.
+// Add durably stages the next file. It ignores a duplicate of the previous file, which the sender
+// retransmits if the response was lost. It fails with Corrupt if the checksum is wrong, and with
+// Invalid if the file is out of order. Call Abort after an error.
 func (i *Installer) Add(f File) error {
 	if !i.done && len(i.staged) > 0 && int(f.Seq) == len(i.staged)-1 {
 		return nil
@@ -199,16 +202,16 @@ func (i *Installer) Add(f File) error {
 	return nil
 }
 
-// Complete says whether all files have arrived.
+// Complete reports whether all files have arrived.
 func (i *Installer) Complete() bool { return i.last && !i.done }
 
-// Install makes the snapshot visible and durable, together with the state record of the
-// receiving replica, atomically (S2). If it fails, nothing has changed. Don't use the installer
-// afterwards.
+// Install atomically and durably ingests the snapshot, together with the state record of the
+// receiving replica (S2). If it fails, the range's data is unchanged. The installer must not be
+// used afterwards.
 func (i *Installer) Install(state []byte) error {
 	if !i.Complete() {
 		i.Abort()
-		return fault.New(fault.Internal, "installing an incomplete snapshot of range %d", i.r).OnRange(i.r)
+		return fault.New(fault.Internal, "cannot install an incomplete snapshot of range %d", i.r).OnRange(i.r)
 	}
 	span, err := i.stageState(state)
 	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
@@ -233,7 +236,8 @@ func (i *Installer) stageState(state []byte) (span base.Span, err error) {
 		return span, err
 	}
 	if st.Descriptor.Range != i.r {
-		return span, fault.New(fault.Internal, "the state record of range %d for a snapshot of range %d",
+		return span, fault.New(fault.Internal,
+			"cannot install the state record of range %d with a snapshot of range %d",
 			st.Descriptor.Range, i.r).OnRange(i.r)
 	}
 	w := i.s.e.NewSST()
@@ -252,7 +256,7 @@ func (i *Installer) stageState(state []byte) (span base.Span, err error) {
 	return st.Descriptor.Span, nil
 }
 
-// Abort drops the staged files. After Install it does nothing.
+// Abort removes the staged files. After Install, it does nothing.
 func (i *Installer) Abort() {
 	if !i.done {
 		i.done = true

@@ -1,7 +1,8 @@
-// Package statestore reads what the state machines of a node keep in their engine, which has no
-// write-ahead log. It reads the state record of each range, and it sends and installs the data
-// of a range as a snapshot. It does not know what the data means. Commands reach the engine in
-// the batch that also contains their state record (S1), and not through this package.
+// Package statestore gives access to a node's state store, the engine that holds the data of its
+// state machines and has no write-ahead log. The package reads the state record of each range, and
+// produces and installs range snapshots. It does not interpret the data. Commands do not write
+// through this package: their writes go directly to the engine, in the same batch as the range's
+// state record (S1).
 package statestore
 
 import (
@@ -17,7 +18,7 @@ import (
 // Store is the state store of a node. It is safe for concurrent use.
 type Store struct {
 	e      engine.Engine
-	staged atomic.Uint64 // number of installers so far; names their files
+	staged atomic.Uint64 // number of installers created so far; makes their file names unique
 }
 
 // New returns the state store on an engine. The caller closes the engine.
@@ -29,7 +30,7 @@ type Record struct {
 	State []byte
 }
 
-// Records returns all state records, in the order of their ranges.
+// Records returns all state records, sorted by range ID.
 func (s *Store) Records() ([]Record, error) {
 	it, err := s.e.NewIter([]byte{byte(keys.FamilyRangeState)}, []byte{byte(keys.FamilyRangeState) + 1})
 	if err != nil {
@@ -56,9 +57,9 @@ func (s *Store) Record(r base.RangeID) (state []byte, ok bool, err error) {
 	return s.e.Get(keys.RangeState(r))
 }
 
-// DurableApplied returns the mark up to which a range would have applied if the node crashed
-// now. The range's log may be truncated up to this mark and no further (S1). ok is false if
-// nothing is durable.
+// DurableApplied returns the last applied entry of a range whose effects would survive a crash. The
+// range's log may be truncated up to this mark, but no further (S1). ok is false if the range has
+// no durable state record.
 func (s *Store) DurableApplied(r base.RangeID) (mark base.LogMark, ok bool, err error) {
 	b, ok, err := s.e.DurableGet(keys.RangeState(r))
 	if err != nil || !ok {

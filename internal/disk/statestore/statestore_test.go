@@ -144,8 +144,8 @@ func files(t *testing.T, r *SnapshotReader) []File {
 	}
 }
 
-// TestSnapshotReplacesTheSpan installs a snapshot of many files over a replica with other data.
-// It cuts the power before and after.
+// TestSnapshotReplacesTheSpan installs a snapshot of many files over a replica with other data. It
+// simulates a power loss before and after the installation.
 func TestSnapshotReplacesTheSpan(t *testing.T) {
 	forEachEngine(t, func(t *testing.T, open func() *disk) {
 		from := open()
@@ -300,8 +300,8 @@ func (it countedIter) Close() error {
 	return it.Iterator.Close()
 }
 
-// A snapshot may be on its way for minutes. An iterator would keep the memtables of its time, and
-// no share of the memory counts those.
+// A snapshot transfer may take minutes. An open iterator would pin old memtables for that time, and
+// no memory budget accounts for them.
 func TestNoIteratorStaysOpenBetweenFiles(t *testing.T) {
 	e := &counter{Engine: memengine.New(memengine.Options{})}
 	fill(t, e, "x", 30)
@@ -442,9 +442,9 @@ func TestFailedIngestChangesNothing(t *testing.T) {
 	}
 }
 
-// TestStateRecordMatchesData applies commands as replicas do: each in a batch with its state
-// record. It cuts the power at random. A state record must never be there without its writes,
-// or writes without their record.
+// TestStateRecordMatchesData applies commands as replicas do, each in one batch with its state
+// record, and simulates power losses at random. A state record must never survive without its
+// writes, nor the writes without their record.
 func TestStateRecordMatchesData(t *testing.T) {
 	forEachEngine(t, func(t *testing.T, open func() *disk) {
 		rng := rand.New(rand.NewPCG(1, 2))
@@ -525,8 +525,8 @@ func TestDestroyRange(t *testing.T) {
 	})
 }
 
-// While other ranges are written, a new replica takes a snapshot, which flushes nothing: all writes
-// would wait.
+// Installing a snapshot while other ranges are being written must not flush the memtables, because
+// that would stall all writes.
 func TestSnapshotInstallDoesNotFlush(t *testing.T) {
 	if n := installSmall(t, 3, func() bool { return true }); n != 0 {
 		t.Errorf("%d flushes", n)

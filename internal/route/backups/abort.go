@@ -46,8 +46,9 @@ func (b *Backups) delete(ctx context.Context, o *Owner) error {
 	return err
 }
 
-// reopen empties and opens the loading ranges of a keyspace, by restoring nothing into each in one
-// command. Its other ranges keep their keys, because clients may have written them.
+// reopen empties and opens the ranges of a keyspace that are still loading, by running an empty
+// restore on each in a single command. The other ranges keep their keys, because clients may have
+// written them.
 func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents) error {
 	name, err := b.opts.Router.FreshTimestamp(ctx)
 	if err != nil {

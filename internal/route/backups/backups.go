@@ -1,5 +1,7 @@
-// Package backups finds the moment of a backup, and brings its records from the nodes that have
-// them and to the ranges that are to have them again. It does not know how a backup is stored.
+// Package backups coordinates backups and restores within the cluster. For a backup, it establishes
+// a consistent snapshot of all ranges at one timestamp (S7), and reads their records from the nodes
+// that hold the snapshot. For a restore, it creates the target keyspaces and topics and loads
+// records into their ranges (S9). Storing the backup is the job of package archive.
 package backups
 
 import (
@@ -27,35 +29,35 @@ type Options struct {
 	Store  *store.Store
 	Peers  *rpc.Peers
 	Events *events.Gateway
-	// Number returns 64 random bits, which name a try of a backup.
+	// Number returns 64 random bits, which identify one attempt to take a snapshot.
 	Number func() uint64
 }
 
-// Backups makes backups through one node. Safe for concurrent use.
+// Backups coordinates backups and restores from one node. It is safe for concurrent use.
 type Backups struct {
 	opts Options
 	run  *router.Runtime
 }
 
-// New returns the backups of a node.
+// New returns the backup coordinator of a node.
 func New(o Options) *Backups { return &Backups{opts: o, run: o.Router.Runtime()} }
 
-// Snapshot is one moment of the whole cluster, which nodes keep until End, or until nobody has
-// asked for it for a minute.
+// Snapshot is a consistent snapshot of the whole cluster. The nodes keep it until End is called, or
+// until it has not been read for a minute.
 type Snapshot struct {
 	Number uint64
-	At     base.Timestamp // it has all that was stamped up to here, and nothing later
-	Pause  time.Duration  // for which writes have waited, where it took longest
-	Ranges []Range        // in the order of their spans
+	At     base.Timestamp // the backup timestamp: the snapshot has exactly the writes up to it
+	Pause  time.Duration  // the longest time for which any node blocked writes
+	Ranges []Range        // sorted by span
 }
 
-// Range is a range with the node that has its records.
+// Range is a range in a snapshot, with the node from which its records can be read.
 type Range struct {
 	wire.SavedRange
 	Node base.NodeID
 }
 
-// Nodes returns the nodes that have the ranges.
+// Nodes returns the nodes that hold the snapshot's ranges.
 func (m *Snapshot) Nodes() (list []base.NodeID) {
 	for _, r := range m.Ranges {
 		if !slices.Contains(list, r.Node) {
@@ -66,28 +68,32 @@ func (m *Snapshot) Nodes() (list []base.NodeID) {
 }
 
 const (
-	// maxAttempts is how often a moment is looked for. The first holds are short, for clusters whose
-	// nodes are near each other.
+	// maxAttempts limits the attempts to take a snapshot. In each attempt, the leaders hold their
+	// ranges, which blocks new requests for a limited time. That time starts at firstHold, which
+	// suits clusters with low network latency, and doubles up to maxHold.
 	maxAttempts = 10
 	firstHold   = 250 * time.Millisecond
 	maxHold     = 2 * time.Second
-	// noLeaderDelay is the pause behind a try that held nothing, because a range had no orderer.
+	// noLeaderDelay is the delay after an attempt that failed before it held any range, because a
+	// range had no leader.
 	noLeaderDelay = time.Second
-	// pauseFactor is how many times as long as a hold the pause behind it is, so that clients get on.
+	// pauseFactor is the delay after a failed attempt, as a multiple of its hold duration. The
+	// delay lets clients make progress between holds.
 	pauseFactor = 10
-	// takeTimeout bounds the time for a snapshot. The holds bound it too.
+	// takeTimeout limits the time for the nodes to take their engine snapshots. The expiry of the
+	// holds limits it too.
 	takeTimeout = 5 * time.Second
 	readTimeout = 5 * time.Second
 )
 
-// Begin finds a moment at which all ranges are still, but for those in some spans, which it leaves
-// out. done is called once, on a goroutine that must not be blocked.
+// Begin takes a consistent snapshot of all ranges outside the excluded spans (S7). It calls done
+// exactly once, and done must not block.
 func (b *Backups) Begin(ctx context.Context, excluded []base.Span, done func(*Snapshot, error)) {
 	b.startAttempt(ctx, 1, firstHold, excluded, done)
 }
 
-// ExcludedSpans returns what the keyspaces and topics have that a backup leaves out: those with
-// some names, and those that are being restored.
+// ExcludedSpans returns the spans that a backup must exclude: those of the named keyspaces and
+// topics, and of any that are being restored.
 func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []base.Span, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
@@ -95,7 +101,7 @@ func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []bas
 	}
 	for _, name := range names {
 		if !slices.ContainsFunc(owners, func(o Owner) bool { return o.Name() == name }) {
-			return nil, fault.New(fault.NotFound, "there is no keyspace or topic %q to leave out",
+			return nil, fault.New(fault.NotFound, "cannot exclude %q: there is no keyspace or topic with that name",
 				name).WithRemedy("see almanac keyspace list and almanac topic list")
 		}
 	}
@@ -117,8 +123,8 @@ func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 	return err != nil || c.partial(o) || c.lastWrite == 0
 }
 
-// Explain has an error of Begin name what its range belongs to, so that the caller can leave that
-// out.
+// Explain improves an error from Begin that refers to a range. It adds a remedy that names the
+// range's keyspace or topic, so that the user can exclude it from the backup.
 func (b *Backups) Explain(ctx context.Context, err error) error {
 	cause := fault.As(err)
 	if cause.Range <= base.SystemRange {
@@ -131,7 +137,8 @@ func (b *Backups) Explain(ctx context.Context, err error) error {
 		if slices.ContainsFunc(ranges, func(d base.RangeDescriptor) bool {
 			return d.Range == cause.Range && o.Span().Contains(d.Span)
 		}) {
-			return cause.WithRemedy("see `almanac cluster ranges`, and try again; --without %s saves all but %s %q",
+			return cause.WithRemedy(
+				"see `almanac cluster ranges`, and retry; or pass --exclude %s to back up everything except %s %q",
 				fault.Word(o.Name()), o.kind(), o.Name())
 		}
 	}
@@ -153,13 +160,16 @@ func (o *Owner) kind() string {
 	return "keyspace"
 }
 
-// startAttempt is the n-th try.
+// startAttempt starts attempt number n, which holds the ranges for at most hold. If the attempt
+// fails, it schedules a retry or reports the error to done.
 func (b *Backups) startAttempt(
 	ctx context.Context, n int, hold time.Duration, excluded []base.Span, done func(*Snapshot, error),
 ) {
-	t := &attempt{Backups: b, ctx: ctx, holdDuration: hold, excluded: excluded, snapshot: Snapshot{Number: b.opts.Number()}}
+	t := &attempt{
+		Backups: b, ctx: ctx, holdDuration: hold, excluded: excluded, snapshot: Snapshot{Number: b.opts.Number()},
+	}
 	if err := ctx.Err(); err != nil {
-		done(nil, fault.Wrap(fault.Cancelled, err, "the caller went away"))
+		done(nil, fault.Wrap(fault.Cancelled, err, "the caller cancelled the backup"))
 		return
 	}
 	t.done = func(err error) {
@@ -172,15 +182,17 @@ func (b *Backups) startAttempt(
 		switch {
 		case !t.began:
 			pause, next = noLeaderDelay, hold
-		case n == 1 || fault.KindOf(err) == fault.WrongRange: // there was a short disturbance, or a split
+		case n == 1 || fault.KindOf(err) == fault.WrongRange: // probably a brief disturbance or a split, so retry soon
 			pause = hold
 		}
 		until, limited := ctx.Deadline()
-		// so that the caller hears why
+		// If the deadline leaves no time for another attempt, fail now, so that the caller receives
+		// the cause instead of a timeout.
 		if n == maxAttempts || ctx.Err() != nil || limited && time.Until(until) < pause+2*next {
-			done(nil, fault.Wrap(fault.Unavailable, err, "there was no moment at which all ranges were still").
+			done(nil, fault.Wrap(fault.Unavailable, err,
+				"cannot take a consistent snapshot: not all ranges could be paused at the same time").
 				OnRange(fault.As(err).Range).
-				WithRemedy("see `almanac cluster status`, and try again"))
+				WithRemedy("see `almanac cluster status`, and retry"))
 			return
 		}
 		b.run.AfterFunc(pause, func() { b.startAttempt(ctx, n+1, next, excluded, done) })
@@ -188,22 +200,23 @@ func (b *Backups) startAttempt(
 	t.begin()
 }
 
-// attempt is one try to find a moment. Its steps follow one another.
+// attempt is one attempt to take a snapshot. Its steps run sequentially: begin, findLeaders, hold
+// and take.
 type attempt struct {
 	*Backups
 	ctx          context.Context
-	holdDuration time.Duration // of the holds
-	excluded     []base.Span   // whose ranges are left out
+	holdDuration time.Duration // how long the leaders may hold their ranges
+	excluded     []base.Span   // spans whose ranges are not backed up
 	snapshot     Snapshot
-	known        []base.RangeDescriptor // as the catalogue had them
-	asOf         base.Timestamp         // at this time
-	nodes        []base.NodeID          // that order ranges
-	held         []base.NodeID          // those that have answered since, and hold them
-	began        bool                   // writes wait, or have waited
+	known        []base.RangeDescriptor // the ranges in the catalogue at asOf
+	asOf         base.Timestamp         // the timestamp at which known was read
+	nodes        []base.NodeID          // the nodes that lead at least one range
+	held         []base.NodeID          // the subset of nodes that confirmed the hold
+	began        bool                   // the hold was requested, so writes may have been blocked
 	done         func(error)            // called once
 }
 
-// begin finds out which ranges there are.
+// begin reads the list of ranges from the catalogue.
 func (t *attempt) begin() {
 	t.readRanges(func(all []base.RangeDescriptor, at base.Timestamp, err error) {
 		if err != nil {
@@ -215,8 +228,8 @@ func (t *attempt) begin() {
 	})
 }
 
-// readRanges reads the records of ranges that have changed since it was last called; at first all. They
-// are as of a new timestamp.
+// readRanges reads, at a fresh timestamp, the descriptors of the ranges that have changed since
+// asOf. While asOf is zero, that is all of them. It omits excluded ranges.
 func (t *attempt) readRanges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
 	request := wire.ReadRequest{
 		Reads: []wire.Read{{Span: catalogue.RangesSpan(), Options: mvcc.RangeOptions{MinMod: t.asOf}}},
@@ -232,11 +245,13 @@ func (t *attempt) readRanges(done func([]base.RangeDescriptor, base.Timestamp, e
 	})
 }
 
-// findLeaders finds out which nodes order the ranges. No write waits yet, so nodes that are down or
-// frozen do no harm. Once all ranges have an orderer, nobody waits for the other nodes.
+// findLeaders determines which nodes lead the ranges. This step blocks no writes, so nodes that are
+// down or hung do not affect clients. Once every range has a known leader, it stops waiting for the
+// remaining nodes.
 func (t *attempt) findLeaders() {
 	var led []wire.HeldRange
-	t.broadcast(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.snapshot.Number, Exclude: t.excluded},
+	t.broadcast(nodesOf(t.known), wire.MethodBackupHold,
+		&wire.BackupHold{Backup: t.snapshot.Number, Exclude: t.excluded},
 		t.holdDuration, func(from base.NodeID, body []byte) error {
 			var all wire.BackupHeld
 			err := all.Decode(body)
@@ -269,19 +284,23 @@ func nodesOf(ranges []base.RangeDescriptor) (nodes []base.NodeID) {
 	return nodes
 }
 
-// hold has these nodes hold their ranges, until all are still.
+// hold requests the leaders to hold their ranges. A node responds when its ranges are still, that
+// is, when they have applied their whole logs and have no locks, or when the hold expires.
 func (t *attempt) hold() {
 	t.began = true
-	request := &wire.BackupHold{Backup: t.snapshot.Number, LastMS: uint32(t.holdDuration.Milliseconds()), Exclude: t.excluded}
+	request := &wire.BackupHold{
+		Backup: t.snapshot.Number, LastMS: uint32(t.holdDuration.Milliseconds()), Exclude: t.excluded,
+	}
 	var held []wire.HeldRange
 	t.broadcast(t.nodes, wire.MethodBackupHold, request, t.holdDuration, func(from base.NodeID, body []byte) error {
 		var all wire.BackupHeld
 		err := all.Decode(body)
 		t.held, held = append(t.held, from), append(held, all.Ranges...)
 		return err
-	}, func(error) { // if a node is gone, others may order its ranges already
-		// The system range is still, too. So what is new there is all that has changed. This read
-		// gets its timestamp now, when all ranges are still, so it can be the moment.
+	}, func(error) { // ignore errors: other nodes may already lead the ranges of a failed node
+		// The system range is held too, so this read sees every change to the catalogue since
+		// begin. It fetches its timestamp while all ranges are still, so that timestamp can serve
+		// as the backup timestamp.
 		t.readRanges(func(changed []base.RangeDescriptor, at base.Timestamp, err error) {
 			if err == nil {
 				err = checkCovered(append(t.known, changed...), held)
@@ -296,8 +315,8 @@ func (t *attempt) hold() {
 	})
 }
 
-// checkCovered returns an error if some key of the ranges in the catalogue was in none of those that
-// nodes have named, or in one that was not still.
+// checkCovered returns an error unless every range in all is covered by the spans of the reported
+// ranges. A reported range does not count if it has a Reason, which explains why it is not ready.
 func checkCovered(all []base.RangeDescriptor, reported []wire.HeldRange) error {
 	var spans []base.Span
 	for i := range reported {
@@ -321,12 +340,12 @@ func checkCovered(all []base.RangeDescriptor, reported []wire.HeldRange) error {
 		if j >= 0 {
 			return fault.New(fault.Busy, "%s", reported[j].Reason).OnRange(d.Range)
 		}
-		return fault.New(fault.WrongRange, "no node that answers leads range %d", d.Range).OnRange(d.Range)
+		return fault.New(fault.WrongRange, "range %d has no reachable leader", d.Range).OnRange(d.Range)
 	}
 	return nil
 }
 
-// take has all nodes take their snapshots.
+// take requests an engine snapshot from each node that confirmed the hold.
 func (t *attempt) take() {
 	request := &wire.BackupTake{Backup: t.snapshot.Number, At: t.snapshot.At}
 	t.broadcast(t.held, wire.MethodBackupTake, request, takeTimeout, func(from base.NodeID, body []byte) error {
@@ -343,11 +362,12 @@ func (t *attempt) take() {
 	})
 }
 
-// errEnough says that no other answer is needed.
-var errEnough = errors.New("enough")
+// errEnough is returned by the callback of broadcast to stop waiting for further responses.
+var errEnough = errors.New("no further responses are needed")
 
-// broadcast asks nodes, and hands each answer to a function, one at a time, until that returns errEnough.
-// Then it calls done with an error if there was another one.
+// broadcast sends a request to all nodes, and passes each response to onResponse, one at a time.
+// When all calls have completed, it calls done with the first error, if any. If onResponse returns
+// errEnough, broadcast calls done with nil instead and ignores the remaining responses.
 func (b *Backups) broadcast(
 	nodes []base.NodeID, m wire.Method, body wire.Body, timeout time.Duration,
 	onResponse func(from base.NodeID, body []byte) error, done func(error),
@@ -356,13 +376,13 @@ func (b *Backups) broadcast(
 	var failed error
 	left := len(nodes)
 	if left == 0 {
-		done(fault.New(fault.Unavailable, "no node answers"))
+		done(fault.New(fault.Unavailable, "no node is reachable"))
 		return
 	}
 	for _, node := range nodes {
 		b.opts.Peers.Call(node, m, 0, body.Append(nil), timeout, func(reply []byte, err error) {
 			mu.Lock()
-			if left == 0 { // done was called
+			if left == 0 { // an earlier response has already completed the broadcast
 				mu.Unlock()
 				return
 			}
@@ -383,7 +403,7 @@ func (b *Backups) broadcast(
 	}
 }
 
-// end has all nodes drop what they have for a try.
+// end releases the holds and snapshots of this attempt on all nodes.
 func (t *attempt) end() { t.drop(t.snapshot.Number, t.nodes) }
 
 func (b *Backups) drop(number uint64, nodes []base.NodeID) {
@@ -393,11 +413,12 @@ func (b *Backups) drop(number uint64, nodes []base.NodeID) {
 	}
 }
 
-// End says that nobody needs a moment any more. nodes are those that have its ranges.
+// End releases the snapshot with the given number. nodes must be the result of Snapshot.Nodes.
 func (b *Backups) End(number uint64, nodes []base.NodeID) { b.drop(number, nodes) }
 
-// Read returns records of a range as of a moment. It leaves them out if they are those that the
-// caller knows.
+// Read returns one chunk of the records of range r from the snapshot on the given node. The records
+// are omitted if their checksum matches the one in the request, which means that the caller already
+// has them.
 func (b *Backups) Read(
 	ctx context.Context, node base.NodeID, r base.RangeID, request *wire.BackupRead,
 ) (wire.BackupRecords, error) {
@@ -408,13 +429,14 @@ func (b *Backups) Read(
 		err error
 	}
 	responses := make(chan response, 1)
-	b.opts.Peers.CallBulk(node, wire.MethodBackupRead, r, request.Append(nil), readTimeout, func(body []byte, err error) {
-		var a response
-		if a.err = err; err == nil {
-			a.err = a.Decode(body)
-		}
-		responses <- a
-	})
+	b.opts.Peers.CallBulk(node, wire.MethodBackupRead, r, request.Append(nil), readTimeout,
+		func(body []byte, err error) {
+			var a response
+			if a.err = err; err == nil {
+				a.err = a.Decode(body)
+			}
+			responses <- a
+		})
 	select {
 	case a := <-responses:
 		return a.BackupRecords, a.err

@@ -80,20 +80,20 @@ func copied(t *testing.T, b *backups.Backups, m *backups.Snapshot) engine.Engine
 	return to
 }
 
-// Whoever has little time hears why there was no moment, before it is over.
+// A caller with a short deadline receives the cause of the failure before the deadline expires.
 func TestBeginReportsCauseBeforeDeadline(t *testing.T) {
 	c := routertest.New(t, "m")
 	defer c.Delay(func(call *wire.Call) bool { return call.Method == wire.MethodBackupHold })()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
 	if _, err := begin(ctx, c.Backups()); fault.KindOf(err) != fault.Unavailable ||
-		!strings.Contains(err.Error(), "leads range") || ctx.Err() != nil {
+		!strings.Contains(err.Error(), "has no reachable leader") || ctx.Err() != nil {
 		t.Errorf("%v; %v", err, ctx.Err())
 	}
 }
 
-// A moment has whole transactions, all that was answered before, and nothing without its cause,
-// although two nodes save it while clients write.
+// A snapshot contains only complete transactions and all previously acknowledged writes, and is
+// causally consistent, although two nodes serve it while clients write.
 func TestSnapshotIsConsistentDuringWrites(t *testing.T) {
 	c := routertest.New(t, "d", "h", "p")
 	accounts := []string{"a", "e", "k", "z"}
@@ -192,7 +192,7 @@ func TestSnapshotIsConsistentDuringWrites(t *testing.T) {
 	clients.Wait()
 }
 
-// A second backup gets only the records that have changed, and those near them.
+// A second backup receives only the chunks that contain changed records.
 func TestUnchangedRecordsAreNotSent(t *testing.T) {
 	c := routertest.New(t)
 	put := func(i int, value string) {
@@ -260,7 +260,7 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 	}
 }
 
-// Once a moment has ended, nobody can read it.
+// A snapshot cannot be read after End.
 func TestReadFailsAfterEnd(t *testing.T) {
 	c := routertest.New(t)
 	b := c.Backups()
@@ -275,7 +275,7 @@ func TestReadFailsAfterEnd(t *testing.T) {
 	}
 }
 
-// Nobody waits for a moment longer than its caller does.
+// Begin stops when the caller's context ends.
 func TestBeginStopsWhenCancelled(t *testing.T) {
 	c := routertest.New(t)
 	ctx, cancel := context.WithCancel(t.Context())

@@ -14,12 +14,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// contents describes an existing keyspace or topic, as far as a restore needs to know it.
+// contents describes the state of an existing keyspace or topic, as far as it matters to a restore.
 type contents struct {
 	origin    catalogue.Origin // zero if no restore is recorded for it
 	loading   []base.Span      // the ranges that are part of an unfinished restore
-	hasKeys   bool             // in any of the other ranges
-	lastWrite base.Timestamp   // in any of the other ranges; 0 if they were never written
+	hasKeys   bool             // whether any range that is not loading has keys
+	lastWrite base.Timestamp   // latest write to any range that is not loading; 0 if there is none
 }
 
 // modified reports whether clients have written since the last restore opened the ranges.
@@ -30,7 +30,7 @@ func (c *contents) partial(o *Owner) bool {
 	return len(c.loading) > 0 || c.origin.Name != "" && c.origin.Name != o.Name()
 }
 
-// ids returns the id of a keyspace or topic. The other result is 0.
+// ids returns the ID of the keyspace or of the topic. The other result is 0.
 func (o *Owner) ids() (base.KeyspaceID, base.TopicID) {
 	if o.Topic != nil {
 		return 0, o.Topic.ID
@@ -38,11 +38,12 @@ func (o *Owner) ids() (base.KeyspaceID, base.TopicID) {
 	return o.Keyspace.ID, 0
 }
 
-// hasInterimName reports whether o is named like an unfinished restore. A user may have chosen such
-// a name too, so the name alone proves nothing.
+// hasInterimName reports whether o is named like the target of an unfinished restore. A user may
+// have chosen such a name too, so the name alone is not conclusive.
 func (o *Owner) hasInterimName() bool { return strings.HasSuffix(o.Name(), catalogue.InterimSuffix) }
 
-// find returns the existing keyspace or topic with a name, or nil. like selects the kind.
+// find returns the existing keyspace or topic with the given name, or nil. It searches topics if
+// like is a topic, and keyspaces otherwise.
 func (b *Backups) find(ctx context.Context, like *Owner, name string) (*Owner, error) {
 	if like.Topic != nil {
 		t, ok, err := router.Record(ctx, b.opts.Router, &catalogue.TopicTable, catalogue.TopicKey(name))
@@ -70,11 +71,12 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 	}
 	c := &contents{origin: origin}
 	for _, r := range ranges {
-		if r.Reason != "" { // without a hold, the only reason is a restore
+		if r.Reason != "" { // no hold was requested, so a Reason can only mean that the range is loading
 			c.loading = append(c.loading, r.Span)
 			continue
 		}
-		// The timestamp of a read of the newest versions in one range is that of its last write.
+		// A read of the newest versions in a single range returns the timestamp of the range's last
+		// write.
 		read := wire.Read{Span: r.Span, Options: mvcc.RangeOptions{Limit: 1, KeysOnly: true}}
 		reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
 		if err != nil {
@@ -88,8 +90,8 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 // leaderPollInterval is the delay before ledRanges checks again for a range that had no leader.
 const leaderPollInterval = 100 * time.Millisecond
 
-// ledRanges returns the ranges of a keyspace or topic as their leaders describe them. A read cannot
-// detect a loading range, because it waits for that range as it does for one without a quorum.
+// ledRanges returns the ranges in a span, as their leaders report them. An ordinary read cannot
+// detect that a range is loading: it would just block, as it does for a range without a quorum.
 func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRange, error) {
 	ctx, cancel := b.opts.Router.Bound(ctx)
 	defer cancel()
@@ -115,7 +117,9 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 			return err
 		}
 		done := make(chan struct{})
-		b.broadcast(nodesOf(known), wire.MethodBackupHold, &wire.BackupHold{}, maxHold, collect, func(error) { close(done) })
+		b.broadcast(nodesOf(known), wire.MethodBackupHold, &wire.BackupHold{}, maxHold, collect, func(error) {
+			close(done)
+		})
 		<-done
 		missing := slices.IndexFunc(known, leaderless)
 		if missing < 0 {
@@ -135,7 +139,7 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 	}
 }
 
-// record stores the origins of keyspaces and topics.
+// record stores the origins of restored keyspaces and topics in the catalogue.
 func (b *Backups) record(ctx context.Context, origins ...catalogue.Origin) error {
 	txn := &mvcc.Txn{}
 	for i := range origins {

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Make creates an empty keyspace or topic for a target, and sets the target's id. It keeps the data
-// of an interrupted restore only if it resumes, and that restore was loading the same data.
+// Make creates an empty keyspace or topic for a target, and sets t.ID. It keeps the data of an
+// interrupted restore only if resumes is set and that restore was loading the same data.
 func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error) {
 	if err = b.Check(ctx, t, resumes); err != nil || t.Complete {
 		return err
@@ -39,15 +39,16 @@ func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error)
 		origins[0].Opened = earlier.Opened // some ranges may be open already
 	}
 	if k := t.Owner.Keyspace; k != nil && t.SameCluster && k.Name == t.Name && !isDefault(k, t.Name) {
-		// The keyspace in the backup was deleted, and an earlier release left no record of that.
+		// The keyspace in the backup has been deleted. Record that too, because an earlier release
+		// may have deleted it without leaving a record.
 		origins = append(origins, catalogue.Origin{Keyspace: k.ID, Name: k.Name})
 	}
 	return b.record(ctx, origins...)
 }
 
 // prepare returns the origin of the interrupted restore that a target resumes, or nil if the target
-// starts from the beginning. It deletes what a restore of other data has left under the interim
-// name, because that has another policy and other ranges too.
+// starts from the beginning. If a restore of other data has left a keyspace or topic under the
+// interim name, prepare deletes it, because its policy and range boundaries differ too.
 func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalogue.Origin, error) {
 	name := t.interimName()
 	if isDefault(t.Owner.Keyspace, t.Name) {
@@ -76,8 +77,8 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	return nil, b.delete(ctx, o)
 }
 
-// choosePlacement gives a target the place that its owner had, or the default if this cluster lacks nodes for
-// that.
+// choosePlacement sets the target's placement policy to the one in the backup. It falls back to the
+// default if this cluster does not have the nodes to satisfy that policy.
 func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
 	if t.placement = t.Owner.placement(); t.placement == (wire.Place{}) {
 		return nil
@@ -89,13 +90,14 @@ func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
 	return err
 }
 
-// Note tells users what is not as it was, after Check or Make; empty if all is.
+// Note returns a message for the user if the target gets a different placement policy than it had
+// in the backup, and otherwise the empty string. It is valid after Check or Make.
 func (t *Target) Note() string {
 	was := t.Owner.placement()
 	if t.placement == was {
 		return ""
 	}
-	return fmt.Sprintf("%s %q had %s, for which this cluster lacks nodes, so it gets %s",
+	return fmt.Sprintf("%s %q had %s, but this cluster lacks the nodes for that, so it is restored with %s",
 		t.Owner.kind(), t.Name, describePlacement(was), describePlacement(t.placement))
 }
 
@@ -120,8 +122,8 @@ func describePlacement(p wire.Place) string {
 	return text
 }
 
-// makeAt makes the keyspace or topic of a target at a place, and returns where it is if an
-// interrupted restore has made it.
+// makeAt creates the keyspace or topic of a target with the given placement policy. It returns the
+// actual policy, which can differ if an interrupted restore has already created the target.
 func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Place, error) {
 	if t.Owner.Topic != nil {
 		topic, err := b.makeTopic(ctx, t, at)
@@ -141,7 +143,7 @@ func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Pl
 
 func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*catalogue.Keyspace, error) {
 	k := t.Owner.Keyspace
-	if isDefault(k, t.Name) { // the first Load looks again whether it is empty
+	if isDefault(k, t.Name) { // it always exists; the first Load checks again that it is empty
 		policy := &wire.AlterKeyspace{
 			Name: k.Name, Protocol: k.Protocol, Replicas: &at.Replicas, SplitBytes: &k.SplitBytes,
 			DomainChange: wire.DomainChange{In: &at.In, LeadersIn: &at.LeadersIn}, History: &k.History,
@@ -161,7 +163,8 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 		Domains:     at.Domains,
 		History:     &k.History,
 	}
-	// if there are too many for one request, splits make those in between
+	// If there are too many split keys for one request, send an evenly spaced subset. Make splits
+	// at the others afterwards.
 	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1)
 	for i := every; i < len(t.Parts); i += every {
 		request.Cuts = append(request.Cuts, t.Parts[i].Start)
@@ -199,8 +202,8 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*ca
 	return reply.Topic, nil
 }
 
-// splitKeys returns the logical keys at which ranges of a target began in the backup, but for the first
-// one.
+// splitKeys returns the logical keys at which the target must be split to get the same range
+// boundaries as in the backup.
 func (t *Target) splitKeys() (list [][]byte) {
 	for i := 1; i < len(t.Parts); i++ {
 		key := keys.User(base.KeyspaceID(t.ID), t.Parts[i].Start)

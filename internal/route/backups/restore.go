@@ -25,16 +25,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Owner is a keyspace or a topic in a backup; the other one is nil.
+// Owner is a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
 type Owner struct {
 	Keyspace *catalogue.Keyspace
 	Topic    *catalogue.Topic
-	Groups   []catalogue.Group // of the topic
-	Made     base.Timestamp    // when the record of a keyspace was made
-	Former   []base.KeyspaceID // the deleted keyspaces whose guards read this one
+	Groups   []catalogue.Group // the consumer groups of the topic
+	Made     base.Timestamp    // when the keyspace's catalogue record was created
+	Former   []base.KeyspaceID // deleted keyspaces that this one replaces in event guards
 }
 
-// Span returns the span of an owner's records.
+// Span returns the span of the keyspace or topic.
 func (o *Owner) Span() base.Span {
 	if o.Topic != nil {
 		return o.Topic.Span()
@@ -42,7 +42,7 @@ func (o *Owner) Span() base.Span {
 	return keys.KeyspaceSpan(o.Keyspace.ID)
 }
 
-// Access returns who may do what, as of a moment.
+// Access returns the users, roles and permissions as of the given timestamp.
 func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot, error) {
 	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
 	if err != nil {
@@ -57,8 +57,8 @@ func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot
 	return all.AccessSnapshot(), nil
 }
 
-// Catalogue returns the keyspaces and topics as of a moment, without the one that holds the
-// catalogue.
+// Catalogue returns the keyspaces and topics as of the given timestamp, except for the system
+// keyspace.
 func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owner, err error) {
 	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{
 		{Span: catalogue.KeyspaceOriginsSpan()},
@@ -107,32 +107,36 @@ func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owne
 	return list, nil
 }
 
-// Target is where an owner's records are restored to. Users see it once Open has given it its name.
+// Target is the keyspace or topic into which an Owner from a backup is restored. It has an interim
+// name until Open gives it its final name.
 type Target struct {
-	Owner   Owner // as it is in the backup
+	Owner   Owner // the keyspace or topic as recorded in the backup
 	Name    string
-	ID      uint64 // of the new keyspace or topic
+	ID      uint64 // ID of the new keyspace or topic
 	Restore command.Restore
-	Parts   []Part // in the order of their keys; those that load records have none
-	// Keyspaces are those that guards of a topic's events look at, by their ids in the backup, with
-	// their present ones.
+	Parts   []Part // the ranges in the backup, in key order; empty in calls of Load
+	// Keyspaces maps the keyspace IDs in the event guards of a topic from their values in the
+	// backup to their values in this cluster.
 	Keyspaces map[uint64]uint64
-	// HasGroups is set if Owner.Groups is complete. Earlier clients omit it when they load records.
+	// HasGroups is set if Owner.Groups is complete. Older clients omit the groups when they load
+	// records.
 	HasGroups bool
-	// SameCluster is set if the backup was taken from this cluster, so its ids are valid here.
+	// SameCluster is set if the backup was taken from this cluster, so its IDs are valid here.
 	SameCluster bool
 
-	// Check sets Complete if an earlier run has completed the target.
+	// Complete is set by Check if an earlier run has already restored the target completely.
 	Complete bool
-	// Check sets ErasesUntil to the last write in the history that the restore erases, if any.
+	// ErasesUntil is set by Check if the restore erases existing history. It is the timestamp of
+	// the last write in that history.
 	ErasesUntil base.Timestamp
-	// Check sets GuardsCanWait if all nodes resolve the name references in guards.
+	// GuardsCanWait is set by Check if all nodes support event guards that refer to a keyspace by
+	// name.
 	GuardsCanWait bool
 
-	placement wire.Place // that it gets
+	placement wire.Place // the placement policy that the target is created with
 }
 
-// origin returns the record that says where the target's data comes from.
+// origin returns the catalogue record that identifies the source of the target's data.
 func (t *Target) origin() catalogue.Origin {
 	keyspace, topic := t.Owner.ids()
 	source := catalogue.Source{Backup: t.Restore.Backup, Until: t.Restore.Until, ID: uint64(keyspace) + uint64(topic)}
@@ -146,16 +150,18 @@ func (t *Target) origin() catalogue.Origin {
 	return catalogue.Origin{Topic: base.TopicID(t.ID), Name: t.Name, Source: source, Guards: xxhash.Sum64(ids)}
 }
 
-// Part is a range that the owner had in the backup, with what it lacked.
+// Part describes one range of the keyspace or topic in the backup: where it starts, and which
+// history it lacks.
 type Part struct {
 	Start       []byte         // the first key, if the owner is a keyspace
-	From        base.Partition // the first one, if the owner is a topic
+	From        base.Partition // the first partition, if the owner is a topic
 	GCThreshold base.Timestamp
 	Gaps        command.Gaps
 }
 
-// missingHistory returns what none of the ranges may show: versions below the horizon, and what was written
-// in the gaps.
+// missingHistory returns the history that at least one range in the backup lacks, and that no
+// restored range may therefore serve: the versions below gcThreshold, and the writes during the
+// gaps.
 func (t *Target) missingHistory() (gcThreshold base.Timestamp, gaps command.Gaps) {
 	for i := range t.Parts {
 		gcThreshold = max(gcThreshold, t.Parts[i].GCThreshold)
@@ -165,42 +171,45 @@ func (t *Target) missingHistory() (gcThreshold base.Timestamp, gaps command.Gaps
 	return gcThreshold, slices.Compact(gaps)
 }
 
-// checkTime says why a target cannot come back as of the moment that was asked for; nil if it can.
+// checkTime returns an error if the target cannot be restored to the requested point in time.
 func (t *Target) checkTime() error {
 	until := t.Restore.Until
 	if until == t.Restore.Backup {
 		return nil
 	}
 	if t.Owner.Topic != nil {
-		return fault.New(fault.Invalid, "topic %q can't come back as of revision %d: only keys have a history",
+		return fault.New(fault.Invalid,
+			"cannot restore topic %q as of revision %d: only keyspaces support point-in-time restore",
 			t.Owner.Topic.Name, until).
-			WithRemedy("restore it as of the backup, or use an earlier one")
+			WithRemedy("restore the topic as of the backup's own revision, or use an earlier backup")
 	}
 	gcThreshold, gaps := t.missingHistory()
 	switch gap, in := gaps.Around(until); {
 	case until > t.Restore.Backup:
-		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which is from revision %d",
+		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which was taken at revision %d",
 			until, t.Restore.Backup).
 			WithRemedy("use a later backup, or an earlier time")
-	case until < t.Owner.Made && len(gaps) == 0: // one that was restored is older than its record
-		return fault.New(fault.NotFound, "there was no keyspace %q at revision %d: it was made at %d",
+	// A keyspace with gaps was itself restored, so its history can predate its catalogue record.
+	case until < t.Owner.Made && len(gaps) == 0:
+		return fault.New(fault.NotFound, "keyspace %q did not exist at revision %d: it was created at revision %d",
 			t.Owner.Keyspace.Name, until, t.Owner.Made).
 			WithRemedy("use a later time")
 	case until < gcThreshold:
 		return fault.New(fault.Compacted,
-			"revision %d is earlier than the history of keyspace %q in this backup, which begins at %d",
+			"revision %d is earlier than the history of keyspace %q in this backup, which begins at revision %d",
 			until, t.Owner.Keyspace.Name, gcThreshold).
 			WithRemedy("use an earlier backup, or a later time")
 	case in:
-		return fault.New(fault.Compacted, "revision %d is in a time that the keyspace %q has missed, from %d to %d, "+
-			"because it had been restored itself",
-			until, t.Owner.Keyspace.Name, gap.After, gap.Before).WithRemedy("use a time before or after that")
+		return fault.New(fault.Compacted,
+			"revision %d is not available: keyspace %q has no history between revisions %d and %d, "+
+				"because it was itself restored from a backup",
+			until, t.Owner.Keyspace.Name, gap.After, gap.Before).WithRemedy("use a time before or after that interval")
 	}
 	return nil
 }
 
-// interimName returns the name that a target has until it is opened. If that would be too long, a hash
-// stands for the end of its own.
+// interimName returns the name that a target has until it is opened. If the name would be too long,
+// its end is replaced by a hash.
 func (t *Target) interimName() string {
 	name := t.Name
 	if room := catalogue.MaxNameLength - len(catalogue.InterimSuffix); len(name) > room {
@@ -210,15 +219,17 @@ func (t *Target) interimName() string {
 	return name + catalogue.InterimSuffix
 }
 
-// Check says why a target cannot be restored; nil if it can. If it resumes a restore that has
-// ended, it gives the target its id.
+// Check returns an error if the target cannot be restored. If resumes is set and an earlier run has
+// already completed the target, Check sets t.Complete and t.ID.
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	if err := t.checkTime(); err != nil {
 		return err
 	}
 	now, err := b.opts.Router.FreshTimestamp(ctx)
-	// the backup was made a moment ago
-	if early := t.Restore.Backup.Millis() + maxClockLeadMS - now.Millis(); err == nil && early >= 0 && early <= maxClockLeadMS {
+	// If the backup was taken only moments ago, wait until the oracle has passed all range clocks
+	// in it.
+	if early := t.Restore.Backup.Millis() + maxClockLeadMS - now.Millis(); err == nil && early >= 0 &&
+		early <= maxClockLeadMS {
 		select {
 		case <-time.After(time.Duration(early+1) * time.Millisecond):
 		case <-ctx.Done():
@@ -230,14 +241,14 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		return err
 	case b.opts.Store.Level() < command.LoadLevel:
 		return fault.New(fault.Unavailable, "not every node of the cluster is known to support backups").
-			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
+			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	case now.Millis() <= from.Millis()+maxClockLeadMS:
 		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,
-			"the backup is from revision %d, which this cluster reaches in %v: it is at %d",
+			"the backup was taken at revision %d, which is %v ahead of this cluster's current revision %d",
 			from, early.Round(time.Second), now).
 			WithRemedy(
-				"if the clocks of the nodes are late, set them right; if not, restore an earlier backup, or wait")
+				"correct the nodes' clocks if they are behind; otherwise wait, or restore an earlier backup")
 	}
 	t.GuardsCanWait = b.opts.Store.Level() >= command.NameRefLevel
 	if err := b.choosePlacement(ctx, t); err != nil {
@@ -246,17 +257,17 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	return b.checkName(ctx, t, resumes)
 }
 
-// checkName returns an error if the target's name belongs to data that the restore must not
-// replace, and must not report as restored either.
+// checkName returns an error if the target's name is taken by data that the restore must neither
+// replace nor report as already restored.
 func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error {
 	o, err := b.find(ctx, &t.Owner, t.Name)
 	if o == nil {
 		return err
 	}
 	otherName := fmt.Sprintf("restore it under another name: --%s %s=NAME", o.kind(), fault.Word(t.Owner.Name()))
-	inPlace, problem := isDefault(t.Owner.Keyspace, t.Name), "exists already"
+	inPlace, problem := isDefault(t.Owner.Keyspace, t.Name), "already exists"
 	if inPlace {
-		problem = "has keys"
+		problem = "is not empty"
 	}
 	c, err := b.inspect(ctx, o)
 	switch {
@@ -274,8 +285,8 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).WithRemedy("%s", otherName)
 	case o.Topic == nil && c.modified():
 		return fault.New(fault.AlreadyExists,
-			"keyspace %q %s: it was restored from this backup, but has been written since",
-			t.Name, problem).WithRemedy("%s; or leave it out, by naming the rest with --keyspace and --topic",
+			"keyspace %q %s: it was restored from this backup, but has been modified since",
+			t.Name, problem).WithRemedy("%s; or skip it, by listing the others with --keyspace and --topic",
 			otherName)
 	case !resumes:
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).
@@ -288,12 +299,14 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 	return nil
 }
 
-// isDefault says whether a keyspace is restored as the default one, which is always there.
+// isDefault reports whether k is restored as the default keyspace. That keyspace always exists, so
+// it is restored in place.
 func isDefault(k *catalogue.Keyspace, name string) bool {
 	return k != nil && k.ID == base.DefaultKeyspace && name == k.Name
 }
 
-// maxClockLeadMS is by how many ms the clocks of ranges may be ahead of the oracle, with room to spare (E2).
+// maxClockLeadMS is a generous bound on how far range clocks can be ahead of the oracle, in
+// milliseconds (E2).
 const maxClockLeadMS = 100
 
 func (t *Target) span() base.Span {
@@ -303,7 +316,8 @@ func (t *Target) span() base.Span {
 	return keys.KeyspaceSpan(base.KeyspaceID(t.ID))
 }
 
-// load has each range of a span load its part. If the ranges open, they do so at the timestamp at.
+// load proposes the Load command l to each range in span, restricted to that range's part of the
+// span. If l opens the ranges, they open at the timestamp at.
 func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.Timestamp, l *command.Load) error {
 	h := command.Header{Kind: command.KindLoad, Time: at}
 	return b.opts.Router.ProposeEach(ctx, span, h, true, func(part base.Span) any {
@@ -313,8 +327,8 @@ func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.T
 	})
 }
 
-// Load brings records of a backup to a target, which belongs to the same owner as they did. If it
-// resumes, it first looks whether an interrupted restore has brought them.
+// Load writes one chunk of backup records to a target. The records must belong to t.Owner. If
+// resumes is set, Load first checks whether an interrupted restore has already written them.
 func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bool) error {
 	all, err := command.Records(packed)
 	if err != nil {
@@ -349,7 +363,7 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 				for i := range records {
 					switch r := &records[i]; {
 					case !part.ContainsKey(r.Logical):
-					case probe: // the parts of a chunk load in order, so the last key proves the others
+					case probe: // records load in order, so if the last key exists, so do the others
 						some = command.AppendRecord(some[:0], r.Key, nil)
 					default:
 						some = command.AppendRecord(some, r.Key, r.Value)
@@ -366,12 +380,14 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	return load(false)
 }
 
-// translate returns a record of the owner in the backup as one of the target, and whether that is to have
-// it.
+// translate converts a backup record to a record of the target, by rewriting the IDs in it. wanted
+// is false if the record must not be restored: it is newer than the requested time, or belongs to a
+// deleted consumer group.
 func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err error) {
 	f, logical, suffix, err := keys.Decode(r.Key)
 	if err != nil || !t.Owner.Span().ContainsKey(logical) {
-		return r, false, fault.New(fault.Corrupt, "key %x in the backup does not belong to what is restored", r.Key)
+		return r, false, fault.New(fault.Corrupt,
+			"key %x in the backup does not belong to the keyspace or topic that is being restored", r.Key)
 	}
 	if t.Owner.Topic != nil {
 		var p base.PartitionID
@@ -394,15 +410,17 @@ func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err
 	return r, wanted, err
 }
 
-// keepsGroup reports whether the target gets the records of a group; 0 stands for no group. The
-// records of deleted groups are dropped: this cluster may assign their ids to new groups, and the
-// cursor of a half-deleted group would hold back retention permanently.
+// keepsGroup reports whether the records of a consumer group are restored. An ID of 0 means that
+// the record belongs to no group. The records of deleted groups are dropped: this cluster may
+// assign their IDs to new groups, and the cursor of a half-deleted group would block retention
+// permanently.
 func (t *Target) keepsGroup(id base.GroupID, tombstone bool) bool {
 	listed := func(g catalogue.Group) bool { return g.ID == id }
 	return id == 0 || !tombstone && (!t.HasGroups || slices.ContainsFunc(t.Owner.Groups, listed))
 }
 
-// keyspaceFor translates the keyspace id in a guard of the backup. 0 means a deleted keyspace.
+// keyspaceFor translates a keyspace ID in an event guard from the backup to the ID in this cluster.
+// It returns 0 for a deleted keyspace.
 func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 	id, mapped := t.Keyspaces[uint64(old)]
 	if !mapped && (t.SameCluster || catalogue.IsNameRef(old)) {
@@ -411,13 +429,14 @@ func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 	return base.KeyspaceID(id)
 }
 
-// Open lets users see what was restored.
+// Open completes the restore: it opens the ranges of the targets and gives the targets their final
+// names, which makes them available to clients.
 func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	open := &wire.OpenRestored{}
 	for i := range targets {
 		t := &targets[i]
 		if err := b.openRanges(ctx, t); err != nil {
-			return fmt.Errorf("cannot open what was restored for %q: %w", t.Name, err)
+			return fmt.Errorf("cannot open the restored ranges of %q: %w", t.Name, err)
 		}
 		open.Owners = append(open.Owners, t.restored())
 	}
@@ -425,10 +444,11 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	return err
 }
 
-// openRanges opens the ranges of a target. It records the time first, so that a later run can tell
-// the writes of clients from the restore, even if this run is interrupted between two ranges.
+// openRanges opens the ranges of a target. It records the opening timestamp first, so that a later
+// run can distinguish client writes from restored data, even if this run is interrupted between two
+// ranges.
 func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
-	if t.Restore.Name == 0 { // Make found it complete
+	if t.Restore.Name == 0 { // Make found that an earlier run had completed the target
 		return nil
 	}
 	origin := t.origin()
@@ -442,8 +462,9 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, GCThreshold: gcThreshold, Gaps: gaps})
 }
 
-// restored says what placement is to give its name. Groups come back paused: they would get events
-// again that they acked after the backup.
+// restored returns the request that makes placement give the target its final name. Consumer groups
+// are restored paused, because they would otherwise receive the events again that they acked after
+// the backup was taken.
 func (t *Target) restored() wire.Restored {
 	r := wire.Restored{Name: t.Name}
 	if t.Owner.Topic == nil {
@@ -453,7 +474,8 @@ func (t *Target) restored() wire.Restored {
 	}
 	for _, g := range t.Owner.Groups {
 		g.Policy.Paused = !plant.On(plant.GroupsRun)
-		g.Policy.Version++ // the next one who asks for the group tells all partitions
+		// With a new version, the next request for the group sends its policy to all partitions.
+		g.Policy.Version++
 		g.Ready = false
 		r.Groups = append(r.Groups, g)
 	}

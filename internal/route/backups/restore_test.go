@@ -15,7 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
-// A target says as of when it can come back, takes only its own records, and has its groups paused.
+// A target validates the requested point in time, accepts only its own records, and restores its
+// consumer groups paused.
 func TestTargetChecksTimeRecordsAndGroups(t *testing.T) {
 	shop := Owner{Keyspace: &catalogue.Keyspace{ID: 7, Name: "shop"}, Made: 100}
 	mails := Owner{Topic: &catalogue.Topic{ID: 7, Name: "mails", Partitions: 2}, Groups: []catalogue.Group{{Name: "g"}}}
@@ -73,8 +74,8 @@ func TestTargetChecksTimeRecordsAndGroups(t *testing.T) {
 	}
 }
 
-// Guards get the ids of the keyspaces that took the places of theirs. An id without a translation
-// is that of a deleted keyspace, unless it is still valid in this cluster.
+// Keyspace IDs in event guards are translated to those of the restored keyspaces. An ID without a
+// translation refers to a deleted keyspace, unless it is still valid in this cluster.
 func TestTargetTranslatesKeyspacesOfGuards(t *testing.T) {
 	byName := catalogue.NameRef("orders")
 	for _, test := range []struct {

@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// batch is a list of writes. An indexed batch also has merged, a tree with the state of
-// version base and the writes so far. So reading costs no more than from the engine, and Commit
-// can simply swap the trees if nothing else has changed. If the engine has changed, the next
-// read builds merged again.
+// batch is a list of writes. An indexed batch also maintains merged, a copy-on-write clone of the
+// engine's tree at version base, with the batch's writes applied. Reads from the batch thus cost no
+// more than reads from the engine, and Commit can simply swap the trees if the engine has not
+// changed. If it has, the next read rebuilds merged.
 type batch struct {
 	m         *Engine
 	indexed   bool
@@ -19,12 +19,12 @@ type batch struct {
 	ops       []op
 	merged    *tree
 	base      uint64
-	mergedOps int       // number of ops that are in merged
-	openIters int       // iterators over merged, which must not change under them
-	idle      *iterator // one that was closed, for the next
+	mergedOps int       // number of ops that have been applied to merged
+	openIters int       // number of open iterators over merged, which must not change while they read it
+	idle      *iterator // a closed iterator that the next NewIter reuses
 }
 
-// NewBatch implements Engine.
+// NewBatch implements engine.Engine.
 func (m *Engine) NewBatch(indexed bool) engine.Batch { return &batch{m: m, indexed: indexed} }
 
 func (b *batch) add(o op) error {
@@ -53,13 +53,13 @@ func (b *batch) DeleteRange(lower, upper []byte) error {
 	return b.add(op{key: bytes.Clone(lower), upper: bytes.Clone(upper)})
 }
 
-// view returns merged, brought up to date.
+// view applies any outstanding writes to merged, and returns it.
 func (b *batch) view() (*tree, error) {
 	if b.done {
 		return nil, engine.ErrBatchDone
 	}
 	if !b.indexed {
-		return nil, fault.New(fault.Internal, "read through a batch that is not indexed")
+		return nil, fault.New(fault.Internal, "cannot read from a batch that is not indexed")
 	}
 	b.m.mu.Lock()
 	defer b.m.mu.Unlock()
@@ -78,7 +78,8 @@ func (b *batch) view() (*tree, error) {
 	return b.merged, nil
 }
 
-// detach leaves merged to the iterators that read it, if there are any, and goes on with a copy.
+// detach replaces merged with a clone if iterators are still reading it, so that they do not see
+// later writes.
 func (b *batch) detach() {
 	if b.openIters > 0 {
 		b.merged, b.openIters = b.merged.Clone(), 0
@@ -108,7 +109,7 @@ func (b *batch) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return it, nil
 }
 
-// recycle takes back an iterator.
+// recycle keeps a closed iterator for reuse.
 func (b *batch) recycle(it *iterator) {
 	if it.t == b.merged {
 		b.openIters--

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
 
-// Files of snapshots come from other nodes. The test corrects the checksum, so that the fuzzer
-// reaches the parser.
+// Snapshot files come from other nodes. The test fixes the checksum, so that the fuzzer reaches the
+// parser.
 func FuzzParseMemFile(f *testing.F) {
 	w := New(Options{}).NewSST()
 	for _, err := range []error{

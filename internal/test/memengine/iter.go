@@ -7,19 +7,19 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// iterator iterates over a tree that nobody writes to. It reads items in chunks of growing size.
-// So a seek is cheap, and a scan does not search the tree again for every key.
+// iterator iterates over a tree that is no longer modified. It reads items in chunks of growing
+// size, so that a seek is cheap and a scan does not search the tree again for every key.
 type iterator struct {
 	t            *tree
 	lower, upper []byte
 	prefix       []byte // set by SeekPrefixGE
-	chunk        []item // in the order of the iteration
+	chunk        []item // buffered items, in the order of iteration
 	pos          int    // the current item is chunk[pos], if that exists
 	chunkSize    int    // size of the next chunk
 	backward     bool   // chunk is in descending order
-	skip         []byte // key from which the next chunk continues, without that key
+	skip         []byte // a key to exclude from the chunk, such as the last key of the previous chunk
 	err          error
-	owner        *batch // gets the iterator back; nil: nobody does
+	owner        *batch // the batch that reuses the iterator after Close, or nil
 }
 
 const (
@@ -33,12 +33,18 @@ func newIterator(t *tree, lower, upper []byte) *iterator {
 	return it
 }
 
-// begin makes an iterator start anew, in the memory that it has.
+// begin reinitializes the iterator, and reuses its buffers.
 func (it *iterator) begin(t *tree, lower, upper []byte) {
-	*it = iterator{t: t, lower: copyBound(it.lower, lower), upper: copyBound(it.upper, upper), chunk: it.chunk[:0], owner: it.owner}
+	*it = iterator{
+		t:     t,
+		lower: copyBound(it.lower, lower),
+		upper: copyBound(it.upper, upper),
+		chunk: it.chunk[:0],
+		owner: it.owner,
+	}
 }
 
-// copyBound copies a bound into the memory of an earlier one. What is nil stays so.
+// copyBound copies bound into the buffer old. A nil bound stays nil.
 func copyBound(old, bound []byte) []byte {
 	if bound == nil || old == nil {
 		return bytes.Clone(bound)
@@ -52,7 +58,7 @@ func (it *iterator) collect(x item) bool {
 			return false
 		}
 		if it.upper != nil && bytes.Compare(x.key, it.upper) >= 0 {
-			return true // only the first key can be the excluded bound
+			return true // only the first key visited can equal the exclusive upper bound
 		}
 	} else if it.upper != nil && bytes.Compare(x.key, it.upper) >= 0 {
 		return false
@@ -116,7 +122,7 @@ func (it *iterator) SeekLT(key []byte) bool {
 
 func (it *iterator) SeekPrefixGE(key []byte) bool {
 	if bytes.Compare(key, it.lower) < 0 || it.upper != nil && bytes.Compare(key, it.upper) >= 0 {
-		it.err = fault.New(fault.Internal, "prefix seek to %x, outside of the iterator's bounds", key)
+		it.err = fault.New(fault.Internal, "SeekPrefixGE key %x is outside the iterator's bounds", key)
 		it.chunk, it.pos = it.chunk[:0], 0
 		return false
 	}
@@ -132,7 +138,7 @@ func (it *iterator) SeekPrefixGE(key []byte) bool {
 }
 
 func (it *iterator) Next() bool {
-	if it.pos >= len(it.chunk) { // the chunk is used up
+	if it.pos >= len(it.chunk) { // the iterator is exhausted
 		if it.backward {
 			return it.First()
 		}
@@ -173,7 +179,8 @@ func (it *iterator) NextPrefix() bool {
 		return false
 	}
 	if it.upper != nil && keys.Split(it.upper) != len(it.upper) {
-		it.err = fault.New(fault.Internal, "NextPrefix with an upper bound that has a suffix: %x", it.upper)
+		it.err = fault.New(fault.Internal, "NextPrefix requires an upper bound without a suffix, but the bound is %x",
+			it.upper)
 		it.chunk, it.pos = it.chunk[:0], 0
 		return false
 	}

@@ -1,5 +1,5 @@
-// Package memengine is a storage engine in memory for tests. The simulator controls its flushes,
-// syncs and crashes (S5).
+// Package memengine is an in-memory implementation of engine.Engine for tests. The test or the
+// simulator controls its flushes, syncs and crashes (S5).
 package memengine
 
 import (
@@ -13,10 +13,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Op is a step of an in-memory engine that can fail.
+// Op identifies an operation at which a test can inject a failure.
 type Op string
 
-// These are the steps for which the engine calls Options.Fail.
+// These are the operations for which the engine calls Options.Fail.
 const (
 	OpCommit Op = "commit" // any commit, before its writes are visible
 	OpSync   Op = "sync"   // a synced commit, when its writes are visible but not durable yet
@@ -25,19 +25,19 @@ const (
 	OpIngest Op = "ingest"
 )
 
-// Options are the settings of an in-memory engine.
+// Options configure an Engine.
 type Options struct {
-	// WAL gives the engine a write-ahead log, so that synced commits are durable. Without it
-	// only Flush and Ingest make anything durable.
+	// WAL simulates a write-ahead log, so that synced commits are durable. Without it, only Flush
+	// and Ingest make data durable.
 	WAL bool
-	// Fail, if set, decides whether a step fails: it returns the error. After a failed commit
-	// or sync, all later writes fail too, as on a disk whose log cannot be written (S6). A
-	// failed flush, stage or ingest changes nothing.
+	// Fail, if set, injects failures: an operation fails with the error that Fail returns for it.
+	// After a failed commit or sync, all later writes fail too, as they do when a real write-ahead
+	// log cannot be written (S6). A failed flush, staging or ingestion changes nothing.
 	Fail func(Op) error
 }
 
-// Engine is the in-memory engine. It has no goroutine. Only Commit, Flush and Ingest make data
-// durable, and Crash returns the state that a power cut leaves.
+// Engine is the in-memory engine. It starts no goroutines, so only Commit, Flush and Ingest make
+// data durable. Crash returns the state that a power loss would leave.
 type Engine struct {
 	opts Options
 
@@ -45,7 +45,7 @@ type Engine struct {
 	version uint64 // number of changes to current
 	current *tree
 	durable *tree
-	pending [][]op // commits that durable does not have, oldest first
+	pending [][]op // commits that are not durable yet, oldest first
 	staged  map[string]*stagedFile
 	failed  error // set by the first failed write; all later ones return it
 	closed  bool
@@ -61,16 +61,16 @@ func New(opts Options) *Engine {
 
 type item struct{ key, value []byte }
 
-// tree is copy-on-write. Clone is cheap, and readers of a tree need no lock once nobody writes
-// to it.
+// tree is a copy-on-write B-tree. Cloning it is cheap, and a tree that is no longer modified can be
+// read without a lock.
 type tree = btree.BTreeG[item]
 
 func newTree() *tree {
 	return btree.NewG(16, func(a, b item) bool { return bytes.Compare(a.key, b.key) < 0 })
 }
 
-// op is a write of a batch. If upper is set, it deletes [key, upper). Otherwise, if value is
-// nil, it deletes key.
+// op is one write of a batch. If upper is set, it deletes [key, upper). Otherwise it sets key to
+// value, or deletes key if value is nil.
 type op struct{ key, value, upper []byte }
 
 func applyOp(t *tree, o op) {
@@ -119,7 +119,7 @@ func (m *Engine) writable() error {
 	return m.failed
 }
 
-// Get implements Engine.
+// Get implements engine.Engine.
 func (m *Engine) Get(key []byte) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -130,7 +130,7 @@ func (m *Engine) Get(key []byte) ([]byte, bool, error) {
 	return v, ok, nil
 }
 
-// NewIter implements Engine.
+// NewIter implements engine.Engine.
 func (m *Engine) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -140,12 +140,12 @@ func (m *Engine) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return newIterator(m.current.Clone(), lower, upper), nil
 }
 
-// Scan implements Engine.
+// Scan implements engine.Engine.
 func (m *Engine) Scan(lower, upper []byte, visit func(key, value []byte) error) error {
 	return engine.Scan(m, lower, upper, visit)
 }
 
-// NewSnapshot implements Engine.
+// NewSnapshot implements engine.Engine.
 func (m *Engine) NewSnapshot() engine.Snapshot {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -165,7 +165,7 @@ func (s *snapshot) NewIter(lower, upper []byte) (storage.Iterator, error) {
 
 func (s *snapshot) Close() error { return nil }
 
-// DurableGet implements Engine.
+// DurableGet implements engine.Engine.
 func (m *Engine) DurableGet(key []byte) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -176,7 +176,7 @@ func (m *Engine) DurableGet(key []byte) ([]byte, bool, error) {
 	return v, ok, nil
 }
 
-// Flush implements Engine.
+// Flush implements engine.Engine.
 func (m *Engine) Flush() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -198,8 +198,8 @@ func (m *Engine) persist() {
 	m.durable, m.pending = m.current.Clone(), nil
 }
 
-// commit applies ops. If merged is not nil, it is the state of version base with ops applied,
-// and commit uses it if nothing else has changed since.
+// commit applies ops. If merged is not nil, it is the tree at version base with ops already
+// applied, and commit adopts it if the engine is still at that version.
 func (m *Engine) commit(ops []op, merged *tree, base uint64, sync bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -207,7 +207,7 @@ func (m *Engine) commit(ops []op, merged *tree, base uint64, sync bool) error {
 		return err
 	}
 	if sync && !m.opts.WAL {
-		return fault.New(fault.Internal, "synced commit on an engine without a write-ahead log")
+		return fault.New(fault.Internal, "cannot sync a commit: the engine has no write-ahead log")
 	}
 	if err := m.fail(OpCommit); err != nil {
 		m.failed = err
@@ -235,7 +235,7 @@ func (m *Engine) commit(ops []op, merged *tree, base uint64, sync bool) error {
 	return nil
 }
 
-// DiskUsage implements Engine. It returns the exact size of keys and values.
+// DiskUsage implements engine.Engine. It returns the exact size of the keys and values.
 func (m *Engine) DiskUsage(lower, upper []byte) (uint64, error) {
 	it, err := m.NewIter(lower, upper)
 	if err != nil {
@@ -249,10 +249,11 @@ func (m *Engine) DiskUsage(lower, upper []byte) (uint64, error) {
 	return n, it.Close()
 }
 
-// Compact implements Engine. Deletes free their memory at once.
+// Compact implements engine.Engine. It does nothing, because deletions free their memory
+// immediately.
 func (m *Engine) Compact(_, _ []byte) error { return nil }
 
-// Close implements Engine.
+// Close implements engine.Engine.
 func (m *Engine) Close() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -260,17 +261,17 @@ func (m *Engine) Close() error {
 	return nil
 }
 
-// Crash closes the engine and returns a new one with the state that a power cut would leave
-// now. If the engine has a write-ahead log, some of the n commits that were never synced may
-// have reached the disk: survive(n) returns how many, counted from the oldest. If survive is
-// nil, none did. Staged files are lost. The new engine has the same options and no failure.
+// Crash closes the engine and returns a new one with the state that a power loss would leave. If
+// the engine has a write-ahead log, some of its n unsynced commits may have reached the disk:
+// survive(n) returns how many, counted from the oldest. If survive is nil, none of them survives.
+// Staged files are lost. The new engine has the same options, and does not inherit a write failure.
 func (m *Engine) Crash(survive func(n int) int) *Engine {
 	c := m.CrashClone(survive)
 	m.Close()
 	return c
 }
 
-// CrashClone returns the same as Crash but leaves this engine running.
+// CrashClone is like Crash, but leaves this engine open.
 func (m *Engine) CrashClone(survive func(n int) int) *Engine {
 	m.mu.Lock()
 	defer m.mu.Unlock()

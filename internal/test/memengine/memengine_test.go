@@ -66,8 +66,8 @@ func TestFailedSyncIsPermanent(t *testing.T) {
 	wantGet(t, m.CrashClone(func(n int) int { return n }), "a", "2")
 }
 
-// If an ingest touches no unflushed keys, it is durable before older commits to other keys.
-// Otherwise it flushes them first.
+// An ingestion that overlaps no unflushed writes becomes durable before older commits to other
+// keys. Otherwise it flushes them first.
 func TestIngestAheadOfOlderWrites(t *testing.T) {
 	for _, overlap := range []bool{false, true} {
 		m := New(Options{})
@@ -120,8 +120,8 @@ func BenchmarkApply(b *testing.B) {
 	}
 }
 
-// An iterator over a batch shows what was there when it began, whatever the batch and the engine do
-// meanwhile.
+// An iterator over a batch sees the contents at the time of its creation, regardless of later
+// writes to the batch or the engine.
 func TestBatchIteratorIgnoresLaterWrites(t *testing.T) {
 	m := New(Options{})
 	b := m.NewBatch(true)

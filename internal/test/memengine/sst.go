@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// A file of the in-memory engine is a list of records in the order in which they were added,
-// and a CRC32C of all of them. A record is a tag, a key, and a value or upper bound; key and
-// value have a length in front.
+// An SSTable of this engine is a list of records, in the order in which they were added, followed
+// by a CRC32C of all of them. A record consists of one of these tags, a key, and a value or an
+// upper bound. The last two are length-prefixed.
 
 const (
 	tagSet         = 1
@@ -26,7 +26,7 @@ type sstWriter struct {
 	buf   []byte
 }
 
-// NewSST implements Engine.
+// NewSST implements engine.Engine.
 func (m *Engine) NewSST() engine.SSTWriter { return &sstWriter{} }
 
 func (w *sstWriter) add(tag byte, a, b []byte) {
@@ -59,8 +59,8 @@ func (w *sstWriter) Finish() ([]byte, error) {
 	return binary.BigEndian.AppendUint32(w.buf, crc32.Checksum(w.buf, castagnoli)), nil
 }
 
-// stagedFile is a staged file: its writes, and the span [lower, upper) that they touch. Range
-// deletes come first, because they cover only older data.
+// stagedFile is a parsed SSTable: its writes, and the span [lower, upper) that they touch. Range
+// deletions come first in ops, because they must not delete the file's own keys.
 type stagedFile struct {
 	ops          []op
 	lower, upper []byte
@@ -68,14 +68,14 @@ type stagedFile struct {
 
 func parseSST(name string, b []byte) (*stagedFile, error) {
 	bad := func(what string) error {
-		return fault.New(fault.Corrupt, "sorted file %q is damaged: %s", name, what)
+		return fault.New(fault.Corrupt, "SSTable %q is corrupt: %s", name, what)
 	}
 	if len(b) < 4 {
-		return nil, bad("cut short")
+		return nil, bad("it is truncated")
 	}
 	body, sum := b[:len(b)-4], binary.BigEndian.Uint32(b[len(b)-4:])
 	if crc32.Checksum(body, castagnoli) != sum {
-		return nil, bad("wrong checksum")
+		return nil, bad("checksum mismatch")
 	}
 	field := func() ([]byte, bool) {
 		n, l := binary.Uvarint(body)
@@ -95,7 +95,7 @@ func parseSST(name string, b []byte) (*stagedFile, error) {
 		key, ok1 := field()
 		second, ok2 := field()
 		if !ok1 || !ok2 || (tag != tagSet && tag != tagDeleteRange) {
-			return nil, bad("it does not parse")
+			return nil, bad("a record is malformed")
 		}
 		upper := second
 		if tag == tagSet {
@@ -115,7 +115,7 @@ func parseSST(name string, b []byte) (*stagedFile, error) {
 	return f, nil
 }
 
-// Stage implements Engine.
+// Stage implements engine.Engine.
 func (m *Engine) Stage(name string, sst []byte) error {
 	f, err := parseSST(name, sst)
 	if err != nil {
@@ -133,7 +133,7 @@ func (m *Engine) Stage(name string, sst []byte) error {
 	return nil
 }
 
-// StageSST implements Engine.
+// StageSST implements engine.Engine.
 func (m *Engine) StageSST(name string, write func(engine.SSTWriter) error) error {
 	w := m.NewSST()
 	err := write(w)
@@ -147,7 +147,7 @@ func (m *Engine) StageSST(name string, write func(engine.SSTWriter) error) error
 	return m.Stage(name, sst)
 }
 
-// Unstage implements Engine.
+// Unstage implements engine.Engine.
 func (m *Engine) Unstage(names ...string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -156,9 +156,9 @@ func (m *Engine) Unstage(names ...string) {
 	}
 }
 
-// Ingest implements Engine. It works as in Pebble: if the files touch no keys whose writes are
-// not durable yet, it makes the files durable before older commits to other keys. Otherwise it
-// first flushes everything.
+// Ingest implements engine.Engine, and imitates Pebble's durability. If the files overlap any
+// unflushed write, it first flushes everything. Otherwise only the files become durable, ahead of
+// older commits to other keys.
 func (m *Engine) Ingest(_, _ []byte, names ...string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -169,7 +169,7 @@ func (m *Engine) Ingest(_, _ []byte, names ...string) error {
 	for _, n := range names {
 		f, ok := m.staged[n]
 		if !ok {
-			return fault.New(fault.NotFound, "no staged file %q", n)
+			return fault.New(fault.NotFound, "staged file %q does not exist", n)
 		}
 		if len(f.ops) > 0 {
 			files = append(files, f)

@@ -1,6 +1,6 @@
-// Package enginetest checks that an implementation of engine.Engine does what the interface says.
-// It does random operations, crashes included, and compares the engine with a sorted map. README.md
-// says how to add an engine.
+// Package enginetest is the conformance suite for implementations of engine.Engine. It runs random
+// operations, including crashes, and compares the engine with a reference model, a sorted map.
+// README.md explains how to add an engine.
 package enginetest
 
 import (
@@ -18,12 +18,12 @@ import (
 // Subject is an engine under test.
 type Subject struct {
 	engine.Engine
-	// Crash cuts the power. It returns an engine on what the disk has kept, and the old one is not
-	// used again.
+	// Crash simulates a power loss. It returns a new engine, opened on the data that survived. The
+	// suite does not use the old engine again.
 	Crash func() *Subject
 }
 
-// Run runs the suite. open returns an empty engine, with a write-ahead log or without one.
+// Run runs the suite. open must return an empty engine, with a write-ahead log if wal is set.
 func Run(t *testing.T, open func(t testing.TB, wal bool) *Subject) {
 	for _, wal := range []bool{true, false} {
 		open := func(t testing.TB) *Subject { return open(t, wal) }
@@ -33,8 +33,8 @@ func Run(t *testing.T, open func(t testing.TB, wal bool) *Subject) {
 	}
 }
 
-// testRandom compares an engine with the model, under random batches, ingests, snapshots,
-// iterations, flushes and power cuts.
+// testRandom compares an engine with the model under random batches, ingestions, snapshots,
+// iterations, flushes and power losses.
 func testRandom(t *testing.T, wal bool, open func(testing.TB) *Subject) {
 	property.Check(t, func(rt *rapid.T) {
 		m := &machine{model: &model{visible: contentMap{}, durable: contentMap{}}, s: open(t), wal: wal}
@@ -62,7 +62,7 @@ func testRandom(t *testing.T, wal bool, open func(testing.TB) *Subject) {
 	})
 }
 
-// testClosed checks that a closed engine refuses everything, and may be closed again.
+// testClosed checks that a closed engine rejects all operations, and that Close is idempotent.
 func testClosed(t *testing.T, e engine.Engine) {
 	b := e.NewBatch(true)
 	must(t, b.Set([]byte("a"), nil))
@@ -73,14 +73,15 @@ func testClosed(t *testing.T, e engine.Engine) {
 	_, _, err2 := e.DurableGet([]byte("a"))
 	_, err3 := e.NewIter(nil, nil)
 	for _, err := range []error{err1, err2, err3, e.Flush(), e.Stage("a", nil), e.Ingest(nil, nil, "a")} {
-		if k := fault.KindOf(err); k != fault.Stopped && k != fault.Corrupt { // an empty file is no file
+		// Stage may report Corrupt instead, because the empty file is not a valid SSTable.
+		if k := fault.KindOf(err); k != fault.Stopped && k != fault.Corrupt {
 			t.Errorf("%v", err)
 		}
 	}
 }
 
-// testBatchSeesLaterCommits checks that a batch that reuses its iterators shows later commits of
-// others.
+// testBatchSeesLaterCommits checks that a batch sees the later commits of other batches, even
+// though it reuses its iterators.
 func testBatchSeesLaterCommits(t *testing.T, e engine.Engine) {
 	b := e.NewBatch(true)
 	wantKeys := func(want int) {
@@ -113,7 +114,7 @@ func testBatchSeesLaterCommits(t *testing.T, e engine.Engine) {
 	must(t, e.Close())
 }
 
-// failer is a test, or a run of a random one.
+// failer is implemented by both testing.T and rapid.T.
 type failer interface {
 	Helper()
 	Fatal(...any)

@@ -26,10 +26,11 @@ type snap struct {
 
 func (m *machine) nextValue() []byte {
 	m.value++
-	return binary.AppendUvarint(nil, m.value*m.value) // of several lengths
+	return binary.AppendUvarint(nil, m.value*m.value) // squaring varies the encoded length
 }
 
-// batch draws a batch, reads through it as it grows, and commits it.
+// batch generates a random batch, checks reads through it as it grows, and then commits or discards
+// it.
 func (m *machine) batch(t *rapid.T) {
 	indexed := rapid.Bool().Draw(t, "indexed")
 	b := m.s.NewBatch(indexed)
@@ -73,7 +74,8 @@ func (m *machine) batch(t *rapid.T) {
 	}
 }
 
-// ingest draws disjoint files with range deletes and points and ingests them at once.
+// ingest generates disjoint SSTables with range deletions and point writes, and ingests them in one
+// call.
 func (m *machine) ingest(t *rapid.T) {
 	cuts := rapid.SliceOfNDistinct(rapid.IntRange(0, len(testKeys)-1), 2, 6,
 		func(i int) int { return i }).Draw(t, "cuts")
@@ -125,7 +127,8 @@ func (m *machine) ingest(t *rapid.T) {
 	must(t, m.s.Ingest(nil, nil, names...))
 	m.visible.apply(e.ops)
 	m.events = append(m.events, e)
-	// A commit that wrote to keys of a file must now be durable, and so must all earlier ones.
+	// A commit that wrote a key that an ingested file covers must now be durable, and so must all
+	// earlier commits.
 	n := 0
 	for _, old := range m.events[:len(m.events)-1] {
 		if old.ingest {
@@ -154,7 +157,8 @@ func (m *machine) flush(t *rapid.T) {
 	m.markDurable()
 }
 
-// crash cuts the power and finds out which writes survived.
+// crash simulates a power loss, and checks that the surviving data is a state that the model
+// allows.
 func (m *machine) crash(t *rapid.T) {
 	m.dropSnaps(t)
 	was := map[string]string{}
@@ -168,7 +172,7 @@ func (m *machine) crash(t *rapid.T) {
 	m.s = m.s.Crash()
 	got := contents(t, m.s)
 	if !maps.Equal(got, was) {
-		t.Fatalf("DurableGet promised\n%x\nand the crash left\n%x", was, got)
+		t.Fatalf("DurableGet reported\n%x\nbut the crash left\n%x", was, got)
 	}
 	for k := m.minDurable; k <= m.commits(); k++ {
 		if w := m.after(k); maps.Equal(got, w) {
@@ -177,7 +181,8 @@ func (m *machine) crash(t *rapid.T) {
 			return
 		}
 	}
-	t.Fatalf("after the crash: %x\nwhich is no prefix of the commits after: %x", got, m.after(m.minDurable))
+	t.Fatalf("after the crash: %x\nwhich is not the result of any prefix of the commits that follow the durable "+
+		"state: %x", got, m.after(m.minDurable))
 }
 
 func (m *machine) dropSnaps(t *rapid.T) {

@@ -2,7 +2,7 @@ package enginetest
 
 import "maps"
 
-// contentMap is what a naive engine would hold.
+// contentMap is the expected content of an engine, as a plain map.
 type contentMap map[string]string
 
 func (w contentMap) apply(ops []write) {
@@ -18,23 +18,23 @@ func (w contentMap) apply(ops []write) {
 	}
 }
 
-// write is a write of a batch or a file. If upper is set, it deletes [key, upper). Otherwise, if
-// value is nil, it deletes key.
+// write is one operation of a batch or SSTable. If upper is set, it deletes [key, upper). Otherwise
+// it sets key to value, or deletes key if value is nil.
 type write struct{ key, value, upper []byte }
 
-// event is a commit or an ingest that may not be durable yet.
+// event is a commit or an ingestion since the last state that is known to be durable.
 type event struct {
 	ops    []write
 	ingest bool
 }
 
-// model has the visible state and the states that a crash may leave. A crash keeps every ingest
-// and the first k commits, for some k >= sure.
+// model tracks the visible state and the states that a crash may leave. A crash preserves every
+// ingestion and the first k commits, for some k >= minDurable.
 type model struct {
 	visible    contentMap
 	durable    contentMap
 	events     []event
-	minDurable int // commits among events that are durable for sure
+	minDurable int // number of commits in events that must survive a crash
 }
 
 func (m *model) after(k int) contentMap {

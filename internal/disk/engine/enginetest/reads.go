@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// testKeys mixes versions, whose keys share prefixes, with keys of other families.
+// testKeys mixes MVCC versions, whose keys share prefixes, with keys of other families.
 var testKeys = func() [][]byte {
 	var ks [][]byte
 	for _, user := range []string{"", "a", "a\x00", "a\x00\xff", "ab", "b\x01", "\xff"} {
@@ -35,7 +35,8 @@ var testKeys = func() [][]byte {
 
 var genKey = rapid.SampledFrom(testKeys)
 
-// genSpan draws two bounds: keys or the bounds of a logical span.
+// genSpan generates a pair of bounds: either two test keys, or the physical bounds of a logical
+// span.
 func genSpan(t *rapid.T) (lower, upper []byte) {
 	if rapid.Bool().Draw(t, "family span") {
 		s := base.Span{Start: keys.User(2, []byte("a")), End: keys.User(2, []byte("b"))}
@@ -63,7 +64,7 @@ func contents(t *rapid.T, r storage.Reader) contentMap {
 	return w
 }
 
-// checkReader compares a reader with w by a few gets and a random walk.
+// checkReader compares r with w, using a few point reads and random iterator movements.
 func checkReader(t *rapid.T, r storage.Reader, w contentMap) {
 	for range 3 {
 		k := genKey.Draw(t, "get")
@@ -86,7 +87,7 @@ func checkReader(t *rapid.T, r storage.Reader, w contentMap) {
 
 func prefix(k string) string { return k[:keys.Split([]byte(k))] }
 
-// walk drives an iterator beside a position in the sorted keys of w.
+// walk moves an iterator at random, and checks each step against the sorted keys of w.
 func walk(t *rapid.T, it storage.Iterator, w contentMap, lower, upper []byte) {
 	var ks []string
 	for k := range w {
@@ -95,7 +96,7 @@ func walk(t *rapid.T, it storage.Iterator, w contentMap, lower, upper []byte) {
 		}
 	}
 	slices.Sort(ks)
-	at, within := -1, "" // index of the current key; the prefix after SeekPrefixGE
+	at, within := -1, "" // index of the current key, and the prefix of the last SeekPrefixGE
 	inPrefix := false
 	for range rapid.IntRange(1, 12).Draw(t, "moves") {
 		move := rapid.IntRange(0, 4).Draw(t, "absolute")
