@@ -185,7 +185,9 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 				return err
 			}
 			if share*float64(meta.Events) > float64(c.left) && share > 0 {
-				share *= float64(found) / float64(seen)
+				if seen > 0 { // an earlier scan of this partition may have spent the whole budget
+					share *= float64(found) / float64(seen)
+				}
 				s := Step{
 					FromMS:    w.at.DueMS,
 					Events:    uint64(share * float64(meta.Events)),

@@ -177,3 +177,21 @@ func TestCountEstimatesBeyondScanBudget(t *testing.T) {
 		})
 	}
 }
+
+// A count between two due times scans twice, and the first scan can spend the whole budget.
+func TestCountEstimatesWithoutSample(t *testing.T) {
+	const n = 20_000
+	e := counted(t, n, 0)
+	c := counter{Count: &Count{}, r: e, sizes: e.DiskUsage, left: 0, p: newPartition(testPartition)}
+	meta, _, err := c.p.readMeta(e)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var total Step
+	if err := c.scan(&meta, base.Position{}, endOf(n), func(s Step) { total.add(&s) }); err != nil {
+		t.Fatal(err)
+	}
+	if !total.Estimated || total.Events < n*8/10 || total.Events > n*12/10 {
+		t.Errorf("counted %+v, want about %d", total, n)
+	}
+}
