@@ -70,3 +70,8 @@ func TestAcksCountItemsAgainstMemoryBudget(t *testing.T) {
 		t.Errorf("status %d with a response of %d bytes", a.StatusCode, len(a.body))
 	}
 }
+
+func TestAcksRejectQueryParameters(t *testing.T) {
+	s, _ := eventsServer(Options{})
+	do(t, s, "POST", acksPath+"?x=1", "").wants(t, 400, "this request takes no parameters")
+}

@@ -198,6 +198,9 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		set, ok := read[name]
 		switch {
+		case len(read) == 0:
+			return fault.New(fault.Invalid, "unknown parameter %q for this request", name).
+				WithRemedy("remove it; this request takes no parameters")
 		case !ok:
 			return fault.New(fault.Invalid, "unknown parameter %q for this request", name).
 				WithRemedy("use %s", strings.Join(slices.Sorted(maps.Keys(read)), ", "))
