@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
+// Node converts placement's report about a node to its API message.
 func Node(r *wire.NodeReport) *almanacv1.Node {
 	return &almanacv1.Node{
 		NodeId: uint64(r.Node.Node), Address: r.Node.Address, PeerAddress: r.Node.Peer, HttpAddress: r.Node.HTTP,
@@ -22,22 +23,23 @@ func Node(r *wire.NodeReport) *almanacv1.Node {
 	}
 }
 
-// AsFault returns err as a fault. If err is only the end of a context, the caller gave up or
-// ran out of time.
+// AsFault returns err as a *fault.Error. A bare context error becomes fault.Cancelled or
+// fault.Deadline, because it means that the caller cancelled the call or that its deadline expired.
 func AsFault(err error) *fault.Error {
 	var f *fault.Error
 	switch {
 	case errors.As(err, &f):
 		return f
 	case errors.Is(err, context.Canceled):
-		return fault.Wrap(fault.Cancelled, err, "the caller went away")
+		return fault.Wrap(fault.Cancelled, err, "the caller cancelled the request")
 	case errors.Is(err, context.DeadlineExceeded):
-		return fault.Wrap(fault.Deadline, err, "the caller's time ran out")
+		return fault.Wrap(fault.Deadline, err, "the caller's deadline expired")
 	}
 	return fault.As(err)
 }
 
-// First returns the beginning of a list, at most so many; 0 means all.
+// First returns the first limit elements of list, or the whole list if it is shorter. A limit of 0
+// means no limit.
 func First[T any](list []T, limit uint32) []T {
 	if limit == 0 || plant.On(plant.ListsUnbounded) {
 		return list

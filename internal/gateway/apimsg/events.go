@@ -12,12 +12,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// These are the limits of a message of deliveries.
+// MaxDeliveries and MaxDeliveryBytes limit the number and the total size of the deliveries in one
+// message.
 const (
 	MaxDeliveries    = 1000
 	MaxDeliveryBytes = 1 << 20
 )
 
+// Deliveries converts a batch of deliveries to a Subscribe response. The response shares the
+// payloads of the batch instead of copying them.
 func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 	all := make([]struct {
 		delivery almanacv1.Delivery
@@ -45,23 +48,28 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 	}}
 }
 
-// MaxNackDelayMS is the longest pause that a nack may ask for: 365 days.
+// MaxNackDelayMS is the longest redelivery delay that a nack may request: 365 days.
 const MaxNackDelayMS = 365 * 24 * 3600 * 1000
 
+// CheckAttempts returns an error unless an ack has no attempt number, a single one that applies to
+// all its positions, or one per position.
 func CheckAttempts(m *almanacv1.Ack) error {
 	if n := len(m.GetAttempts()); n > 1 && n != len(m.GetPositions()) {
-		return fault.New(fault.Invalid, "an ack of %d deliveries names %d attempts", len(m.GetPositions()), n).
-			WithRemedy("repeat the attempt that came with each delivery")
+		return fault.New(fault.Invalid, "the ack has %d positions but %d attempt numbers", len(m.GetPositions()), n).
+			WithRemedy("send the attempt number that came with each delivery")
 	}
 	return nil
 }
 
+// Failures validates a nack and converts it to one failure per position. It truncates the nack's
+// error text to timeline.MaxFailureError bytes.
 func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	positions, attempts := m.GetPositions(), m.GetAttempts()
 	if len(attempts) != 1 && len(attempts) != len(positions) || slices.Contains(attempts, 0) {
-		return nil, fault.New(fault.Invalid, "a nack of %d deliveries names %d attempts, or attempt 0",
+		return nil, fault.New(fault.Invalid, "the nack has %d positions and %d attempt numbers, but needs one "+
+			"non-zero number in total or one per position",
 			len(positions), len(attempts)).
-			WithRemedy("repeat the attempt that came with each delivery")
+			WithRemedy("send the attempt number that came with each delivery")
 	}
 	if d := m.GetDelayMs(); d < 0 || d > MaxNackDelayMS {
 		return nil, fault.New(fault.Invalid, "the delay of a nack is %d ms, but must be between 0 and %d",
@@ -85,6 +93,7 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	return failures, nil
 }
 
+// AckOutcomes maps the outcome of an ack or nack to its API value.
 var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
 	timeline.Done:     almanacv1.AckOutcome_ACK_OUTCOME_DONE,
 	timeline.Already:  almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
@@ -95,10 +104,12 @@ var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
 	timeline.Dead:     almanacv1.AckOutcome_ACK_OUTCOME_DEAD,
 }
 
+// Position converts an event position from the API. A nil message gives the zero position.
 func Position(p *almanacv1.Position) base.Position {
 	return base.Position{DueMS: p.GetDueMs(), Seq: p.GetSequence()}
 }
 
+// Positions converts a list of event positions from the API.
 func Positions(from []*almanacv1.Position) []base.Position {
 	to := make([]base.Position, len(from))
 	for i, p := range from {
@@ -107,12 +118,15 @@ func Positions(from []*almanacv1.Position) []base.Position {
 	return to
 }
 
+// EventCount converts the event counts of one time interval to their API message.
 func EventCount(s *timeline.Step) *almanacv1.EventCount {
 	return &almanacv1.EventCount{
 		StartMs: s.FromMS, Count: s.Events, Bytes: s.Bytes, Estimated: s.Estimated, Waiting: s.Waiting, Dead: s.Dead,
 	}
 }
 
+// GroupState returns the state of a consumer group in one partition: either running, or the reason
+// why the group receives no new events there.
 func GroupState(p *events.Progress) almanacv1.GroupState {
 	switch {
 	case p.Group.Policy.Paused:

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// point returns a point as the API has it: how much a counter rose in a second, or a time in
-// seconds.
+// point converts a raw sample of a series to the API's unit: a rate per second for a counter, or
+// seconds for a duration.
 func point(s *wire.Series, n uint64) float64 {
 	if s.Worst {
 		return (time.Duration(n) * time.Millisecond).Seconds()
@@ -30,10 +30,13 @@ func latest(f *wire.Stats) map[string]float64 {
 	return now
 }
 
-// charts adds the series of all nodes up. The newest of them ends with the step end.
+// charts combines the series of all nodes into cluster-wide series. The argument end is the latest
+// sampling interval that any node has reported.
 func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	for _, f := range of {
-		if f.Step == end-1 { // the node was asked just before it measured the last step, which would be incomplete
+		// This node responded just before it sampled the latest interval. Drop that interval,
+		// because its total would be incomplete.
+		if f.Step == end-1 {
 			end--
 			break
 		}
@@ -57,8 +60,8 @@ func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	return list
 }
 
-// addPoints adds the points of a node to a sum, which has the newest point first. The node's last
-// point is late by so many steps.
+// addPoints merges one node's points into sum, which is ordered newest first. It adds rates and
+// takes the maximum of durations. The node's newest point is late intervals older than sum[0].
 func addPoints(sum []float64, s *wire.Series, late int64) []float64 {
 	const maxPoints = int64(time.Hour / wire.SeriesStep)
 	for i, n := range s.Points {

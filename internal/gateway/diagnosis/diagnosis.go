@@ -1,6 +1,6 @@
-// Package diagnosis finds out what is wrong with a cluster. It collects the reports of placement
-// and of all nodes, and turns them into the problems and figures that `almanac cluster status` and
-// the dashboard show. It changes nothing.
+// Package diagnosis detects problems in a cluster. It collects reports from placement and from all
+// nodes, and turns them into the problems and statistics that `almanac cluster status` and the
+// dashboard show. It is read-only.
 package diagnosis
 
 import (
@@ -26,7 +26,7 @@ type Inspector struct {
 	Groups    Groups
 	Timeline  Timeline
 	Now       func() time.Time
-	// Stopping ends when the node shuts down. It cancels the work that callers share.
+	// Stopping is cancelled when the node shuts down. This cancels the work that callers share.
 	Stopping context.Context
 	// CountsWait is how long Overview waits for event counts. Zero selects the default.
 	CountsWait time.Duration
@@ -45,7 +45,7 @@ type Node interface {
 	OracleTime() int64
 	// Stats returns the recent activity of a node, which may be this one.
 	Stats(context.Context, base.NodeID) (*wire.Stats, error)
-	// Problems returns the problems that a node has detected in itself.
+	// Problems returns the problems that a node has detected locally.
 	Problems(context.Context, base.NodeID) ([]string, error)
 	// Locks returns the transaction locks in the ranges that a node leads.
 	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
@@ -82,19 +82,20 @@ type Timeline interface {
 // NodeStatus describes the process of a node. Unknown values are zero.
 type NodeStatus struct {
 	ID        base.NodeID
-	Version   string // of the binary
+	Version   string // version of the node's binary
 	Uptime    time.Duration
 	RSSBytes  uint64 // resident memory
 	HeapBytes uint64 // heap in use
 	DiskBytes uint64 // size of the stores in the data directory
-	Recovered uint64 // transactions of silent nodes that this one has ended
-	// System is the system range, and Nodes are the cluster's nodes, as this node last heard of
-	// them.
+	Recovered uint64 // transactions that this node has recovered for unresponsive coordinators
+	// System and Nodes are this node's cached descriptors of the system range and of the cluster's
+	// nodes.
 	System base.RangeDescriptor
 	Nodes  []base.NodeDescriptor
 }
 
-// StatusOf converts the status of a node.
+// StatusOf returns the status of n as an API message. If n is nil, the message has only the
+// goroutine count.
 func StatusOf(n Node) *almanacv1.NodeStatus {
 	if n == nil {
 		return &almanacv1.NodeStatus{Goroutines: uint32(runtime.NumGoroutine())}

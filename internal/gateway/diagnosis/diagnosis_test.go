@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A node that was asked a moment earlier than others, or that is down, keeps its place in the
-// charts.
+// The samples of a node that was queried slightly earlier than the others, or that is down, stay
+// aligned with the right intervals.
 func TestChartsAlignAndSumNodes(t *testing.T) {
 	of := func(step int64, points ...uint64) *wire.Stats {
 		return &wire.Stats{
@@ -64,7 +64,7 @@ func TestEnumerate(t *testing.T) {
 	}
 }
 
-// A range that kept a majority gets new replicas; another one is lost, and the status says so.
+// A range that still has a quorum is reported as being repaired, and one without a quorum as lost.
 func TestLostRangesAreReported(t *testing.T) {
 	on := func(id base.RangeID, instances ...base.InstanceID) *base.RangeDescriptor {
 		d := &base.RangeDescriptor{Range: id}
@@ -90,19 +90,20 @@ func TestLostRangesAreReported(t *testing.T) {
 	}
 	joint := on(8, 9, 2, 3) // its third replica does not count before the first two agree
 	joint.Replicas[2].Role = base.RoleIncoming
-	if got := say(joint); !strings.Contains(got, "range 8 is lost") {
+	if got := say(joint); !strings.Contains(got, "range 8 is permanently lost") {
 		t.Errorf("half of the old voters are lost, and it says %q", got)
 	}
 	got := say(on(4, 1, 2, 9), on(5, 1, 9, 9), on(6, 9), on(7, 1, 2, 3))
 	for _, want := range []string{
-		"nodes 1, 2 and 3 have lost", "range 4 is about to get new replicas", "ranges 5 and 6 are lost for good",
+		"nodes 1, 2 and 3 have lost", "range 4 is about to get new replicas", "ranges 5 and 6 are permanently lost",
 	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("%q does not say %q", got, want)
 		}
 	}
 	own := NodeStatus{System: *on(1, 9), Nodes: []base.NodeDescriptor{{Node: 1, Instance: 1}}}
-	if got := lostRanges(lostSystem(own)); len(got) != 1 || !strings.Contains(got[0].Text, "range 1 is lost") {
+	if got := lostRanges(lostSystem(own)); len(got) != 1 ||
+		!strings.Contains(got[0].Text, "range 1 is permanently lost") {
 		t.Errorf("the system range is lost, and it says %v", got)
 	}
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// statusTimeout limits each call that Status makes, so that Status answers even if the rest of
-// the cluster does not.
+// statusTimeout limits the calls that Status makes, so that Status returns even if the rest of the
+// cluster is unresponsive.
 const statusTimeout = 2 * time.Second
 
 // Status returns the state of the cluster and its problems.
@@ -31,17 +31,17 @@ func (s *Inspector) Status(ctx context.Context) *almanacv1.StatusResponse {
 	return state.status
 }
 
-// inspection is the state of the cluster. Status and Overview are both made from one, so that they
-// name the same problems.
+// inspection is a snapshot of the cluster's health. Status and Overview are both built from an
+// inspection, so that they report the same problems.
 type inspection struct {
 	status   *almanacv1.StatusResponse
-	problems []wire.Problem // of nodes and ranges; status has their texts
-	found    *Survey        // nil if the catalogue cannot be read; then the fields below are empty
+	problems []wire.Problem // problems of nodes and ranges; status contains their texts
+	found    *Survey        // nil if the catalogue cannot be read; the fields below are then empty
 
-	stats  []*wire.Stats // by the index in found.nodes; nil for a node that is down or failed
-	failed []error       // by the same index
+	stats  []*wire.Stats // indexed like found.Nodes; nil if the node is down or its query failed
+	failed []error       // errors of the statistics queries, indexed like found.Nodes
 	lags   map[groupName]timeline.Backlog
-	groups []*almanacv1.GroupOverview // that are furthest behind
+	groups []*almanacv1.GroupOverview // the consumer groups that are furthest behind
 }
 
 // inspect collects the state of the cluster within statusTimeout.
@@ -92,8 +92,9 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	return state
 }
 
-// nodeProblems asks each node what it finds wrong with itself; only this one if found is nil. It
-// leaves out nodes that don't answer: they are down, or of a version that can't tell.
+// nodeProblems collects the problems that each live node has detected locally. If found is nil, it
+// queries only this node. It skips nodes whose query fails, because they are either down or run a
+// version that does not support the query.
 func (s *Inspector) nodeProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
 	nodes := []base.NodeID{s.Node.Status().ID}
 	if found != nil {
@@ -125,21 +126,21 @@ func oracleState(leader base.NodeID, err error) (almanacv1.OracleState, []wire.P
 	case leader != 0:
 		return almanacv1.OracleState_ORACLE_STATE_WAITING, []wire.Problem{{Nodes: []base.NodeID{leader},
 			Text: fmt.Sprintf(
-				"the oracle on node %d issues no timestamps, so nothing is written and nothing fires: %v",
+				"the oracle on node %d is not issuing timestamps, so writes are blocked and no events fall due: %v",
 				leader, err)}}
 	}
 	return almanacv1.OracleState_ORACLE_STATE_UNAVAILABLE, []wire.Problem{{Text: fmt.Sprintf(
-		"the system range has no leader that this node knows, so nothing is written and nothing fires: %v", err)}}
+		"this node knows no leader of the system range, so writes are blocked and no events fall due: %v", err)}}
 }
 
-// Survey is the state of some ranges and of all nodes, from placement.
+// Survey is placement's summary of a set of ranges, together with its reports about all nodes.
 type Survey struct {
 	allocator.Survey
 	Nodes []wire.NodeReport
 }
 
-// SurveyRanges sums up the ranges whose records are in a span. It asks for a part at a time, so
-// that placement can answer others in between.
+// SurveyRanges summarizes the ranges whose catalogue records are in the given span. It requests one
+// page at a time, so that placement can serve other requests in between.
 func SurveyRanges(ctx context.Context, c Catalogue, of base.Span) (*Survey, error) {
 	reply, err := c.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
@@ -159,7 +160,7 @@ func SurveyRanges(ctx context.Context, c Catalogue, of base.Span) (*Survey, erro
 	}
 }
 
-// summarize counts nodes and ranges, and returns their problems.
+// summarize stores the node and range counts in resp, and returns the problems of nodes and ranges.
 func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Problem) {
 	var down, scarce []base.NodeID
 	for i := range v.Nodes {
@@ -175,7 +176,7 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 	}
 	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count, v.Below.Count
 	if len(down) > 0 {
-		text := enumerate("node", "has", "have", down) + " not been heard from lately"
+		text := enumerate("node", "is", "are", down) + " unreachable (no recent heartbeat)"
 		if v.Touched > 0 {
 			text += fmt.Sprintf("; %d of %d ranges have replicas there", v.Touched, v.Ranges)
 		}
@@ -183,21 +184,22 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 	}
 	if len(scarce) > 0 {
 		problems = append(problems, wire.Problem{Nodes: apimsg.First(scarce, maxListedIDs),
-			Text: enumerate("node", "has", "have", scarce) +
-				" no space to spare on the disk; ranges led there take no new data; free space there"})
+			Text: enumerate("node", "is", "are", scarce) +
+				" low on disk space, so ranges whose leader is there reject new data; free up disk space"})
 	}
 	for _, kind := range []struct {
 		of              allocator.RangeSample
 		one, many, text string
 	}{
-		{v.Leaderless, "has", "have", "no leader that placement has heard of"},
-		{v.Below, "has", "have", "fewer replicas than the policy wants"},
-		{v.Waiting, "waits", "wait", "for nodes that alone have all data; almanac cluster chains says for which, and " +
-			"what to do if they are lost"},
+		{v.Leaderless, "has", "have", "no known leader"},
+		{v.Below, "has", "have", "fewer replicas than the policy requires"},
+		{v.Waiting, "waits", "wait",
+			"for the only nodes that have all the data; run almanac cluster chains to see which nodes, and " +
+				"what to do if they are lost"},
 		{v.Bereft, "has", "have",
-			"lost all replicas that surely had all data; almanac cluster chains says how to go on with what is left"},
+			"lost every replica known to have all the data; run almanac cluster chains for recovery options"},
 		{v.Orphaned, "has", "have",
-			"orphans, which keep data that was given up; almanac cluster chain discard destroys them"},
+			"orphans: replicas with data that a recovery abandoned; delete them with almanac cluster chain discard"},
 	} {
 		if kind.of.Count > 0 {
 			problems = append(problems, wire.Problem{
@@ -208,7 +210,8 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 	return append(problems, lostRanges(&v.Survey)...)
 }
 
-// lostSystem says whether the system range is lost, as far as this node knows.
+// lostSystem returns a survey of only the system range, which shows whether that range has lost
+// replicas. It uses this node's cached descriptors, so it works when the catalogue is unavailable.
 func lostSystem(own NodeStatus) *allocator.Survey {
 	s := &allocator.Survey{}
 	s.FindLost(&own.System, func(id base.NodeID) (base.InstanceID, bool) {
@@ -221,19 +224,19 @@ func lostSystem(own NodeStatus) *allocator.Survey {
 	return s
 }
 
-// lostRanges describes the replicas that were lost with the stores of their nodes.
+// lostRanges reports the ranges that lost replicas when nodes lost their stores.
 func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	if s.Replaced.Count > 0 {
 		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, maxListedIDs), Ranges: s.Replaced.First,
 			Text: fmt.Sprintf(
-				"%s lost stores; %s about to get new replicas in place of the lost ones",
+				"%s lost stores; %s about to get new replicas to replace the lost ones",
 				enumerate("node", "has", "have", s.LostOn), ranges(s.Replaced, "is", "are"))})
 	}
 	if s.Lost.Count > 0 {
 		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, maxListedIDs), Ranges: s.Lost.First,
 			Text: fmt.Sprintf(
-				"%s lost for good, because half of the replicas or more were in the stores that %s lost; "+
-					"what those held is in the directories that were set aside; restore the cluster from a copy, or "+
+				"%s permanently lost, because at least half of the replicas were in the stores that %s lost; "+
+					"the old data is in the quarantined directories; restore the cluster from a backup, or "+
 					"delete the topic",
 				ranges(s.Lost, "is", "are"), enumerate("node", "has", "have", s.LostOn))})
 	}
@@ -245,17 +248,17 @@ func ranges(some allocator.RangeSample, has, have string) string {
 	return enumerateSome("range", has, have, some.First, int(some.Count))
 }
 
-// maxListedIDs is the largest number of ids in a sentence.
+// maxListedIDs is the maximum number of IDs that one problem text lists.
 const maxListedIDs = 5
 
-// enumerate returns text such as "node 7 has" or "nodes 7 and 9 have". It lists only the
-// first few of many ids.
+// enumerate returns text such as "node 7 has" or "nodes 7 and 9 have". It sorts ids in place, and
+// lists at most maxListedIDs of them.
 func enumerate[ID ~uint64](what, has, have string, ids []ID) string {
 	slices.Sort(ids)
 	return enumerateSome(what, has, have, apimsg.First(ids, maxListedIDs), len(ids))
 }
 
-// enumerateSome is enumerate for n ids, of which only the first few are known.
+// enumerateSome is like enumerate for a total of n IDs, of which ids holds only the first few.
 func enumerateSome[ID ~uint64](what, has, have string, ids []ID, n int) string {
 	if n == 1 {
 		return fmt.Sprintf("%s %d %s", what, ids[0], has)

@@ -13,26 +13,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// HeldLocks are locks of transactions, with what other ranges know of these.
+// HeldLocks lists transaction locks in the cluster, with the state of their transactions.
 type HeldLocks struct {
-	List         []HeldLock // the oldest first
+	List         []HeldLock // oldest first
 	Total        uint64
-	Unresponsive []base.NodeID // whose locks are missing
+	Unresponsive []base.NodeID // nodes that did not respond, and whose locks are therefore missing
 }
 
+// HeldLock is one transaction lock, with its age and the transaction's state at its primary range.
 type HeldLock struct {
 	wire.Lock
 	Held         time.Duration
-	PrimaryRange base.RangeID // 0: its keyspace was deleted
+	PrimaryRange base.RangeID // 0 if the primary's keyspace was deleted
 	State        string
-	WaitsFor     []base.RangeID // ranges that do not answer, if the lock is there for long
+	WaitsFor     []base.RangeID // unresponsive ranges of the transaction; set only for old locks
 }
 
-// Locks asks the nodes for locks, and then for the transactions that have them.
+// Locks fetches the locks that req selects from all live nodes, and then looks up the state of the
+// transactions that hold them.
 func (s *Inspector) Locks(
 	ctx context.Context, nodes []wire.NodeReport, req *wire.LocksRequest,
 ) (*HeldLocks, error) {
-	responses, unresponsive := queryNodes(nodes, func(n base.NodeID) (*wire.Locks, error) { return s.Node.Locks(ctx, n, req) })
+	responses, unresponsive := queryNodes(nodes, func(n base.NodeID) (*wire.Locks, error) {
+		return s.Node.Locks(ctx, n, req)
+	})
 	found, list := &HeldLocks{Unresponsive: unresponsive}, []wire.Lock(nil)
 	for _, x := range responses {
 		list, found.Total = append(list, x.List...), found.Total+x.Total
@@ -62,9 +66,11 @@ func (s *Inspector) Locks(
 	return found, nil
 }
 
-// queryNodes asks all living nodes at the same time. It returns the answers, and the nodes that gave
-// none.
-func queryNodes[T any](nodes []wire.NodeReport, query func(base.NodeID) (*T, error)) (responses []*T, unresponsive []base.NodeID) {
+// queryNodes queries all live nodes in parallel. It returns the responses, and the sorted IDs of
+// the nodes whose query failed.
+func queryNodes[T any](
+	nodes []wire.NodeReport, query func(base.NodeID) (*T, error),
+) (responses []*T, unresponsive []base.NodeID) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for i := range nodes {
@@ -87,13 +93,14 @@ func queryNodes[T any](nodes []wire.NodeReport, query func(base.NodeID) (*T, err
 	return responses, unresponsive
 }
 
-// txnProber find out what ranges know of transactions.
+// txnProber looks up the records that ranges keep about transactions. It batches the lookups and
+// caches their results.
 type txnProber struct {
 	s      *Inspector
 	ctx    context.Context
 	nodes  []wire.NodeReport
 	queued []twophase.Probe
-	known  map[string]wire.Part // by the attempt and the anchor; without a range if that did not answer
+	known  map[string]wire.Part // by probeKey; the Range field is 0 if no range responded
 }
 
 func probeKey(of base.Attempt, anchor []byte) string { return fmt.Sprintf("%x %s", of.Random, anchor) }
@@ -102,7 +109,7 @@ func (k *txnProber) result(of base.Attempt, anchor []byte) wire.Part {
 	return k.known[probeKey(of, anchor)]
 }
 
-// add notes a question for the next ask.
+// add queues a lookup for the next flush, unless it has been requested before.
 func (k *txnProber) add(of base.Attempt, anchor []byte) {
 	if k.known == nil {
 		k.known = make(map[string]wire.Part)
@@ -130,8 +137,8 @@ func (k *txnProber) flush() {
 	k.queued = nil
 }
 
-// explain says what the primary range knows of a lock's transaction, and if the lock is there for
-// long, which ranges do not answer.
+// explain fills in the state of a lock's transaction according to its primary range. For an old
+// lock, it also lists the transaction's ranges that did not respond.
 func (k *txnProber) explain(l *HeldLock) error {
 	primary := k.result(l.Attempt, l.Primary)
 	l.PrimaryRange, l.State = primary.Range,
@@ -160,7 +167,8 @@ func (k *txnProber) explain(l *HeldLock) error {
 	return nil
 }
 
-// oldLocks describes locks that are there for long, and why they stay.
+// oldLocks returns a problem if any lock has been held for longer than oldLockAge. The text
+// includes the likely cause.
 func (s *Inspector) oldLocks(ctx context.Context, nodes []wire.NodeReport) []wire.Problem {
 	now := s.Node.OracleTime()
 	if now == 0 {
@@ -170,32 +178,33 @@ func (s *Inspector) oldLocks(ctx context.Context, nodes []wire.NodeReport) []wir
 		Spans: []base.Span{{}}, Before: base.TimestampAt(now - oldLockAge.Milliseconds()), Limit: MaxLocks,
 	})
 	if err != nil || len(found.List) == 0 {
-		return nil // if the catalogue can't be read, that is a problem of its own
+		return nil // an unreadable catalogue is reported as a separate problem
 	}
 	var in, waitsFor []base.RangeID
 	for i := range found.List {
 		in, waitsFor = append(in, found.List[i].Range), append(waitsFor, found.List[i].WaitsFor...)
 	}
 	in, waitsFor = distinct(in), distinct(waitsFor)
-	cause := "and the nodes have not managed to end it"
+	cause := "and the nodes have not been able to resolve it"
 	if len(waitsFor) > 0 {
-		cause = "because " + enumerate("range", "does", "do", waitsFor) + " not answer, which may know how it ends"
+		cause = "because " + enumerate("range", "does", "do",
+			waitsFor) + " not respond and may hold the transaction's outcome"
 	}
 	return []wire.Problem{{Ranges: apimsg.First(in, maxListedIDs),
 		Text: fmt.Sprintf("%s had keys locked by a transaction for up to %v, %s; see almanac cluster locks",
 			enumerate("range", "has", "have", in), found.List[0].Held.Truncate(time.Second), cause)}}
 }
 
-// distinct sorts ids and leaves each in once.
+// distinct sorts ids and removes duplicates, in place.
 func distinct(ids []base.RangeID) []base.RangeID {
 	slices.Sort(ids)
 	return slices.Compact(ids)
 }
 
 const (
-	// MaxLocks is how many locks an answer has at most.
+	// MaxLocks is the maximum number of locks in a response.
 	MaxLocks = 256
-	// oldLockAge is how long locks of a transaction may last before people hear of it. Nodes end it
-	// within about a second, if they can.
+	// oldLockAge is the age at which a transaction lock is reported as a problem. Nodes normally
+	// resolve a transaction within about a second.
 	oldLockAge = 10 * time.Second
 )

@@ -22,51 +22,55 @@ import (
 )
 
 const (
-	// minOverviewTTL is how long everybody gets the same overview.
+	// minOverviewTTL is the minimum time for which an overview is cached.
 	minOverviewTTL = time.Second
-	// MaxOverviewGroups and MaxOverviewTopics are how many an overview has.
+	// MaxOverviewGroups and MaxOverviewTopics limit the groups and topics in an overview.
 	MaxOverviewGroups = 20
 	MaxOverviewTopics = 8
-	// MaxOverviewNodes and MaxOverviewProblems too, in a cluster with very many.
+	// MaxOverviewNodes and MaxOverviewProblems limit the nodes and problems in an overview.
 	MaxOverviewNodes    = 200
 	MaxOverviewProblems = 200
-	// maxConcurrentQueries is how many questions about them are under way at once.
+	// maxConcurrentQueries limits how many consumer groups are queried in parallel.
 	maxConcurrentQueries = 8
-	// surveyTTLFactor and countsTTLFactor are how many times longer than it took to look at all ranges, and
-	// to count events, the results are used. So large clusters are not busy with being looked at.
+	// An overview is cached for surveyTTLFactor times as long as the inspection of the cluster
+	// took, and event counts for countsTTLFactor times as long as counting took. This bounds the
+	// share of time that a large cluster spends on monitoring.
 	surveyTTLFactor = 4
 	countsTTLFactor = 30
-	// defaultCountsWait is how long an overview waits for counts. Later ones have them.
+	// defaultCountsWait is how long an overview waits for event counts. Counts that take longer
+	// appear in a later overview.
 	defaultCountsWait = 200 * time.Millisecond
-	// countsTimeout bounds a count.
+	// countsTimeout limits the time spent counting events for an overview.
 	countsTimeout = 20 * time.Second
 )
 
-// overviewCache have the last overview for all who ask.
+// overviewCache holds the latest overview, which all callers share.
 type overviewCache struct {
 	mu    sync.Mutex
 	last  *almanacv1.OverviewResponse
-	until time.Time // for so long everybody gets it
+	until time.Time // when last expires
 
-	stats      map[base.NodeID]*wire.Stats // the last ones of each node. So the charts keep what a node did that is down
+	// stats has the latest statistics of each node, so that the charts keep the past activity of a
+	// node that is down.
+	stats      map[base.NodeID]*wire.Stats
 	counts     counts
-	nextCounts chan counts // gets the next ones; nil if nobody counts
+	nextCounts chan counts // receives the result of the running count; nil if none is running
 }
 
-// counts are of the events of some topics.
+// counts caches the event counts of a list of topics.
 type counts struct {
-	until  time.Time // they hold for these topics until then
+	until  time.Time // when the counts expire
 	topics []string
 	each   []*topicCounts
 }
 
-// topicCounts are of the events of a topic.
+// topicCounts has the event counts of one topic.
 type topicCounts struct {
-	all          timeline.Step   // pending
-	hours        [24]uint64      // pending, by the hour from the current one on
-	due, pending []timeline.Step // in the minutes of the hours before and after now
+	all          timeline.Step   // all pending events
+	hours        [24]uint64      // pending events per hour, starting with the current hour
+	due, pending []timeline.Step // events per minute in the past hour and in the next hour
 	nextMS       int64           // due time of the next event; 0 if there is none
-	failed       error           // the rest is missing
+	failed       error           // why counting failed; the other fields are then incomplete
 }
 
 // Overview returns the data of the dashboard. Concurrent and frequent callers share one result.
@@ -75,7 +79,8 @@ func (s *Inspector) Overview(ctx context.Context) *almanacv1.OverviewResponse {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if !s.Now().Before(o.until) || plant.On(plant.OverviewForEach) {
-		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx)) // others get it too
+		// Other callers share the result, so this caller's cancellation must not abort the work.
+		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()
 		defer context.AfterFunc(s.Stopping, cancel)()
 		ttl := time.Duration(0)
@@ -85,7 +90,8 @@ func (s *Inspector) Overview(ctx context.Context) *almanacv1.OverviewResponse {
 	return o.last
 }
 
-// overview makes an overview, and says how long it should last at least. o.mu is held.
+// overview builds an overview, and returns the minimum time for which to cache it. The caller must
+// hold o.mu.
 func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.OverviewResponse, time.Duration) {
 	begun := s.Now()
 	state := s.inspect(ctx)
@@ -110,7 +116,7 @@ func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.
 	}
 	if found == nil {
 		resp.Missing = append(resp.Missing,
-			"nodes, groups, topics and charts are missing, because the catalogue cannot be read")
+			"nodes, groups, topics and charts are unavailable, because the catalogue cannot be read")
 		return resp, 0
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
@@ -118,12 +124,12 @@ func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.
 	resp.Groups, resp.Problems = state.groups, append(resp.Problems, state.groupProblems()...)
 	o.addNodes(state, resp)
 	if err := s.countTopics(ctx, o, found, state.lags, resp); err != nil {
-		resp.Missing = append(resp.Missing, "topics are missing: "+withRemedy(err))
+		resp.Missing = append(resp.Missing, "topics are unavailable: "+withRemedy(err))
 	}
 	return resp, ttl
 }
 
-// withRemedy returns an error with its remedy.
+// withRemedy returns the text of an error, followed by its remedy if it has one.
 func withRemedy(err error) string {
 	if f := apimsg.AsFault(err); f.Remedy != "" {
 		return f.Error() + "; " + f.Remedy
@@ -131,10 +137,11 @@ func withRemedy(err error) string {
 	return err.Error()
 }
 
-// groupName names a group.
+// groupName identifies a consumer group by its topic and name.
 type groupName struct{ topic, group string }
 
-// inspectGroups asks the nodes for their statistics, and finds the groups that are furthest behind.
+// inspectGroups fetches the statistics of all live nodes, and finds the consumer groups that are
+// furthest behind.
 func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 	nodes := state.found.Nodes
 	state.stats, state.failed = make([]*wire.Stats, len(nodes)), make([]error, len(nodes))
@@ -168,12 +175,12 @@ func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 	state.groups = s.mostLagging(ctx, state.lags)
 }
 
-// addNodes adds the nodes and their charts to an overview. o.mu is held.
+// addNodes adds the nodes and their charts to an overview. The caller must hold o.mu.
 func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResponse) {
 	found, responses, failed := state.found, state.stats, state.failed
 	known, end := make(map[base.NodeID]*wire.Stats), int64(0)
 	var unresponsive []base.NodeID
-	var lastErr error // of one of them
+	var lastErr error // error of the last node whose query failed
 	for i := range found.Nodes {
 		id, n := found.Nodes[i].Node.Node, &almanacv1.NodeOverview{Node: apimsg.Node(&found.Nodes[i])}
 		resp.Nodes = append(resp.Nodes, n)
@@ -193,7 +200,8 @@ func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResp
 		}
 	}
 	if lastErr != nil {
-		resp.Missing = append(resp.Missing, enumerate("what node", "does", "do", unresponsive)+" is missing: "+withRemedy(lastErr))
+		resp.Missing = append(resp.Missing,
+			enumerate("node", "has", "have", unresponsive)+" not returned statistics: "+withRemedy(lastErr))
 	}
 	byID := func(a, b *almanacv1.NodeOverview) int { return cmp.Compare(a.Node.NodeId, b.Node.NodeId) }
 	slices.SortFunc(resp.Nodes, byID)
@@ -208,7 +216,8 @@ func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResp
 	o.stats, resp.Series = known, charts(known, end)
 }
 
-// mostLagging returns the groups that are furthest behind, with their states.
+// mostLagging returns up to MaxOverviewGroups groups with a backlog, ordered by their oldest
+// waiting event, and fills in their states.
 func (s *Inspector) mostLagging(
 	ctx context.Context, lags map[groupName]timeline.Backlog,
 ) (groups []*almanacv1.GroupOverview) {
@@ -232,7 +241,8 @@ func (s *Inspector) mostLagging(
 	queries.SetLimit(maxConcurrentQueries)
 	for _, g := range groups {
 		queries.Go(func() error {
-			if _, parts, err := s.Groups.Describe(ctx, g.Topic, g.Group); err == nil { // else its state is not known
+			// If the query fails, the group's state stays unspecified.
+			if _, parts, err := s.Groups.Describe(ctx, g.Topic, g.Group); err == nil {
 				for i := range parts {
 					g.State = worse(g.State, apimsg.GroupState(&parts[i]))
 				}
@@ -253,7 +263,8 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 			})
 		}
 	}
-	// Stalled groups keep their places among those that are furthest behind, and can hide others.
+	// Stalled groups stay in the list of the most lagging groups, so they can hide other stalled
+	// groups. Report how many groups with a backlog were not checked.
 	unchecked := -len(state.groups)
 	for _, b := range state.lags {
 		if b.Lag > 0 {
@@ -262,23 +273,25 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	}
 	if len(problems) > 0 && unchecked > 0 {
 		problems = append(problems, &almanacv1.Problem{Text: fmt.Sprintf(
-			"of the groups that have events waiting, %d more were not checked; almanac group describe shows the "+
+			"of the groups that have a backlog, %d more were not checked; almanac group describe shows the "+
 				"state of each", unchecked)})
 	}
 	return problems
 }
 
-// stallReasons say why a group gets no further.
+// stallReasons describes each state in which a consumer group makes no progress.
 var stallReasons = map[almanacv1.GroupState]string{
 	almanacv1.GroupState_GROUP_STATE_PAUSED: "is paused",
-	almanacv1.GroupState_GROUP_STATE_RETRY_FULL: "gets nothing new, because too many events failed and wait to be " +
-		"tried again",
-	almanacv1.GroupState_GROUP_STATE_WINDOW_FULL: "gets nothing new, because one event holds up too many that are done",
-	almanacv1.GroupState_GROUP_STATE_MEMORY:      "gets nothing new, because its members have too many events",
-	almanacv1.GroupState_GROUP_STATE_NO_MEMBERS:  "has no subscriber",
+	almanacv1.GroupState_GROUP_STATE_RETRY_FULL: "receives no new events, because its retry list is full of " +
+		"failed events",
+	almanacv1.GroupState_GROUP_STATE_WINDOW_FULL: "receives no new events, because an old unacked event has caused " +
+		"its ack window to fill up",
+	almanacv1.GroupState_GROUP_STATE_MEMORY: "receives no new events, because a node has reached its memory " +
+		"limit for unacked events",
+	almanacv1.GroupState_GROUP_STATE_NO_MEMBERS: "has no subscriber",
 }
 
-// worse returns the state that matters more.
+// worse returns the more severe of two group states.
 func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 	order := []almanacv1.GroupState{
 		almanacv1.GroupState_GROUP_STATE_UNSPECIFIED, almanacv1.GroupState_GROUP_STATE_RUNNING,
@@ -290,7 +303,9 @@ func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 	return order[max(slices.Index(order, a), slices.Index(order, b))]
 }
 
-// countTopics chooses topics and counts their events, unless the last counts still hold.
+// countTopics adds event counts to the overview, for up to MaxOverviewTopics topics. It prefers
+// topics that have a problem, and then the largest ones. If the cached counts have expired or are
+// for other topics, it starts a new count in the background.
 func (s *Inspector) countTopics(
 	ctx context.Context, o *overviewCache, found *Survey, lags map[groupName]timeline.Backlog,
 	resp *almanacv1.OverviewResponse,
@@ -300,7 +315,7 @@ func (s *Inspector) countTopics(
 		return err
 	}
 	resp.TopicsTotal = uint32(len(all))
-	quiet := func(t *catalogue.Topic) int { // 1 if no problem names the topic
+	quiet := func(t *catalogue.Topic) int { // 1 if the topic has no problem, so that it sorts last
 		if slices.ContainsFunc(resp.Problems, func(p *almanacv1.Problem) bool { return p.Topic == t.Name }) {
 			return 0
 		}
@@ -332,12 +347,12 @@ func (s *Inspector) countTopics(
 		if i := slices.Index(o.counts.topics, name); i >= 0 {
 			c = o.counts.each[i]
 		}
-		if fault.KindOf(c.failed) == fault.NotFound { // it was deleted meanwhile
+		if fault.KindOf(c.failed) == fault.NotFound { // the topic has been deleted since it was listed
 			continue
 		}
 		if c.failed != nil {
 			resp.Missing = append(resp.Missing,
-				fmt.Sprintf("what is to come in topic %s is missing: %s", name, withRemedy(c.failed)))
+				fmt.Sprintf("the event count of topic %s is missing: %s", name, withRemedy(c.failed)))
 		}
 		t := &almanacv1.TopicOverview{
 			Name: name, Pending: apimsg.EventCount(&c.all), Hours: c.hours[:], NextDueMs: c.nextMS,
@@ -362,7 +377,8 @@ func (s *Inspector) countTopics(
 	return nil
 }
 
-// countEach counts the events of some topics. One that fails holds up no other.
+// countEach counts the events of several topics in parallel, so that a failing topic does not delay
+// the others.
 func (s *Inspector) countEach(topics []string) counts {
 	ctx, cancel := context.WithTimeout(s.Stopping, countsTimeout)
 	defer cancel()

@@ -79,13 +79,15 @@ func (s *accessServer) change(
 	return pending, s.status(err)
 }
 
-// Access returns who may do what.
+// Access returns the cluster's current users, roles, tokens and access control settings.
 func (s *accounts) Access(ctx context.Context) (*rbac.Snapshot, error) {
 	return s.catalogue.Access(ctx)
 }
 
-// ChangeAccess changes who may do what. f adds the changes to what is there. It is called again if
-// somebody else was quicker. The result says which nodes do not go by the change yet.
+// ChangeAccess changes users, roles, tokens or access control settings with an optimistic
+// read-modify-write. f receives the current state and adds its changes to the request. It is called
+// again if a concurrent change causes a conflict. The result pending describes the nodes that do
+// not enforce the change yet.
 func (s *accounts) ChangeAccess(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (pending string, err error) {
@@ -97,7 +99,9 @@ func (s *accounts) ChangeAccess(
 		snapshot.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
 		to := &wire.ChangeAccess{Rules: snapshot.Rules}
 		to.Rules.Changes++
-		if len(to.Rules.Secrets) == 0 { // so that all nodes know it by the time they know a password
+		// Create the secret that signs login tokens with the first change, so that every node has
+		// the secret by the time it has a password.
+		if len(to.Rules.Secrets) == 0 {
 			to.Rules.Secrets = []rbac.Secret{newSecret(snapshot.AsOfMS)}
 		}
 		err = f(snapshot, to)
@@ -118,8 +122,9 @@ func (s *accounts) ChangeAccess(
 	}
 }
 
-// checkLockout refuses a change that its caller could not take back, so that nobody locks the cluster for
-// good. Whoever switches access on can do it as root, if root has a password.
+// checkLockout rejects a change that its caller would not be permitted to undo, so that
+// administrators cannot permanently lock themselves out. Enabling access control is also allowed if
+// root has a password, because the caller can then undo it as root.
 func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to *wire.ChangeAccess) error {
 	if !to.Rules.On {
 		return nil
@@ -131,13 +136,14 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 	if root := after.Users[rbac.Root]; !snapshot.Rules.On && root != nil && len(root.Password) > 0 {
 		return nil
 	}
-	remedy := "prove by something that lasts that you may administer the cluster: almanac token add roots root " +
+	remedy := "authenticate as an administrator with a long-lived credential: almanac token add roots root " +
 		">FILE, then --token-file FILE"
 	was, _ := snapshot.User(rbac.Root)
-	if root, _ := after.User(rbac.Root); root.Since != was.Since { // it would revoke a new token too
-		remedy = "authenticate with a password (--user root), or as another user that has admin"
+	if root, _ := after.User(rbac.Root); root.Since != was.Since { // the change would also revoke a new token of root
+		remedy = "authenticate with a password (--user root), or as another user with the admin permission"
 	}
-	return fault.New(fault.PermissionDenied, "once this is done, who makes the call could not take it back").
+	return fault.New(fault.PermissionDenied,
+		"this change would lock you out: you would not have permission to undo it").
 		WithRemedy("%s", remedy)
 }
 
@@ -145,7 +151,7 @@ func errNotFound(what, name string) error {
 	return fault.New(fault.NotFound, "%s %q does not exist", what, name).WithRemedy("see almanac %s list", what)
 }
 
-// checkRolesExist refuses roles that do not exist.
+// checkRolesExist returns an error if one of the named roles does not exist.
 func checkRolesExist(b *rbac.Snapshot, names []string) error {
 	for _, name := range names {
 		if b.Roles[name] == nil {
@@ -217,7 +223,8 @@ func (s *accessServer) AlterUser(
 	return &almanacv1.AlterUserResponse{User: userInfo(&u), Pending: pending}, err
 }
 
-// editGrants returns grants with some more and without some others.
+// editGrants returns have without the grants in remove and with those in add. It fails if a grant
+// to remove does not exactly match an existing one.
 func editGrants(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 	gone, err := rbac.ParseAll(remove)
 	if err != nil {
@@ -230,15 +237,16 @@ func editGrants(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 	for _, g := range gone {
 		i := slices.Index(texts, g.String())
 		if i < 0 {
-			return nil, fault.New(fault.NotFound, "there is no grant %v to take away",
-				g).WithRemedy("take away those that are listed, and grant anew what should stay")
+			return nil, fault.New(fault.NotFound, "cannot remove grant %v: no existing grant matches it exactly",
+				g).WithRemedy(
+				"remove a grant exactly as it is listed, then add narrower grants for the permissions to keep")
 		}
 		texts = slices.Delete(texts, i, i+1)
 	}
 	return rbac.ParseAll(append(texts, add...))
 }
 
-// sorted returns names in order, each once.
+// sorted returns a sorted copy of names without duplicates.
 func sorted(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
 // DeleteUser implements almanacv1.AccessServer.
@@ -266,7 +274,7 @@ func (s *accessServer) ListUsers(
 	return &almanacv1.ListUsersResponse{Users: byName(b.Users, userInfo)}, nil
 }
 
-// byName returns what is known of all records, by name.
+// byName converts all records with info, in the order of their names.
 func byName[T, M any](all map[string]*T, info func(*T) *M) (list []*M) {
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		list = append(list, info(all[name]))
@@ -367,7 +375,8 @@ func (s *accessServer) CreateToken(
 		t.Grants, err = rbac.ParseAll(r.GetToken().GetGrants())
 	}
 	if err == nil && (t.EndMS < 0 || t.EndMS > 0 && t.EndMS <= s.now().UnixMilli()) {
-		err = fault.New(fault.Invalid, "the token's end is in the past").WithRemedy("use a later time, or 0 for none")
+		err = fault.New(fault.Invalid, "the token's expiry time must be in the future").
+			WithRemedy("use a later time, or 0 for no expiry")
 	}
 	if err = cmp.Or(err, t.Check()); err != nil {
 		return nil, s.status(err)

@@ -16,35 +16,40 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// topicRequest is a request about a topic.
+// topicRequest is a request that has a topic field.
 type topicRequest interface{ GetTopic() string }
 
-// onTopic is the rule of calls that need an action on the topic that they name.
+// onTopic returns a rule that requires permission for action a on the request's topic.
 func onTopic(a rbac.Action) auth.Rule {
-	return auth.Needs(func(r topicRequest) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetTopic())}, nil })
+	return auth.Needs(func(r topicRequest) ([]rbac.Grant, error) {
+		return []rbac.Grant{rbac.OnTopic(a, r.GetTopic())}, nil
+	})
 }
 
-// namedRequest is a request about something with a name.
+// namedRequest is a request that identifies a topic or keyspace in its name field.
 type namedRequest interface{ GetName() string }
 
-// onNamedTopic is onTopic for requests that call the topic by name alone.
+// onNamedTopic is like onTopic for requests that have the topic in their name field.
 func onNamedTopic(a rbac.Action) auth.Rule {
-	return auth.Needs(func(r namedRequest) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetName())}, nil })
+	return auth.Needs(func(r namedRequest) ([]rbac.Grant, error) {
+		return []rbac.Grant{rbac.OnTopic(a, r.GetName())}, nil
+	})
 }
 
-// onNamedKeyspace is the rule of calls that need an action on the keyspace that they name.
+// onNamedKeyspace returns a rule that requires permission for action a on the keyspace in the
+// request's name field.
 func onNamedKeyspace(a rbac.Action) auth.Rule {
 	return auth.Needs(func(r namedRequest) ([]rbac.Grant, error) {
 		return []rbac.Grant{rbac.OnKeyspace(a, spaceName(r.GetName()))}, nil
 	})
 }
 
-// deadLetterRequest is a request about dead letters of a group.
+// deadLetterRequest is a request that selects dead letters of a consumer group.
 type deadLetterRequest interface {
 	GetSelect() *almanacv1.DeadLetterSelection
 }
 
-// spaceName returns the name of the keyspace that a request means.
+// spaceName returns name, or the name of the default keyspace if name is empty.
 func spaceName(name string) string {
 	if name == "" {
 		return "default"
@@ -56,7 +61,7 @@ func onKey(a rbac.Action, keyspace string, key []byte) rbac.Grant {
 	return rbac.OnKeys(a, spaceName(keyspace), base.PointSpan(key))
 }
 
-// rules says what each method needs.
+// rules maps each gRPC method to the rule that computes the permissions required to call it.
 var rules = map[string]auth.Rule{
 	almanacv1.KV_Get_FullMethodName: auth.Needs(func(r *almanacv1.GetRequest) ([]rbac.Grant, error) {
 		return []rbac.Grant{onKey(rbac.Read, r.GetKeyspace(), r.GetKey())}, nil
@@ -79,12 +84,14 @@ var rules = map[string]auth.Rule{
 	almanacv1.KV_Txn_FullMethodName: auth.Needs(func(r *almanacv1.TxnRequest) ([]rbac.Grant, error) {
 		return needsOf(r.GetKeyspace()).txn(r, 1)
 	}),
-	almanacv1.KV_Stream_FullMethodName: auth.Always(), // each call in it is judged by its own rule
+	almanacv1.KV_Stream_FullMethodName: auth.Always(), // each call on the stream is authorized by its own rule
 
 	almanacv1.Transactions_Begin_FullMethodName: auth.Authenticated,
 	almanacv1.Transactions_Turn_FullMethodName: auth.Needs(
 		func(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
-			for _, span := range r.GetSpans() { // others have to wait, as for a write
+			// A reservation blocks other writers just as a write does, so it requires write
+			// permission.
+			for _, span := range r.GetSpans() {
 				grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
 				if all = append(all, grants...); err != nil {
 					return nil, err
@@ -133,17 +140,18 @@ var rules = map[string]auth.Rule{
 	almanacv1.Events_AlterTopic_FullMethodName:    onNamedTopic(rbac.Manage),
 	almanacv1.Events_DeleteTopic_FullMethodName:   onNamedTopic(rbac.Manage),
 	almanacv1.Events_DescribeTopic_FullMethodName: onNamedTopic(rbac.See),
-	almanacv1.Events_ListTopics_FullMethodName:    auth.Always(), // the answer has only those that the caller may see
-	almanacv1.Events_Publish_FullMethodName:       auth.Needs(publishGrants),
-	almanacv1.Events_Cancel_FullMethodName:        onTopic(rbac.Publish),
-	almanacv1.Events_CancelWhere_FullMethodName:   onTopic(rbac.Publish),
-	almanacv1.Events_Reschedule_FullMethodName:    onTopic(rbac.Publish),
-	almanacv1.Events_Get_FullMethodName:           onTopic(rbac.Subscribe),
-	almanacv1.Events_List_FullMethodName:          onTopic(rbac.Subscribe),
-	almanacv1.Events_Count_FullMethodName:         onTopic(rbac.Subscribe),
-	almanacv1.Events_Replay_FullMethodName:        onTopic(rbac.Subscribe),
-	almanacv1.Events_Receive_FullMethodName:       onTopic(rbac.Subscribe),
-	almanacv1.Events_Settle_FullMethodName:        onTopic(rbac.Subscribe),
+	// the handler omits topics that the caller may not see
+	almanacv1.Events_ListTopics_FullMethodName:  auth.Always(),
+	almanacv1.Events_Publish_FullMethodName:     auth.Needs(publishGrants),
+	almanacv1.Events_Cancel_FullMethodName:      onTopic(rbac.Publish),
+	almanacv1.Events_CancelWhere_FullMethodName: onTopic(rbac.Publish),
+	almanacv1.Events_Reschedule_FullMethodName:  onTopic(rbac.Publish),
+	almanacv1.Events_Get_FullMethodName:         onTopic(rbac.Subscribe),
+	almanacv1.Events_List_FullMethodName:        onTopic(rbac.Subscribe),
+	almanacv1.Events_Count_FullMethodName:       onTopic(rbac.Subscribe),
+	almanacv1.Events_Replay_FullMethodName:      onTopic(rbac.Subscribe),
+	almanacv1.Events_Receive_FullMethodName:     onTopic(rbac.Subscribe),
+	almanacv1.Events_Settle_FullMethodName:      onTopic(rbac.Subscribe),
 	almanacv1.Events_Subscribe_FullMethodName: auth.Needs(func(r *almanacv1.SubscribeRequest) ([]rbac.Grant, error) {
 		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetOpen().GetTopic())}, nil
 	}),
@@ -166,7 +174,8 @@ var rules = map[string]auth.Rule{
 	almanacv1.Keyspaces_Delete_FullMethodName:   onNamedKeyspace(rbac.Manage),
 	almanacv1.Keyspaces_Compact_FullMethodName:  onNamedKeyspace(rbac.Manage),
 	almanacv1.Keyspaces_Describe_FullMethodName: onNamedKeyspace(rbac.See),
-	almanacv1.Keyspaces_List_FullMethodName:     auth.Always(), // the answer has only those that the caller may see
+	// the handler omits keyspaces that the caller may not see
+	almanacv1.Keyspaces_List_FullMethodName: auth.Always(),
 
 	almanacv1.Backups_Begin_FullMethodName:          needsAdmin,
 	almanacv1.Backups_Chunk_FullMethodName:          needsAdmin,
@@ -191,7 +200,7 @@ var rules = map[string]auth.Rule{
 	almanacv1.Cluster_Operators_FullMethodName:      needsView,
 	almanacv1.Cluster_Chains_FullMethodName:         needsView,
 	almanacv1.Cluster_Settings_FullMethodName:       needsView,
-	almanacv1.Cluster_Locks_FullMethodName:          needsView, // keys that the caller may not read are left out
+	almanacv1.Cluster_Locks_FullMethodName:          needsView, // the handler omits keys that the caller may not read
 	almanacv1.Cluster_Routes_FullMethodName:         routesRule,
 
 	almanacv1.Access_WhoAmI_FullMethodName:      auth.Always(),
@@ -219,8 +228,9 @@ var (
 	})
 )
 
-// routesRule is the rule of Routes. The response has the addresses of all nodes, but only the
-// ranges that the caller may see. A request that names a keyspace reveals whether it exists.
+// routesRule is the authorization rule of Routes. Any authenticated caller receives the addresses
+// of all nodes, but only the ranges that it may see. A request for a specific keyspace reveals
+// whether that keyspace exists, so it requires permission to see the keyspace.
 func routesRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	if name := request.(*almanacv1.RoutesRequest).GetKeyspace(); name != "" {
 		return []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}, nil
@@ -228,7 +238,7 @@ func routesRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	return auth.Authenticated(ctx, request)
 }
 
-// keyNeeds collects what a request needs on the keys of a keyspace.
+// keyNeeds collects the grants that a request requires on the keys of one keyspace.
 type keyNeeds struct {
 	keyspace string
 	grants   []rbac.Grant
@@ -236,15 +246,15 @@ type keyNeeds struct {
 
 func needsOf(keyspace string) *keyNeeds { return &keyNeeds{keyspace: spaceName(keyspace)} }
 
-// add adds an action on the span that a request selects.
+// add requires permission for action a on the request's span, and returns all grants so far.
 func (n *keyNeeds) add(a rbac.Action, r spanRequest) ([]rbac.Grant, error) {
 	span, err := requestSpan(r)
 	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, span))
 	return n.grants, err
 }
 
-// put adds what a put needs. Its conditions tell whether there is a key, so they need the right to
-// read it.
+// put adds the grants that a put requires. A conditional put, or one that returns the previous
+// version, reveals information about the key, so it also requires read permission.
 func (n *keyNeeds) put(r *almanacv1.PutRequest) []rbac.Grant {
 	n.grants = append(n.grants, onKey(rbac.Write, n.keyspace, r.GetKey()))
 	if r.GetPrevKv() || r.GetIfAbsent() || r.GetIfRevision() != 0 {
@@ -262,7 +272,7 @@ func (n *keyNeeds) delete(r *almanacv1.DeleteRequest) ([]rbac.Grant, error) {
 	return n.add(rbac.Write, r)
 }
 
-// txn adds what a transaction needs, whichever way its compares go.
+// txn adds the grants that a transaction requires for its compares and for both branches.
 func (n *keyNeeds) txn(r *almanacv1.TxnRequest, depth int) ([]rbac.Grant, error) {
 	if depth > mvcc.MaxDepth {
 		return nil, tooDeep()
@@ -297,15 +307,16 @@ func (n *keyNeeds) txn(r *almanacv1.TxnRequest, depth int) ([]rbac.Grant, error)
 }
 
 func tooDeep() error {
-	return fault.New(fault.Invalid, "transactions are nested more than %d deep", mvcc.MaxDepth)
+	return fault.New(fault.Invalid, "transactions must not be nested more than %d levels deep", mvcc.MaxDepth)
 }
 
-// authorize judges a call that has come within a stream.
+// authorize authorizes one call on a KV stream by the rule of the equivalent unary method.
 func (s *kvServer) authorize(ctx context.Context, method string, request any) error {
 	return s.authorizer.Authorize(ctx, method, rules[method], request)
 }
 
-// filterAuthorized returns those of all for which the caller has the grant that each needs.
+// filterAuthorized returns the elements of all for which the caller has the grant that need
+// returns.
 func filterAuthorized[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T) rbac.Grant) []T {
 	if g.Open() {
 		return all
@@ -319,18 +330,19 @@ func filterAuthorized[T any](ctx context.Context, g *auth.Authorizer, all []T, n
 	return list
 }
 
-// visibleKey returns the key at which a range begins or ends, or nothing if the caller may not read
-// it.
+// visibleKey returns bound, a user key such as a range boundary, or nil if the caller may not read
+// that key.
 func (s *clusterServer) visibleKey(ctx context.Context, keyspace string, bound []byte) []byte {
 	if keyspace == "" || len(bound) == 0 || s.authorizer.May(ctx, onKey(rbac.Read, keyspace, bound)) {
-		return bound // that of a topic's range is a partition
+		return bound // the bounds of a topic's range are partition numbers, which are not secret
 	}
 	return nil
 }
 
-// visibleRoutes returns the routes that the caller may know. Ends of ranges are keys, so he gets
-// the part that he may read or write of a range whose ends he may not read. Calls about other keys
-// go through any node, and take longer.
+// visibleRoutes returns the routes that the caller is allowed to know. Range boundaries are user
+// keys. If the caller may not read a boundary, the route is narrowed to the part of the range that
+// the caller may read or write. The client sends calls for other keys to an arbitrary node, which
+// takes longer.
 func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
 	c, err := s.authorizer.Caller(ctx)
 	if err != nil {
@@ -347,7 +359,8 @@ func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Rout
 	return list
 }
 
-// visibleRoute returns what the caller may know of a route; nil if that is nothing.
+// visibleRoute returns the part of a route that the caller is allowed to know, or nil if there is
+// none.
 func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *almanacv1.Route) *almanacv1.Route {
 	see := rbac.OnKeyspace(rbac.See, r.Keyspace)
 	if r.Topic != "" {
@@ -363,7 +376,8 @@ func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *alm
 	}
 	whole := base.Span{Start: r.Start, End: r.End}
 	part, ok := c.Part(rbac.OnKeys(rbac.Read, r.Keyspace, whole))
-	// What he may write ends where a grant does, or where the range does.
+	// Each bound of the writable part comes either from a grant or from the range. Use that part
+	// only if it reveals no hidden range boundary.
 	written, also := c.Part(rbac.OnKeys(rbac.Write, r.Keyspace, whole))
 	if also && !(startHidden && bytes.Equal(written.Start, r.Start)) &&
 		!(endHidden && bytes.Equal(written.End, r.End)) {

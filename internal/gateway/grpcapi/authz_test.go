@@ -25,7 +25,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// authorizerGranting returns a guard under which everybody has some grants.
+// authorizerGranting returns an authorizer that gives the listed grants to anonymous callers.
 func authorizerGranting(t *testing.T, grants ...string) *auth.Authorizer {
 	t.Helper()
 	list, err := rbac.ParseAll(strings.Fields(strings.Join(grants, " ")))
@@ -146,7 +146,7 @@ func TestRulesRequireExpectedGrants(t *testing.T) {
 	}
 }
 
-// Each rule takes the requests of its method.
+// Every method has a rule that accepts the method's request type.
 func TestEveryMethodHasMatchingRule(t *testing.T) {
 	seen := 0
 	protoregistry.GlobalFiles.RangeFilesByPackage("almanac.v1", func(file protoreflect.FileDescriptor) bool {
@@ -196,8 +196,8 @@ func TestStreamAuthorizesEachCall(t *testing.T) {
 	})
 }
 
-// A call that waits for room in its stream is judged by the rights that its caller has once there
-// is some.
+// A call that waits for capacity on its stream is authorized with the permissions that its caller
+// has after the wait.
 func TestStreamReauthorizesAfterWaiting(t *testing.T) {
 	bothWays(t, func(t *testing.T, r *routes) {
 		held, g := newGate("a"), authorizerGranting(t, "read:default/*")
@@ -261,7 +261,7 @@ func seesRoutes(t *testing.T, ranges []base.RangeDescriptor, grants string, want
 	}
 }
 
-// Streams end when their callers may not have them any more.
+// A stream ends when its caller loses the permission that it requires.
 func TestStreamEndsWhenPermissionIsRevoked(t *testing.T) {
 	g := authorizerGranting(t, "subscribe:orders")
 	conn := dial(t,

@@ -14,8 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// addAccess adds the users and roles at a timestamp to a backup. It includes deleted users, whose
-// records revoke their certificates. It omits tokens and the secrets that sign logins.
+// addAccess adds the users and roles as of timestamp at to a backup. It includes deleted users,
+// because their records keep their certificates revoked. It omits tokens and the secrets that sign
+// login tokens.
 func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *almanacv1.BackupsBeginResponse) error {
 	snapshot, err := s.backups.Access(ctx, at)
 	if err != nil {
@@ -32,8 +33,9 @@ func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *al
 	return nil
 }
 
-// restoreAccess creates the users and roles of a backup in one change, or only checks that it
-// could. Those that already exist must be identical, so that a restore can be run again.
+// restoreAccess creates the users and roles of a backup in one atomic change, or only validates
+// that change if r.Check is set. Users and roles that already exist must match the backup, which
+// makes it safe to run a restore again.
 func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsLoadRequest) error {
 	var users []rbac.User
 	var roles []rbac.Role
@@ -79,8 +81,9 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 	return s.accounts.checkLockout(ctx, snapshot, to)
 }
 
-// restoreUsers adds the users of a backup to a change. It never changes root, who belongs to the
-// target cluster. Of two revocations for one name, the later one applies.
+// restoreUsers adds the users of a backup to the change to. It never changes root, which belongs to
+// the target cluster. If the backup and the cluster both record a revocation for a user name, the
+// later revocation applies.
 func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) error {
 	var deleted []*rbac.User
 	for _, u := range users {

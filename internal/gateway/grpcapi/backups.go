@@ -24,7 +24,7 @@ type backupsServer struct {
 	cluster   base.ClusterID
 }
 
-// chunkBytes is the average size of a chunk.
+// chunkBytes is the target average size of a backup chunk.
 const chunkBytes = 1 << 20
 
 // Begin implements almanacv1.BackupsServer.
@@ -41,7 +41,7 @@ func (s *backupsServer) Begin(
 	}
 	result := make(chan found, 1)
 	s.backups.Begin(ctx, without, func(m *backups.Snapshot, err error) { result <- found{m, err} })
-	f := <-result // it ends soon after ctx
+	f := <-result // Begin calls back soon after ctx is cancelled, so this cannot hang
 	if f.err != nil {
 		return nil, s.status(s.backups.Explain(ctx, f.err))
 	}
@@ -118,7 +118,7 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 	if m.GetTopic() == "" {
 		k, err := catalogue.KeyspaceTable.Decode(m.GetRecord())
 		if err == nil && k.ID == base.SystemKeyspace {
-			err = fault.New(fault.Invalid, "the keyspace %q holds the catalogue, which is never restored as a whole",
+			err = fault.New(fault.Invalid, "cannot restore keyspace %q: it holds the cluster's catalogue",
 				k.Name)
 		}
 		o.Keyspace, o.Made = &k, base.Timestamp(m.GetMade())
@@ -182,7 +182,8 @@ func (s *backupsServer) Load(
 	case r.Open:
 		err = s.backups.Open(ctx, targets)
 	case len(targets) != 1:
-		err = fault.New(fault.Invalid, "a step that opens nothing has one target, not %d", len(targets))
+		err = fault.New(fault.Invalid, "a restore request without check or open must have exactly one target, not %d",
+			len(targets))
 	case targets[0].ID == 0:
 		err = s.backups.Make(ctx, &targets[0], r.Resume)
 		r.Targets[0].Id, r.Targets[0].Restore = targets[0].ID, uint64(targets[0].Restore.Name)
@@ -194,7 +195,7 @@ func (s *backupsServer) Load(
 		return nil, s.status(err)
 	}
 	for _, t := range r.Targets {
-		t.Owner, t.Ranges = nil, nil // the caller has them
+		t.Owner, t.Ranges = nil, nil // no need to echo what the caller sent
 	}
 	return &almanacv1.BackupsLoadResponse{Targets: r.Targets}, nil
 }
@@ -218,7 +219,7 @@ func (s *backupsServer) abort(ctx context.Context) (*almanacv1.BackupsLoadRespon
 	return &almanacv1.BackupsLoadResponse{Aborted: aborted}, nil
 }
 
-// targetOf returns a target in a backup of a moment.
+// targetOf converts a restore target from the API. The argument from is the backup timestamp.
 func targetOf(m *almanacv1.BackupTarget, from base.Timestamp) (t backups.Target, err error) {
 	t.Name, t.ID, t.Keyspaces, t.HasGroups = m.Name, m.Id, m.Keyspaces, m.HasGroups
 	t.Restore = command.Restore{Name: base.Timestamp(m.Restore), Backup: from, Until: base.Timestamp(m.Revision)}

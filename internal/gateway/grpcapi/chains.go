@@ -77,8 +77,8 @@ func (s *clusterServer) ChangeChain(
 	case *almanacv1.ChangeChainRequest_Discard:
 		req.Do, nodes[0] = allocator.DiscardChain, change.Discard
 	default:
-		return nil, s.status(fault.New(fault.Invalid, "the request does not say what becomes of the chain").
-			WithRemedy("set one of the changes"))
+		return nil, s.status(fault.New(fault.Invalid, "the request specifies no change to the chain").
+			WithRemedy("set one of reorder, add, remove, recover or discard"))
 	}
 	for _, n := range nodes {
 		req.Nodes = append(req.Nodes, base.NodeID(n))
@@ -89,7 +89,7 @@ func (s *clusterServer) ChangeChain(
 	}
 	now, err := s.Chains(ctx, &almanacv1.ChainsRequest{RangeId: r.RangeId})
 	if err != nil && !r.DryRun {
-		return nil, s.status(fault.Partial(err, "the chain may have been changed, but cannot be described",
+		return nil, s.status(fault.Partial(err, "the chain may have been changed, but reading its new state failed",
 			"see `almanac cluster chains`"))
 	}
 	if err != nil {

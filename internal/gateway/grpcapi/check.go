@@ -16,14 +16,14 @@ import (
 
 func (l *Limits) checkKey(key []byte) error {
 	if len(key) == 0 {
-		return fault.New(fault.Invalid, "the key is empty").WithRemedy("name a key")
+		return fault.New(fault.Invalid, "the key must not be empty").WithRemedy("specify a key")
 	}
 	return l.checkKeySize(key)
 }
 
 func (l *Limits) checkKeySize(key []byte) error {
 	if len(key) > l.KeyBytes {
-		return fault.New(fault.TooLarge, "a key of %d bytes is above the limit of %d", len(key), l.KeyBytes).
+		return fault.New(fault.TooLarge, "a key of %d bytes exceeds the limit of %d bytes", len(key), l.KeyBytes).
 			WithRemedy("use a shorter key, and put the rest into the value")
 	}
 	return nil
@@ -31,8 +31,8 @@ func (l *Limits) checkKeySize(key []byte) error {
 
 func (l *Limits) checkBytes(n int) error {
 	if n > l.RequestBytes {
-		return fault.New(fault.TooLarge, "a request of %d bytes is above the limit of %d", n, l.RequestBytes).
-			WithRemedy("split it")
+		return fault.New(fault.TooLarge, "a request of %d bytes exceeds the limit of %d bytes", n, l.RequestBytes).
+			WithRemedy("split it into smaller requests")
 	}
 	return nil
 }
@@ -47,11 +47,11 @@ type spanRequest interface {
 	GetToEnd() bool
 }
 
-// span returns the logical span that a request selects.
+// span validates the span that a request selects, and encodes it as logical keys of the keyspace.
 func (s space) span(r spanRequest) (base.Span, error) {
 	for _, bound := range [...][]byte{r.GetKey(), r.GetEnd()} {
-		// The bound just after a key is that key with a zero byte appended, even for the longest
-		// key.
+		// The exclusive bound just after a key is that key plus a zero byte, so such a bound may
+		// exceed the key size limit by one byte.
 		if len(bound) == s.limits.KeyBytes+1 && bound[len(bound)-1] == 0 {
 			continue
 		}
@@ -69,7 +69,7 @@ func (s space) span(r spanRequest) (base.Span, error) {
 	return keys.UserSpan(s.id, in.Start, in.End), nil
 }
 
-// requestSpan returns the span of users' keys that a request selects.
+// requestSpan returns the span of user keys that a request selects.
 func requestSpan(r spanRequest) (base.Span, error) {
 	key, end, named := r.GetKey(), r.GetEnd(), 0
 	for _, set := range [...]bool{len(end) > 0, r.GetPrefix(), r.GetToEnd()} {
@@ -78,8 +78,8 @@ func requestSpan(r spanRequest) (base.Span, error) {
 		}
 	}
 	if named > 1 {
-		return base.Span{}, fault.New(fault.Invalid, "of end, prefix and to_end more than one is set").
-			WithRemedy("set one of them")
+		return base.Span{}, fault.New(fault.Invalid, "end, prefix and to_end are mutually exclusive").
+			WithRemedy("set at most one of them")
 	}
 	switch {
 	case r.GetPrefix():
@@ -88,24 +88,25 @@ func requestSpan(r spanRequest) (base.Span, error) {
 		return base.Span{Start: key}, nil
 	case len(end) > 0:
 		if bytes.Compare(end, key) <= 0 {
-			return base.Span{}, fault.New(fault.Invalid, "the span's end is not above its first key").
-				WithRemedy("swap key and end, or leave end empty for key alone")
+			return base.Span{}, fault.New(fault.Invalid, "the end of the span must be greater than its first key").
+				WithRemedy("swap key and end, or leave end empty to select a single key")
 		}
 		return base.Span{Start: key, End: end}, nil
 	case len(key) == 0:
-		return base.Span{}, fault.New(fault.Invalid, "the key is empty").
-			WithRemedy("name a key, or set prefix for all keys")
+		return base.Span{}, fault.New(fault.Invalid, "the key must not be empty").
+			WithRemedy("specify a key, or set prefix to select all keys")
 	}
 	return base.PointSpan(key), nil
 }
 
-// The limits of reads that may miss something.
+// These are the largest staleness bounds that a read may request, in time and in versions.
 const (
 	maxStaleness      = time.Hour
 	maxVersionsBehind = 1000
 )
 
-// readOptions is a request that says which state to read, and from where.
+// readOptions is a read request that specifies a consistency level and, optionally, the node to
+// read from.
 type readOptions interface {
 	GetConsistency() almanacv1.Consistency
 	GetRevision() uint64
@@ -115,7 +116,7 @@ type readOptions interface {
 	GetExplain() bool
 }
 
-// readRequest converts all of a request but its spans.
+// readRequest validates and converts the options of a read. The caller adds the spans to read.
 func readRequest(r readOptions) (req wire.ReadRequest, err error) {
 	c, revision, staleness, behind := r.GetConsistency(), r.GetRevision(), r.GetMaxStalenessMs(),
 		r.GetMaxVersionsBehind()
@@ -130,13 +131,13 @@ func readRequest(r readOptions) (req wire.ReadRequest, err error) {
 	switch {
 	case revision != 0 && c != almanacv1.Consistency_CONSISTENCY_AT:
 		return invalid("use CONSISTENCY_AT, or leave revision 0",
-			"a revision is set, and the read is not at a revision")
+			"revision is only allowed with CONSISTENCY_AT")
 	case staleness != 0 && c != almanacv1.Consistency_CONSISTENCY_BOUNDED:
 		return invalid("use CONSISTENCY_BOUNDED, or leave max_staleness_ms 0",
-			"max_staleness_ms is set, and the read is not bounded")
+			"max_staleness_ms is only allowed with CONSISTENCY_BOUNDED")
 	case behind != 0 && c != almanacv1.Consistency_CONSISTENCY_VERSIONS:
 		return invalid("use CONSISTENCY_VERSIONS, or leave max_versions_behind 0",
-			"max_versions_behind is set, and the read allows no missing versions")
+			"max_versions_behind is only allowed with CONSISTENCY_VERSIONS")
 	}
 	req = wire.ReadRequest{From: base.NodeID(r.GetFromNodeId()), Explain: r.GetExplain()}
 	switch c {
@@ -144,28 +145,29 @@ func readRequest(r readOptions) (req wire.ReadRequest, err error) {
 		req.Newest = true
 	case almanacv1.Consistency_CONSISTENCY_AT:
 		if revision == 0 {
-			return invalid("set revision", "a read at a revision names none")
+			return invalid("set revision", "a read with CONSISTENCY_AT requires a revision")
 		}
 		req.At = base.Timestamp(revision)
 	case almanacv1.Consistency_CONSISTENCY_LOCAL:
 		req.Local = true
 	case almanacv1.Consistency_CONSISTENCY_BOUNDED:
 		if staleness < 1 || staleness > maxStaleness.Milliseconds() {
-			return invalid("use 1 ms to 1 h", "a read can't be bounded by %d ms", staleness)
+			return invalid("use 1 ms to 1 h", "max_staleness_ms %d is out of range", staleness)
 		}
 		req.Newest, req.Age = true, time.Duration(staleness)*time.Millisecond
 	case almanacv1.Consistency_CONSISTENCY_VERSIONS:
 		if behind < 1 || behind > maxVersionsBehind {
-			return invalid(fmt.Sprintf("use 1 to %d", maxVersionsBehind), "a read can't be %d versions behind", behind)
+			return invalid(fmt.Sprintf("use 1 to %d", maxVersionsBehind), "max_versions_behind %d is out of range",
+				behind)
 		}
 		req.Newest, req.Behind = true, behind
 	default:
-		return invalid("use one that the API names", "consistency %d is unknown", c)
+		return invalid("use a value of the Consistency enum", "consistency %d is unknown", c)
 	}
 	return req, nil
 }
 
-// readInfo says how a read was served; nil if that was not asked for.
+// readInfo describes how a read was served. It returns nil if the request did not set explain.
 func readInfo(req *wire.ReadRequest, i *wire.ReadInfo) *almanacv1.ReadInfo {
 	if i == nil {
 		return nil

@@ -101,7 +101,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 			records = catalogue.RangesSpan()
 		}
 	}
-	var owned []byte // only the range that owns this logical key
+	var owned []byte // if set, return only the range that contains this logical key
 	if r.Key != nil {
 		owned = keys.User(keyspace, r.Key)
 		records.Start, limit = catalogue.RangesAfter(owned).Start, 1
@@ -125,7 +125,8 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 		}
 		if all || (keyspace != 0 && d.Keyspace == keyspace) || (wanted != 0 && d.Topic == wanted) {
 			info := v.info(d)
-			info.Start, info.End = s.visibleKey(ctx, info.Keyspace, info.Start), s.visibleKey(ctx, info.Keyspace, info.End)
+			info.Start, info.End = s.visibleKey(ctx, info.Keyspace, info.Start), s.visibleKey(ctx,
+				info.Keyspace, info.End)
 			if owned != nil {
 				if info.Why, err = s.explainPlacement(ctx, v, d); err != nil {
 					return nil, s.status(err)
@@ -141,12 +142,11 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	return resp, nil
 }
 
-// largest looks at all ranges, a page at a time, and returns the largest ones that the request
-// selects.
+// largest scans all ranges page by page, and returns the largest ones that match the request.
 func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
 	if r.Largest > maxSortedRanges || len(r.RangeIds) > maxSortedRanges {
-		return nil, s.status(fault.New(fault.Invalid, "more than %d ranges are asked for, by size",
-			maxSortedRanges).WithRemedy("ask for fewer"))
+		return nil, s.status(fault.New(fault.Invalid, "largest and range_ids are limited to %d ranges",
+			maxSortedRanges).WithRemedy("request fewer ranges"))
 	}
 	page := &almanacv1.RangesRequest{Keyspace: r.Keyspace, Topic: r.Topic, Key: r.Key, Page: r.Page}
 	limit, resp := cmp.Or(int(r.Largest), maxSortedRanges), &almanacv1.RangesResponse{}
@@ -169,13 +169,13 @@ func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest)
 }
 
 const (
-	// maxSortedRanges is how many ranges an answer has at most that is sorted by size.
+	// maxSortedRanges is the maximum number of ranges in a response that is sorted by size.
 	maxSortedRanges = 1000
-	// maxRangesPerPage is how many ranges an answer names. A million of them would be too much for one
-	// message.
+	// maxRangesPerPage is the maximum number of ranges in one response. A cluster may have a
+	// million ranges, which would not fit into one message.
 	maxRangesPerPage = 4096
-	// maxRangePageBytes is how much they take. The other half of what a client takes has room for the
-	// rest of the message.
+	// maxRangePageBytes limits the encoded size of the ranges in one response. It is half of a
+	// client's default receive limit, which leaves space for the rest of the message.
 	maxRangePageBytes = apimsg.DefaultRecvLimit / 2
 )
 
@@ -203,12 +203,12 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	}, nil
 }
 
-// splitKey returns the first logical key of the range that a split should make.
+// splitKey returns the logical key at which the new range of a split starts.
 func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest) ([]byte, error) {
 	if r.Topic != "" {
 		if len(r.Key) > 0 || r.Keyspace != "" {
-			return nil, fault.New(fault.Invalid, "a split names a topic, and a key or keyspace too").
-				WithRemedy("name a key, or a topic and a partition")
+			return nil, fault.New(fault.Invalid, "a split must not specify a topic together with a key or keyspace").
+				WithRemedy("specify either a key, or a topic and a partition")
 		}
 		t, err := topicNamed(ctx, s.events, r.Topic)
 		if err != nil {
@@ -216,7 +216,7 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 		}
 		if r.Partition >= t.Partitions {
 			return nil, fault.New(fault.Invalid, "topic %q has no partition %d", t.Name, r.Partition).
-				WithRemedy("name one from 1 to %d; they are numbered from 0, where the first range starts",
+				WithRemedy("use a partition from 1 to %d; the first range already starts at partition 0",
 					t.Partitions-1)
 		}
 		return keys.Partition(base.PartitionID{Topic: t.ID, Partition: base.Partition(r.Partition)}), nil
@@ -228,22 +228,23 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 	return keys.User(in.id, r.Key), s.limits.checkKey(r.Key)
 }
 
-// view is the state of the cluster, from the catalogue and from placement's reports.
+// view is a snapshot of ranges, nodes, topics and keyspaces, built from the catalogue and from
+// placement's node reports.
 type view struct {
-	ranges  []base.RangeDescriptor // by start
-	next    []byte                 // the end of the last of them, if there may be more
+	ranges  []base.RangeDescriptor // sorted by start key
+	next    []byte                 // end key of the last range if more ranges may follow, otherwise nil
 	reports []wire.NodeReport
 	leaders map[base.RangeID]leaderReport
 	owners
 }
 
-// owners are all topics and keyspaces.
+// owners indexes all topics and keyspaces by ID. Each range belongs to one of them.
 type owners struct {
 	topics    map[base.TopicID]catalogue.Topic
 	keyspaces map[base.KeyspaceID]catalogue.Keyspace
 }
 
-// leaderReport is the latest report by the orderer of a range.
+// leaderReport is the latest report from the leader of a range.
 type leaderReport struct {
 	node      base.NodeID
 	term      uint64
@@ -253,8 +254,8 @@ type leaderReport struct {
 	nextDueMS int64
 }
 
-// view returns the ranges whose records are in a span, where they are, and to whom they belong.
-// Unless limit is 0, it returns at most so many.
+// view loads the ranges whose catalogue records are in the given span, with their leaders and
+// owners. It loads at most limit ranges; 0 means no limit.
 func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
 	v := &view{leaders: make(map[base.RangeID]leaderReport)}
 	var err error
@@ -309,8 +310,8 @@ func keyspaceNamed(ctx context.Context, c Catalogue, name string) (*catalogue.Ke
 	return &all[i], nil
 }
 
-// addLeaders notes which ranges a node orders, according to its report. If two nodes claim a range
-// for a moment, the one with the higher term is right.
+// addLeaders records the ranges that a live node leads, according to its report. If two nodes
+// briefly both claim a range, the one with the higher term wins.
 func (v *view) addLeaders(r *wire.NodeReport) {
 	if !r.Alive {
 		return
@@ -363,7 +364,7 @@ func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 			info.Replicas = append(info.Replicas, uint64(r.Node))
 		}
 	}
-	if d.Protocol != base.ProtocolChain { // whose replicas have an order
+	if d.Protocol != base.ProtocolChain { // keep the order of a chain's replicas, which is significant
 		slices.Sort(info.Replicas)
 	}
 	slices.Sort(info.Learners)
@@ -386,8 +387,8 @@ func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 	return info
 }
 
-// partitionBound formats a bound of a topic's range. It returns "" for a bound outside the
-// topic.
+// partitionBound formats a boundary of a topic's range as a decimal partition number. It returns
+// nil for a boundary outside the topic.
 func partitionBound(bound []byte, t *catalogue.Topic, id base.TopicID) []byte {
 	p, err := keys.DecodePartition(bound)
 	if err != nil || p.Topic != id || (t.Partitions > 0 && uint32(p.Partition) >= t.Partitions) {
@@ -396,7 +397,7 @@ func partitionBound(bound []byte, t *catalogue.Topic, id base.TopicID) []byte {
 	return strconv.AppendUint(nil, uint64(p.Partition), 10)
 }
 
-// keyBound formats a bound of a keyspace's range as a user's key. It returns "" for a bound
+// keyBound decodes a boundary of a keyspace's range into a user key. It returns nil for a boundary
 // outside the keyspace.
 func keyBound(bound []byte, ks base.KeyspaceID) []byte {
 	in, key, err := keys.DecodeUser(bound)

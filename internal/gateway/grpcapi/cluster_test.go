@@ -111,7 +111,8 @@ func TestRangesReportUserKeysAsBounds(t *testing.T) {
 	}
 }
 
-// Large clusters have more ranges than one answer has room for, and ranges may begin at long keys.
+// Ranges are paginated, because a large cluster has more than fit into one response, and their
+// boundary keys may be long.
 func TestRangesArePaginated(t *testing.T) {
 	for _, digits := range []int{6, 4000} {
 		t.Run(fmt.Sprintf("keys of %d bytes", digits), func(t *testing.T) { rangesByPage(t, digits) })
@@ -150,7 +151,7 @@ func rangesByPage(t *testing.T, digits int) {
 	}
 }
 
-// The largest ranges come from all pages, and so do those that are named.
+// Selecting ranges by size or by ID considers all pages.
 func TestLargestRanges(t *testing.T) {
 	r, many := threeNodes(), 2*maxRangesPerPage+5
 	r.ranges, r.reports = nil, r.reports[:1]
@@ -234,8 +235,8 @@ func TestStatusReportsProblems(t *testing.T) {
 		st.Revision != 77 || st.Node.NodeId != 1 || st.Node.UptimeMs != 3000 {
 		t.Errorf("got %v", st)
 	}
-	want := "node 3 has not been heard from lately; 5 of 5 ranges have replicas there\n" +
-		"range 8 has no leader that placement has heard of\nrange 8 has fewer replicas than the policy wants"
+	want := "node 3 is unreachable (no recent heartbeat); 5 of 5 ranges have replicas there\n" +
+		"range 8 has no known leader\nrange 8 has fewer replicas than the policy requires"
 	if got := strings.Join(st.Problems, "\n"); got != want {
 		t.Errorf("problems:\n%s", got)
 	}
@@ -289,7 +290,7 @@ func TestUninitialized(t *testing.T) {
 	}
 }
 
-// A large cluster is surveyed in parts, and the sums are those of all.
+// A large cluster is surveyed page by page, and the totals cover all pages.
 func TestSurveySumsAllPages(t *testing.T) {
 	r, many := threeNodes(), 9_000
 	r.ranges = r.ranges[:2] // of topic orders
@@ -311,7 +312,7 @@ func TestSurveySumsAllPages(t *testing.T) {
 	st, err := almanacv1.NewClusterClient(conn).Status(testContext(t), &almanacv1.StatusRequest{})
 	if err != nil || st.Ranges != uint32(many+2) || st.RangesBelowTarget != uint32(many+1) ||
 		!strings.Contains(strings.Join(st.Problems, "\n"),
-			"ranges 100, 101, 102, 103, 104 and 8996 more have no leader") {
+			"ranges 100, 101, 102, 103, 104 and 8996 more have no known leader") {
 		t.Errorf("%v, %v", st, err)
 	}
 }

@@ -16,25 +16,26 @@ type keyResolver struct {
 	limits *Limits
 }
 
-// space converts requests for a keyspace.
+// space is a resolved keyspace. It converts requests to operations on that keyspace's encoded keys.
 type space struct {
 	*keyResolver
 	id base.KeyspaceID
 }
 
-// resolve returns the keyspace of a request, by name. An empty name means the default one.
+// resolve looks up a keyspace by name. An empty name means the default keyspace.
 func (s *keyResolver) resolve(ctx context.Context, name string) (space, error) {
 	id, err := s.keys.Keyspace(ctx, name)
 	return space{s, id}, err
 }
 
-// resolveAt is in for a read that must find the keyspace that had the name at a snapshot. It fails with
-// a conflict if the keyspace is newer. With snapshot 0 any keyspace matches.
+// resolveAt is like resolve, but fails with a conflict if the keyspace received its name after the
+// snapshot revision, for example because it was deleted and recreated. A snapshot of 0 disables the
+// check.
 func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {
 		err = fault.New(fault.Conflict, "keyspace %q was created at revision %d, after the snapshot at revision %d",
-			name, uint64(since), snapshot).WithRemedy("start again with a new snapshot")
+			name, uint64(since), snapshot).WithRemedy("restart with a new snapshot")
 	}
 	return space{s, id}, err
 }
@@ -58,14 +59,15 @@ func (s space) rangeOp(r *almanacv1.RangeRequest) (mvcc.Op, error) {
 		return mvcc.Op{}, err
 	}
 	if r.Limit < 0 {
-		return mvcc.Op{}, fault.New(fault.Invalid, "limit %d is negative", r.Limit).WithRemedy("use 0 for no limit")
+		return mvcc.Op{}, fault.New(fault.Invalid, "limit must not be negative, but is %d",
+			r.Limit).WithRemedy("use 0 for no limit")
 	}
 	return mvcc.Op{Kind: mvcc.OpRange, Span: span, Range: mvcc.RangeOptions{
 		Limit: r.Limit, KeysOnly: r.KeysOnly, CountOnly: r.CountOnly,
 	}}, nil
 }
 
-// putOp converts a put without its conditions.
+// putOp validates and converts a put. It ignores the conditions if_absent and if_revision.
 func (s space) putOp(r *almanacv1.PutRequest) (mvcc.Op, error) {
 	if err := s.limits.checkKey(r.Key); err != nil {
 		return mvcc.Op{}, err
@@ -81,7 +83,7 @@ func (s space) putOp(r *almanacv1.PutRequest) (mvcc.Op, error) {
 
 func noLease(id int64) error {
 	return fault.New(fault.NotFound, "lease %d does not exist",
-		id).WithRemedy("leave lease 0; leases are not built yet")
+		id).WithRemedy("leave lease at 0; leases are not supported yet")
 }
 
 func (s space) deleteOp(r *almanacv1.DeleteRequest) (mvcc.Op, error) {
@@ -113,14 +115,14 @@ func (s space) txnOf(r *almanacv1.TxnRequest, depth int) (*mvcc.Txn, error) {
 	return txn, err
 }
 
-// compareSpan lets span read the span of a compare.
+// compareSpan adapts a compare to the spanRequest interface.
 type compareSpan struct{ *almanacv1.Compare }
 
 func (compareSpan) GetPrefix() bool { return false }
 func (compareSpan) GetToEnd() bool  { return false }
 
-// compare converts a compare. Targets and relations have the same numbers in the API and in
-// mvcc.
+// compare converts a compare from the API. The Target and Relation enums have the same numeric
+// values in the API and in package mvcc.
 func (s space) compare(c *almanacv1.Compare) (mvcc.Compare, error) {
 	span, err := s.span(compareSpan{c})
 	if err != nil {
@@ -128,7 +130,7 @@ func (s space) compare(c *almanacv1.Compare) (mvcc.Compare, error) {
 	}
 	if c.GetTarget() < 0 || c.GetTarget() > almanacv1.Compare_TARGET_LEASE ||
 		c.GetRelation() < 0 || c.GetRelation() > almanacv1.Compare_RELATION_NOT_EQUAL {
-		return mvcc.Compare{}, fault.New(fault.Invalid, "a compare has target %d and relation %d",
+		return mvcc.Compare{}, fault.New(fault.Invalid, "a compare has an unknown target (%d) or relation (%d)",
 			c.GetTarget(), c.GetRelation())
 	}
 	return mvcc.Compare{
@@ -150,7 +152,7 @@ func (s space) ops(list []*almanacv1.Op, depth int) ([]mvcc.Op, error) {
 
 func (s space) op(op *almanacv1.Op, depth int) (mvcc.Op, error) {
 	misplaced := func(what string) (mvcc.Op, error) {
-		return mvcc.Op{}, fault.New(fault.Invalid, "%s is set inside a transaction", what).
+		return mvcc.Op{}, fault.New(fault.Invalid, "%s must not be set on an operation inside a transaction", what).
 			WithRemedy("set it on the transaction, or use a compare")
 	}
 	switch o := op.GetOp().(type) {
@@ -252,7 +254,7 @@ func txnResponse(r *mvcc.TxnResult, revision base.Timestamp) (*almanacv1.TxnResp
 			to.Result = &almanacv1.OpResult_Delete{Delete: deleteResponse(op, revision)}
 		case mvcc.OpTxn:
 			if op.Txn == nil {
-				return nil, fault.New(fault.Internal, "the transaction was committed, and its answer is cut short")
+				return nil, fault.New(fault.Internal, "the transaction was committed, but its result is incomplete")
 			}
 			inner, err := txnResponse(op.Txn, revision)
 			if err != nil {
@@ -261,7 +263,7 @@ func txnResponse(r *mvcc.TxnResult, revision base.Timestamp) (*almanacv1.TxnResp
 			to.Result = &almanacv1.OpResult_Txn{Txn: inner}
 		default:
 			return nil, fault.New(fault.Internal,
-				"the transaction was committed, and its answer has the unknown kind %d", op.Kind)
+				"the transaction was committed, but its result has the unknown operation kind %d", op.Kind)
 		}
 		resp.Results[i] = to
 	}

@@ -31,15 +31,16 @@ func (s *eventsServer) count(
 	}
 	zone, err := time.LoadLocation(r.TimeZone)
 	if err != nil || r.TimeZone == "Local" {
-		return nil, fault.New(fault.Invalid, "there is no time zone %q",
-			r.TimeZone).WithRemedy("name one like Europe/Berlin or UTC")
+		return nil, fault.New(fault.Invalid, "unknown time zone %q",
+			r.TimeZone).WithRemedy("use an IANA name such as Europe/Berlin or UTC")
 	}
 	c := &timeline.Count{Filter: filter, Exact: r.Exact, Outcomes: r.Outcomes}
 	var begin func(int64) int64
 	if r.StepMs != 0 {
 		if r.By != almanacv1.EventStep_EVENT_STEP_UNSPECIFIED || r.StepMs < time.Second.Milliseconds() {
-			return nil, fault.New(fault.Invalid, "events are not counted in steps of %d ms",
-				r.StepMs).WithRemedy("set step_ms to 1000 or more, without by")
+			return nil, fault.New(fault.Invalid,
+				"step_ms is %d, but must be at least 1000 and cannot be combined with by",
+				r.StepMs).WithRemedy("set either by, or a step_ms of 1000 or more")
 		}
 		c.StepMS, begin = r.StepMs, func(ms int64) int64 { return ms }
 	}
@@ -57,7 +58,7 @@ func (s *eventsServer) count(
 			return time.Date(y, m, d, 0, 0, 0, 0, zone).UnixMilli()
 		}
 	default:
-		return nil, fault.New(fault.Invalid, "step %d is unknown", r.By)
+		return nil, fault.New(fault.Invalid, "by has the unknown value %d", r.By)
 	}
 	steps, err := s.timeline.Count(ctx, r.Topic, c)
 	if err != nil {
@@ -75,10 +76,13 @@ func (s *eventsServer) count(
 	return resp, nil
 }
 
-// hourStep returns the longest step in ms, up to an hour, whose multiples since 1970 are the
-// beginnings of hours in a zone.
+// hourStep returns the bucket size, in milliseconds, for counting events by hour or day in a time
+// zone. Buckets are aligned to the Unix epoch and must not straddle a local hour. The size is
+// therefore one hour if the zone's UTC offset is a whole number of hours, and 15 minutes otherwise.
 func hourStep(zone *time.Location, now time.Time) int64 {
-	for _, t := range []time.Time{now, now.AddDate(0, 6, 0)} { // a few zones change by half an hour in summer
+	// Also check six months ahead, because a few zones shift by half an hour for daylight saving
+	// time.
+	for _, t := range []time.Time{now, now.AddDate(0, 6, 0)} {
 		if _, offset := t.In(zone).Zone(); offset%3600 != 0 {
 			return (15 * time.Minute).Milliseconds()
 		}

@@ -24,7 +24,8 @@ type deadLettersServer struct {
 func (s *deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream almanacv1.DeadLetters_ListServer) error {
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(3 * timeline.MaxPageBytes); err != nil { // as it is read, and a message
+	// Reserve memory for one page of dead letters, both as it is read and as a response message.
+	if err := admitted.Hold(3 * timeline.MaxPageBytes); err != nil {
 		return s.status(err)
 	}
 	return s.withSelection(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
@@ -49,7 +50,8 @@ func (s *deadLettersServer) Get(
 	resp := &almanacv1.DeadLettersGetResponse{}
 	err := s.withSelection(ctx, r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		if l.Number == nil {
-			return fault.New(fault.Invalid, "no dead letter is named").WithRemedy("name its partition and number")
+			return fault.New(fault.Invalid, "the request specifies no dead letter").
+				WithRemedy("set its partition and number")
 		}
 		err := s.groups.DeadLetters(ctx, l, 1, func(p base.Partition, letters []timeline.DeadLetter) error {
 			resp.Letter = deadLetterMessage(p, &letters[0])
@@ -90,7 +92,8 @@ func (s *deadLettersServer) Purge(
 	})
 }
 
-// countLetters tells how many dead letters a change would concern, as the change would.
+// countLetters implements a dry run of Redrive or Purge. It counts the selected dead letters, and
+// reports the running total to progress as the real operation would.
 func (s *deadLettersServer) countLetters(
 	ctx context.Context, l *events.DeadLetterSelection, progress func(uint64) error,
 ) error {
@@ -101,7 +104,8 @@ func (s *deadLettersServer) countLetters(
 	})
 }
 
-// withSelection checks a selection and calls do with it. It ends ctx when the server stops.
+// withSelection validates a selection of dead letters and calls do with it. The context that do
+// receives is cancelled when the server stops.
 func (s *deadLettersServer) withSelection(
 	ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.DeadLetterSelection) error,
 ) error {
@@ -109,8 +113,9 @@ func (s *deadLettersServer) withSelection(
 		m = &almanacv1.DeadLetterSelection{}
 	}
 	if m.Number != nil && m.Partition == nil {
-		return s.status(fault.New(fault.Invalid, "a dead letter's number is one of a partition, and none is named").
-			WithRemedy("name the partition"))
+		return s.status(fault.New(fault.Invalid,
+			"a dead letter number requires a partition, because each partition has its own numbering").
+			WithRemedy("specify the partition"))
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

@@ -37,7 +37,7 @@ func (m *morgue) Purge(_ context.Context, _ *events.DeadLetterSelection, progres
 	return progress(3)
 }
 
-// A dry run says how many dead letters a change would concern, and changes none.
+// A dry run reports how many dead letters the operation would affect, and changes none.
 func TestDeadLetterDryRunChangesNothing(t *testing.T) {
 	m := &morgue{}
 	c := almanacv1.NewDeadLettersClient(dial(t, New(with(&routes{}, Options{Node: node{}, Groups: m}))))
@@ -74,7 +74,7 @@ func TestDeadLetterDryRunChangesNothing(t *testing.T) {
 	}
 }
 
-// A page that shows many letters need not load all of them whole.
+// A client that lists many dead letters can request truncated payloads.
 func TestDeadLetterListTruncatesPayloads(t *testing.T) {
 	c := almanacv1.NewDeadLettersClient(dial(t, New(with(&routes{}, Options{Node: node{}, Groups: &morgue{}}))))
 	list, err := c.List(testContext(t), &almanacv1.DeadLettersListRequest{

@@ -16,35 +16,39 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The interfaces in this file name all that the API's services use of the node. All errors are
-// faults.
+// The interfaces in this file list the API services' dependencies on the rest of the node. All
+// errors that they return are of type *fault.Error.
 
-// Keys is the part of the router that the services KV and Keyspaces use.
+// Keys is the part of the router that the KV, Transactions and Keyspaces services use.
 type Keys interface {
-	// Keyspace returns the id of a keyspace by name. An empty name means the default one.
+	// Keyspace returns the ID of a keyspace by name. An empty name means the default keyspace.
 	Keyspace(ctx context.Context, name string) (base.KeyspaceID, error)
-	// KeyspaceSince is Keyspace, and also returns when the keyspace got its name.
+	// KeyspaceSince is like Keyspace, but also returns the timestamp at which the keyspace received
+	// its name.
 	KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error)
-	// KnownKeyspace is Keyspace without waiting; ok is false if this node must ask for the id.
+	// KnownKeyspace is like Keyspace, but never blocks; ok is false if the ID is not cached on this
+	// node.
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
-	// KeyspaceName returns the name of a keyspace, or "" if this node does not remember it.
+	// KeyspaceName returns the name of a keyspace, or "" if it is not cached on this node.
 	KeyspaceName(id base.KeyspaceID) string
-	// Guarding is Keyspace for the keys that guards of new events look at. It fails if a node of
-	// the cluster does not know guards.
+	// Guarding is like Keyspace, for the keyspace that the guard of a new event reads. It fails if
+	// any node of the cluster does not support event guards.
 	Guarding(ctx context.Context, name string) (base.KeyspaceID, error)
 	Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
-	// Compact gives up the history of a keyspace below a timestamp, or below the one that it
-	// returns if that is 0.
+	// Compact raises the GC threshold of a keyspace to at, which discards older history. If at is
+	// 0, Compact uses the timestamp that it returns.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (now base.Timestamp, err error)
 	Scan(
 		ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
 	) error
 	Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error)
-	// Commit does an update of keys, and the items, which are about events. It fails with a
-	// Conflict if somebody wrote what it had read, and with ItemRefused if an item can't be done.
+	// Commit atomically commits a transaction's key writes (u) and event operations (items). It
+	// fails with fault.Conflict if another writer has changed the read set, and with
+	// fault.ItemRefused if an event operation is rejected.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
-	// Reserve lets a transaction go first, and ReleaseReservation the others again.
+	// Reserve reserves keys for a transaction, so that other writers wait for it.
+	// ReleaseReservation ends the reservation.
 	Reserve(ctx context.Context, reservation *txn.Reservation) (base.Timestamp, error)
 	ReleaseReservation(ctx context.Context, reservation *txn.Reservation) error
 	BeginRead(ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error)) bool
@@ -54,8 +58,8 @@ type Keys interface {
 	) bool
 }
 
-// Events is the part of the node's gateway for events that the Events service uses. EventsOf makes
-// one.
+// Events is the part of events.Gateway that the Events and Transactions services use. EventsOf
+// adapts a gateway to it.
 type Events interface {
 	Topics
 
@@ -63,12 +67,16 @@ type Events interface {
 	BeginPublish(ctx context.Context, timeout time.Duration, b events.Batch, done func([]events.Published, error)) bool
 	Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error)
 	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
-	// WithTxnItems calls commit with what some acts are to partitions, in their order.
-	WithTxnItems(ctx context.Context, by base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error) error
+	// WithTxnItems resolves event operations to per-partition transaction items, preserving their
+	// order, and calls commit with those items.
+	WithTxnItems(
+		ctx context.Context, by base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error,
+	) error
 	Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (subscriber.Subscription, error)
 }
 
-// Groups is the part of the node's gateway for events that the services Groups and DeadLetters use.
+// Groups manages consumer groups and their dead-letter queues, for the Groups and DeadLetters
+// services.
 type Groups interface {
 	Create(ctx context.Context, topic, name string, as events.NewGroup) (catalogue.Group, error)
 	Alter(ctx context.Context, topic, name string, alter func(*timeline.Policy)) (catalogue.Group, error)
@@ -91,7 +99,7 @@ type Groups interface {
 	Purge(ctx context.Context, s *events.DeadLetterSelection, progress func(done uint64) error) error
 }
 
-// Backups is what the Backups service uses.
+// Backups takes and restores backups, for the Backups service.
 type Backups interface {
 	Begin(ctx context.Context, without []base.Span, done func(*backups.Snapshot, error))
 	ExcludedSpans(ctx context.Context, names []string) ([]base.Span, error)
@@ -107,10 +115,10 @@ type Backups interface {
 	Abort(ctx context.Context) ([]backups.Owner, error)
 }
 
-// Topics is the part of Events that makes, finds and changes topics.
+// Topics is the part of Events that creates, looks up, changes and deletes topics.
 type Topics interface {
 	Topic(ctx context.Context, name string) (catalogue.Topic, error)
-	// KnownTopic returns a topic by id. It is zero if this node does not remember the topic.
+	// KnownTopic returns a topic by ID, or the zero value if it is not cached on this node.
 	KnownTopic(id base.TopicID) catalogue.Topic
 	Topics(ctx context.Context) ([]catalogue.Topic, error)
 	CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error)
@@ -118,7 +126,7 @@ type Topics interface {
 	DeleteTopic(ctx context.Context, name string) error
 }
 
-// Timeline is the part of the node's gateway for events that reads and changes what is published.
+// Timeline reads, cancels and reschedules events that have already been published.
 type Timeline interface {
 	Find(ctx context.Context, topic string, ref *events.Ref) (*events.Found, error)
 	List(
@@ -142,23 +150,24 @@ type Timeline interface {
 	Move(ctx context.Context, id base.RequestID, topic string, ref *events.Ref, m timeline.Move) (events.Changed, error)
 }
 
-// Catalogue is the part of the router that the Cluster service uses.
+// Catalogue is the part of the router that reads the system range and calls placement.
 type Catalogue interface {
 	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
 	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
-	// Successors maps the ids in guards that no keyspace has to the keyspaces that those guards
-	// read.
+	// Successors maps keyspace IDs that occur in event guards but no longer exist to the restored
+	// keyspaces that those guards read instead.
 	Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error)
 	CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
-	// SplitAt has a range start at each of some logical keys, which are in order.
+	// SplitAt splits ranges so that a range starts at each of the given logical keys, which must be
+	// sorted.
 	SplitAt(ctx context.Context, keys [][]byte) error
 	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
-	// Access returns who may do what.
+	// Access returns the cluster's current users, roles, tokens and access control settings.
 	Access(ctx context.Context) (*rbac.Snapshot, error)
 }
 
-// EventsOf returns the node's gateway for events as the Events service uses it.
+// EventsOf adapts an events.Gateway to the Events interface.
 func EventsOf(g *events.Gateway) Events { return eventsOf{g} }
 
 type eventsOf struct{ *events.Gateway }
@@ -169,7 +178,7 @@ func (e eventsOf) Subscribe(
 ) (subscriber.Subscription, error) {
 	s, err := e.Gateway.Subscribe(ctx, topic, group, as)
 	if err != nil {
-		return nil, err // the interface must not hold a nil *subscriber.Subscription
+		return nil, err // returning s would wrap a nil pointer in a non-nil interface
 	}
 	return s, nil
 }

@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// statusCodes maps the kinds of faults to codes of gRPC. Programs should use the reason
-// instead. gRPC itself may repeat calls that fail with Unavailable, so no error of a write with
-// an unknown outcome has that code.
+// statusCodes maps error kinds to gRPC status codes. Several kinds share a code, so clients should
+// match on the reason in the error detail instead. gRPC may automatically retry calls that fail
+// with Unavailable, so a write with an unknown outcome must never return that code.
 var statusCodes = [...]codes.Code{
 	fault.Internal: codes.Internal, fault.Invalid: codes.InvalidArgument, fault.NotFound: codes.NotFound,
 	fault.AlreadyExists: codes.AlreadyExists, fault.CompareFailed: codes.FailedPrecondition,
@@ -46,42 +46,42 @@ func codeOf(k fault.Kind) codes.Code {
 	return codes.Internal
 }
 
-// remedies are the defaults for faults without a remedy, by kind.
+// remedies has the default remedy of each error kind, for errors that do not set their own.
 var remedies = [...]string{
-	fault.Internal:       "see the log of the node",
+	fault.Internal:       "check the node's log",
 	fault.Invalid:        "correct the request",
 	fault.NotFound:       "check the name",
-	fault.AlreadyExists:  "use what is there, or another name",
-	fault.CompareFailed:  "read again, and decide anew",
+	fault.AlreadyExists:  "use the existing one, or choose another name",
+	fault.CompareFailed:  "read the current value, and retry if the change still applies",
 	fault.TooLarge:       "split the request",
-	fault.NotLeader:      "try again",
-	fault.RangeNotFound:  "try again",
-	fault.WrongRange:     "try again",
-	fault.Restamp:        "try again",
-	fault.Locked:         "try again",
-	fault.UnknownOutcome: "read what was written before repeating it",
-	fault.Unavailable:    "try again, and see `almanac cluster status`",
-	fault.Deadline:       "allow more time, and see `almanac cluster status`",
-	fault.Busy:           "slow down and try again",
+	fault.NotLeader:      "retry the request",
+	fault.RangeNotFound:  "retry the request",
+	fault.WrongRange:     "retry the request",
+	fault.Restamp:        "retry the request",
+	fault.Locked:         "retry the request",
+	fault.UnknownOutcome: "check whether the write took effect before you retry it",
+	fault.Unavailable:    "retry the request, and check `almanac cluster status`",
+	fault.Deadline:       "use a longer timeout, and check `almanac cluster status`",
+	fault.Busy:           "reduce the request rate, and retry",
 	fault.Compacted:      "read at a newer revision",
 	fault.FutureRevision: "use a revision that a read or write returned",
-	fault.Corrupt: "see the log of the node: of three, one gets new replicas from the others when it starts " +
-		"again, also on an empty data directory",
-	fault.WrongCluster:     "check the addresses",
+	fault.Corrupt: "check the node's log; with three replicas, a restarted node rebuilds its data from the other " +
+		"two, even with an empty data directory",
+	fault.WrongCluster:     "check that all addresses belong to the same cluster",
 	fault.Uninitialized:    "form a cluster: almanac init",
-	fault.Unimplemented:    "run a newer version on every node",
-	fault.Stopped:          "ask another node, or wait until this one is back",
-	fault.DiskFull:         "free space or add a disk",
-	fault.CrossRange:       "run a newer version on every node",
-	fault.Conflict:         "read what has changed, and decide anew",
-	fault.QuotaExceeded:    "raise the topic's quota, or delete what it no longer needs",
-	fault.RateLimited:      "wait as long as it says, and try again",
-	fault.Unauthenticated:  "send a token that is valid",
-	fault.PermissionDenied: "ask somebody who may administer the cluster",
-	fault.ItemRefused:      "look at the event, and decide anew",
+	fault.Unimplemented:    "upgrade all nodes to a newer version",
+	fault.Stopped:          "use another node, or wait until this one has restarted",
+	fault.DiskFull:         "free up disk space or add a disk",
+	fault.CrossRange:       "upgrade all nodes to a newer version",
+	fault.Conflict:         "read the current data, and retry if the change still applies",
+	fault.QuotaExceeded:    "raise the topic's quota, or delete events that are no longer needed",
+	fault.RateLimited:      "wait for the delay given in the error, and retry",
+	fault.Unauthenticated:  "send a valid token",
+	fault.PermissionDenied: "ask a cluster administrator for the permission",
+	fault.ItemRefused:      "check the event's current state before you retry the transaction",
 }
 
-// remedy returns advice for a fault.
+// remedy returns the suggested action for an error: its own, or else the default for its kind.
 func remedy(f *fault.Error) string {
 	if f.Remedy == "" && int(f.Kind) < len(remedies) {
 		return remedies[f.Kind]
@@ -100,8 +100,9 @@ type errorEncoder struct {
 	accessControl *auth.Authorizer
 }
 
-// message converts an error for use inside a message. The text may quote bytes from a client
-// that are not UTF-8, so message replaces those. s is nil on a node without a cluster.
+// message converts an error to a message that can be embedded in a response. The text may quote
+// client data that is not valid UTF-8, so invalid bytes are replaced. s is nil on a node that has
+// not joined a cluster.
 func (s *errorEncoder) message(err error) *almanacv1.Error {
 	f := apimsg.AsFault(err)
 	detail := &almanacv1.ErrorDetail{
@@ -112,7 +113,8 @@ func (s *errorEncoder) message(err error) *almanacv1.Error {
 	if errors.As(err, &r) {
 		detail.Refused = r.item
 	}
-	// else the ends of ranges are keys, which the caller may not be allowed to read
+	// Include routes only while access control is disabled, because range boundaries are keys that
+	// the caller may not be allowed to read.
 	if s != nil && s.accessControl.Open() {
 		for i := range f.Routes {
 			r := s.route(&f.Routes[i])
@@ -130,7 +132,8 @@ func (s *errorEncoder) message(err error) *almanacv1.Error {
 	}
 }
 
-// route converts a descriptor, as far as this node remembers names.
+// route converts a range descriptor to a route. It fills in the keyspace or topic name only if this
+// node has it cached.
 func (s *errorEncoder) route(d *base.RangeDescriptor) *almanacv1.Route {
 	r := &almanacv1.Route{RangeId: uint64(d.Range), SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch}
 	if d.Topic != 0 {
@@ -147,16 +150,16 @@ func (s *errorEncoder) route(d *base.RangeDescriptor) *almanacv1.Route {
 	return r
 }
 
-// Some of gRPC's clients take only 8 KiB of metadata and lose what an error says if it is longer. A
-// status contains its message twice: as text, in which a byte may take three, and with the detail,
-// in base64.
+// Some gRPC clients accept only 8 KiB of metadata, and lose the details of a larger error. A status
+// carries its message twice: as percent-encoded text, in which one byte can expand to three, and in
+// base64 together with the detail. These limits keep the total below 8 KiB.
 const (
-	maxMessageBytes = 1 << 10 // of the message, and of the remedy
-	maxDetailBytes  = 2 << 10 // of the detail, remedy included
+	maxMessageBytes = 1 << 10 // applies to the message and to the remedy separately
+	maxDetailBytes  = 2 << 10 // applies to the whole detail, including the remedy
 )
 
-// shorten makes an error fit into metadata. The routes in it only save the caller a question, so it
-// keeps as many as there is room for.
+// shorten truncates an error so that it fits into gRPC metadata. Routes are only hints that save
+// the client a lookup, so it drops those that do not fit.
 func shorten(m *almanacv1.Error) {
 	d := m.Detail
 	m.Message, d.Remedy = truncate(m.Message, maxMessageBytes), truncate(d.Remedy, maxMessageBytes)
@@ -165,8 +168,8 @@ func shorten(m *almanacv1.Error) {
 	}
 }
 
-// truncate returns a text of at most so many bytes. It cuts longer ones between two characters, and
-// marks that.
+// truncate limits text to the given number of bytes. It shortens longer text at a character
+// boundary and ends it with "...".
 func truncate(text string, bytes int) string {
 	const mark = "..."
 	if len(text) <= bytes {
@@ -179,8 +182,8 @@ func truncate(text string, bytes int) string {
 	return text[:end] + mark
 }
 
-// status converts an error into the status of a call. It leaves nil and errors that already are
-// a status unchanged.
+// status converts an error to a gRPC status error. It returns nil and existing status errors
+// unchanged.
 func (s *errorEncoder) status(err error) error {
 	if err == nil {
 		return nil
@@ -198,5 +201,5 @@ func (s *errorEncoder) status(err error) error {
 	return st.Err()
 }
 
-// Status converts an error into the status of a call.
+// Status converts an error to a gRPC status error.
 func (s *errorEncoder) Status(_ context.Context, err error) error { return s.status(err) }

@@ -57,7 +57,7 @@ func TestErrorsCarryCodeAndDetail(t *testing.T) {
 	}
 }
 
-// An error about where keys are names the ranges, with bounds as clients know them.
+// A routing error includes the relevant ranges, with their boundaries as user keys.
 func TestErrorsIncludeRoutes(t *testing.T) {
 	f := fault.NotLeaderOf(7, 2)
 	f.Routes = []base.RangeDescriptor{
@@ -103,7 +103,8 @@ func TestStatusConvertsNonFaultErrors(t *testing.T) {
 	}
 }
 
-// Many clients take 8 KiB of metadata. However much an error has to say, they learn its reason.
+// Many clients accept only 8 KiB of metadata. They must receive the reason of an error regardless
+// of its length.
 func TestErrorsFitIntoMetadata(t *testing.T) {
 	long := fault.New(fault.NotLeader, "%s", strings.Repeat("ü", 3000)).WithRemedy("%s", strings.Repeat("ä", 3000))
 	for i := range 100 {

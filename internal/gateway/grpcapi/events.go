@@ -49,7 +49,7 @@ type eventsServer struct {
 	tails       tails
 }
 
-// defaultPartitions is the number of partitions if the user gives none.
+// defaultPartitions is the number of partitions of a topic whose request does not specify one.
 const defaultPartitions = 8
 
 // CreateTopic implements almanacv1.EventsServer.
@@ -86,22 +86,22 @@ func (s *eventsServer) CreateTopic(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	// the topic exists, so don't fail if its size is unknown
+	// The topic exists at this point, so a failure to fetch its size must not fail the call.
 	v, _ := diagnosis.SurveyRanges(ctx, s.catalogue, catalogue.RangesOf(made.Topic.Span()))
 	return &almanacv1.CreateTopicResponse{
 		Topic: topicInfo(v, made.Topic), Created: made.Created, Pending: made.Pending,
 	}, nil
 }
 
-// checkTopic refuses requests that placement would refuse.
+// checkTopic validates a request locally, to reject early what placement would reject.
 func checkTopic(r *wire.CreateTopic) error {
 	if err := catalogue.CheckName("topic", r.Name); err != nil {
 		return err
 	}
 	if r.Partitions > catalogue.MaxPartitions {
-		return fault.New(fault.Invalid, "%d partitions are above the limit of %d",
+		return fault.New(fault.Invalid, "%d partitions exceed the limit of %d",
 			r.Partitions, catalogue.MaxPartitions).
-			WithRemedy("ask for fewer; a topic's partitions share its ranges anyway")
+			WithRemedy("use fewer partitions; a topic's partitions share its ranges in any case")
 	}
 	if err := catalogue.CheckLimits(&r.Limits); err != nil {
 		return err
@@ -109,13 +109,14 @@ func checkTopic(r *wire.CreateTopic) error {
 	return r.Domains.Check()
 }
 
-// dedupWindow returns a window as a topic's limits have it; nil for none.
+// dedupWindow converts a deduplication window from the API to its encoding in base.TopicPolicy,
+// where the API's 0 is base.WhilePending. It returns nil if the window is not set.
 func dedupWindow(ms *int64) *int64 {
 	if ms == nil || *ms > 0 {
 		return ms
 	}
 	if *ms < 0 {
-		return new(*ms - 1) // it is refused
+		return new(*ms - 1) // stays invalid, and cannot be mistaken for base.WhilePending (-1)
 	}
 	return new(int64(base.WhilePending))
 }
@@ -128,7 +129,9 @@ func (s *eventsServer) ListTopics(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	all = filterAuthorized(ctx, s.authorizer, all, func(t *catalogue.Topic) rbac.Grant { return rbac.OnTopic(rbac.See, t.Name) })
+	all = filterAuthorized(ctx, s.authorizer, all, func(t *catalogue.Topic) rbac.Grant {
+		return rbac.OnTopic(rbac.See, t.Name)
+	})
 	list, total := paginate(r, all, func(t *catalogue.Topic) string { return t.Name })
 	resp := &almanacv1.ListTopicsResponse{Total: total}
 	if len(list) == 0 {
@@ -210,8 +213,9 @@ func (s *eventsServer) DeleteTopic(
 	return &almanacv1.DeleteTopicResponse{}, nil
 }
 
-// targetReplicas returns how many replicas a range should have. It returns 0 if that depends on the
-// number of nodes and this is unknown.
+// targetReplicas returns the replication factor of a range: replicas if it is set, and otherwise
+// the default for the number of nodes. It returns 0 if the default applies but nodes is 0
+// (unknown).
 func targetReplicas(replicas, nodes int) uint32 {
 	if replicas > 0 {
 		return uint32(min(replicas, math.MaxInt32))
@@ -222,7 +226,8 @@ func targetReplicas(replicas, nodes int) uint32 {
 	return uint32(catalogue.DefaultReplicas(nodes))
 }
 
-// topic describes a topic. If v is nil, only its policy is known.
+// topicInfo converts a topic to its API message. If v is nil, the message has only the topic's
+// policy, without range counts and size.
 func topicInfo(v *diagnosis.Survey, t *catalogue.Topic) *almanacv1.Topic {
 	l := &t.Limits
 	to := &almanacv1.Topic{
@@ -248,7 +253,8 @@ func topicInfo(v *diagnosis.Survey, t *catalogue.Topic) *almanacv1.Topic {
 		return to
 	}
 	sum := v.Of(0, t.ID)
-	to.Replicas, to.Ranges, to.RangesLeft, to.Bytes = targetReplicas(t.Replicas, len(v.Nodes)), sum.Ranges, sum.Left, sum.Bytes
+	to.Replicas, to.Ranges, to.RangesLeft, to.Bytes = targetReplicas(t.Replicas, len(v.Nodes)), sum.Ranges,
+		sum.Left, sum.Bytes
 	return to
 }
 
@@ -271,14 +277,15 @@ func (s *eventsServer) publish(ctx context.Context, r *almanacv1.PublishRequest)
 	return s.publishResponse(len(b.Events), results, err)
 }
 
-// beginPublish publishes without waiting. It later calls done once with the answer; done must
-// not block. If it returns false, the caller must use publish.
+// beginPublish starts a publish without blocking. It later calls done exactly once with the
+// response; done must not block. If beginPublish returns false, nothing was started and the caller
+// must use publish.
 func (s *eventsServer) beginPublish(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PublishRequest,
 	done func(*almanacv1.PublishResponse, error),
 ) bool {
 	if slices.ContainsFunc(r.Events, func(e *almanacv1.NewEvent) bool { return e.GetOnlyIf() != nil }) {
-		return false // its keyspace may have to be looked up
+		return false // resolving the guard's keyspace may block
 	}
 	b, err := s.batch(ctx, r)
 	if err != nil || len(b.Events) == 0 {
@@ -289,35 +296,38 @@ func (s *eventsServer) beginPublish(
 	})
 }
 
-// The bounds of an atomic request: its events travel as one.
+// These limits apply to an atomic publish, whose events are sent to their range as one unit.
 const (
 	maxAtomicEvents = 1000
 	maxAtomicBytes  = 1 << 20
 )
 
-// batch checks and converts a request.
+// batch validates a publish request and converts it to a batch of events.
 func (s *eventsServer) batch(ctx context.Context, r *almanacv1.PublishRequest) (b events.Batch, err error) {
 	b = events.Batch{Topic: r.Topic, Partition: r.Partition, Atomic: r.Atomic}
 	if err := s.newEvents(ctx, r, &b); err != nil {
 		return b, err
 	}
 	if n, size := len(r.Events), proto.Size(r); r.Atomic && (n > maxAtomicEvents || size > maxAtomicBytes) {
-		return b, fault.New(fault.TooLarge, "an atomic request has %d events and %d bytes; the limits are %d and %d",
+		return b, fault.New(fault.TooLarge,
+			"an atomic publish has %d events and %d bytes; the limits are %d events and %d bytes",
 			n, size, maxAtomicEvents, maxAtomicBytes).
-			WithRemedy("publish fewer at once")
+			WithRemedy("publish fewer or smaller events per request")
 	}
 	by, err := attemptOf(r.RequestId)
 	b.Request = by.Request
 	return b, err
 }
 
-// publishResponse returns the answer to a publish request of count events.
-func (s *eventsServer) publishResponse(count int, results []events.Published, err error) (*almanacv1.PublishResponse, error) {
+// publishResponse builds the response to a publish request that had count events.
+func (s *eventsServer) publishResponse(
+	count int, results []events.Published, err error,
+) (*almanacv1.PublishResponse, error) {
 	if err != nil {
 		return nil, err
 	}
 	if len(results) != count {
-		return nil, fault.New(fault.UnknownOutcome, "%d events got %d answers", count, len(results))
+		return nil, fault.New(fault.UnknownOutcome, "publishing %d events returned %d results", count, len(results))
 	}
 	all := make([]struct {
 		published        almanacv1.Published
@@ -340,14 +350,14 @@ func (s *eventsServer) publishResponse(count int, results []events.Published, er
 	return resp, nil
 }
 
-// newEvents checks and converts the events of a request. An invalid one is refused alone, unless
-// the batch is atomic.
+// newEvents validates the events of a request and adds them to b. An invalid event is rejected
+// individually, in b.Rejected, unless the batch is atomic; then the whole request fails.
 func (s *eventValidator) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *events.Batch) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return err
 	}
 	if n := len(r.Events); n > s.limits.PublishEvents {
-		return fault.New(fault.TooLarge, "%d events in one request are above the limit of %d",
+		return fault.New(fault.TooLarge, "%d events in one request exceed the limit of %d",
 			n, s.limits.PublishEvents).
 			WithRemedy("publish them in several requests")
 	}
@@ -387,23 +397,24 @@ func (s *eventValidator) newEvents(ctx context.Context, r *almanacv1.PublishRequ
 	return nil
 }
 
-// checkEvent refuses an event that the topic could never accept.
+// checkEvent rejects an event that exceeds the server's limits or has an invalid due time.
 func (l *Limits) checkEvent(e *almanacv1.NewEvent, latestMS int64) *fault.Error {
 	above := func(what string, n, limit int) *fault.Error {
-		return fault.New(fault.TooLarge, "%s of %d bytes is above the limit of %d", what, n, limit)
+		return fault.New(fault.TooLarge, "the size of %s, %d bytes, exceeds the limit of %d bytes", what, n, limit)
 	}
 	due, delay := e.GetDueMs(), e.GetDelayMs()
 	switch {
 	case len(e.GetPayload()) > l.PayloadBytes:
-		return above("a payload", len(e.GetPayload()), l.PayloadBytes).
-			WithRemedy("store what it says elsewhere, and publish where")
+		return above("the payload", len(e.GetPayload()), l.PayloadBytes).
+			WithRemedy("store the data elsewhere, and publish a reference to it")
 	case headerBytes(e) > l.PayloadBytes:
-		return above("headers", headerBytes(e), l.PayloadBytes).
-			WithRemedy("store what they say elsewhere, and publish where")
+		return above("the headers", headerBytes(e), l.PayloadBytes).
+			WithRemedy("store the data elsewhere, and publish a reference to it")
 	case due != 0 && delay != 0:
-		return fault.New(fault.Invalid, "due_ms and delay_ms are both set").WithRemedy("set one of them")
+		return fault.New(fault.Invalid, "due_ms and delay_ms are both set").WithRemedy("set only one of them")
 	case due < 0 || delay < 0:
-		return fault.New(fault.Invalid, "due_ms or delay_ms is negative").WithRemedy("leave both 0 to publish at once")
+		return fault.New(fault.Invalid, "due_ms and delay_ms must not be negative").
+			WithRemedy("leave both at 0 to make the event due immediately")
 	case due > latestMS:
 		return tooFar("due_ms", due, latestMS, l.DueAhead)
 	case delay > l.DueAhead.Milliseconds():
@@ -412,18 +423,18 @@ func (l *Limits) checkEvent(e *almanacv1.NewEvent, latestMS int64) *fault.Error 
 	return nil
 }
 
-// tooFar returns an error if a due time is beyond the limit.
+// tooFar returns the error for a due time or delay that is too far in the future.
 func tooFar(field string, ms, latestMS int64, ahead time.Duration) *fault.Error {
 	limit := ahead.String()
 	if ahead >= year {
 		limit = fmt.Sprintf("%d years", ahead/year)
 	}
-	return fault.New(fault.Invalid, "%s %d is above %d: an event falls due at most %s ahead",
+	return fault.New(fault.Invalid, "%s %d exceeds the maximum of %d: an event can be scheduled at most %s ahead",
 		field, ms, latestMS, limit).
 		WithRemedy("use milliseconds, and check that microseconds or nanoseconds were not passed instead")
 }
 
-// headerBytes returns the size of an event's headers, names and values.
+// headerBytes returns the total size of the names and values of an event's headers.
 func headerBytes(e *almanacv1.NewEvent) int {
 	n := 0
 	for _, h := range e.GetHeaders() {

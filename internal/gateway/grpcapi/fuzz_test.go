@@ -137,7 +137,7 @@ func FuzzPublish(f *testing.F) {
 	})
 }
 
-// Clients keep tokens and bring them back, maybe to a later version.
+// Clients store resume tokens and send them back, possibly to a later server version.
 func FuzzToken(f *testing.F) {
 	m := events.Mark{Topic: 4, Place: timeline.Place{DueMS: 300, Partition: 3, Seq: 8}, EndMS: 500}
 	if got := resumeToken(m); !bytes.Equal(got, []byte{4, 0xac, 2, 3, 8, 0xf4, 3}) {
@@ -153,13 +153,14 @@ func FuzzToken(f *testing.F) {
 			}
 			return
 		}
-		if again, err := markOf(resumeToken(m)); len(b) > 0 && m.Place != timeline.EndOfList && (err != nil || again != m) {
+		if again, err := markOf(resumeToken(m)); len(b) > 0 && m.Place != timeline.EndOfList &&
+			(err != nil || again != m) {
 			t.Errorf("%x is %+v, then %+v, %v", b, m, again, err)
 		}
 	})
 }
 
-// Clients bring the ids of deliveries back, to any node.
+// Clients can send a delivery ID back to any node.
 func FuzzDeliveryID(f *testing.F) {
 	id := deliveryID{
 		base.PartitionID{Topic: 5, Partition: 300}, 9, 3, 2, base.Position{DueMS: 1_797_873_670_417, Seq: 7},

@@ -100,8 +100,8 @@ func (s *groupsServer) Reset(
 ) (*almanacv1.GroupsResetResponse, error) {
 	to, err := startOf(r.To)
 	if err == nil && r.To.GetPosition() != nil && r.Partition == nil {
-		err = fault.New(fault.Invalid, "a position is one of a partition, and none is named").
-			WithRemedy("name the partition")
+		err = fault.New(fault.Invalid, "a position requires a partition").
+			WithRemedy("specify the partition that contains the position")
 	}
 	if err != nil {
 		return nil, s.status(err)
@@ -134,7 +134,7 @@ func partitionOf(p *uint32) *base.Partition {
 	return new(base.Partition(*p))
 }
 
-// startOf checks and converts a place where a group begins.
+// startOf validates and converts the start position of a consumer group.
 func startOf(m *almanacv1.GroupStart) (timeline.Start, error) {
 	at, rule := m.GetPosition(), m.GetRule()
 	set := 0
@@ -146,9 +146,9 @@ func startOf(m *almanacv1.GroupStart) (timeline.Start, error) {
 	switch {
 	case set > 1:
 		return timeline.Start{}, fault.New(fault.Invalid,
-			"a group begins at a rule, at a time or at a position, and several are set")
+			"a group's start must set at most one of rule, at_ms and position")
 	case m.GetAtMs() < 0 || at.GetDueMs() < 0:
-		return timeline.Start{}, fault.New(fault.Invalid, "a group cannot begin before 1970")
+		return timeline.Start{}, fault.New(fault.Invalid, "a group's start time must not be before 1970")
 	case at != nil && at.GetSequence() > 0:
 		return timeline.Start{
 			Rule: timeline.StartBehind, Behind: base.Position{DueMS: at.GetDueMs(), Seq: at.GetSequence() - 1},
@@ -167,7 +167,8 @@ func startOf(m *almanacv1.GroupStart) (timeline.Start, error) {
 		rule).WithRemedy("use earliest or latest")
 }
 
-// checkPolicy refuses limits that are set to 0, because a policy takes that for its default.
+// checkPolicy rejects limits that are explicitly set to 0, because a stored policy interprets 0 as
+// "use the default".
 func checkPolicy(m *almanacv1.GroupPolicy) error {
 	if m == nil {
 		return nil
@@ -182,7 +183,8 @@ func checkPolicy(m *almanacv1.GroupPolicy) error {
 		{"retry_limit", isZero(m.RetryLimit)},
 	} {
 		if f.zero {
-			return fault.New(fault.Invalid, "%s is 0", f.name).WithRemedy("use a number above 0, or leave it out")
+			return fault.New(fault.Invalid, "%s must not be 0",
+				f.name).WithRemedy("use a positive number, or omit the field")
 		}
 	}
 	return nil
@@ -190,7 +192,7 @@ func checkPolicy(m *almanacv1.GroupPolicy) error {
 
 func isZero[T int64 | uint32](p *T) bool { return p != nil && *p == 0 }
 
-// setPolicy changes the fields of a policy that a message sets.
+// setPolicy copies the fields that are set in m to p.
 func setPolicy(p *timeline.Policy, m *almanacv1.GroupPolicy) {
 	if m == nil {
 		return

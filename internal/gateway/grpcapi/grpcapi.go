@@ -1,6 +1,7 @@
-// Package grpcapi serves the API almanac.v1. It checks requests and limits, translates
-// messages, keys and errors between the API and the rest of the node, and controls the flow of
-// streams. It does not know where data is or how it is replicated: the router does.
+// Package grpcapi serves the almanac.v1 gRPC API. It validates and authorizes requests, enforces
+// limits, translates messages, keys and errors between the API and the rest of the node, and
+// applies flow control to streams. It does not know where data is stored or how it is replicated;
+// that is the router's job.
 package grpcapi
 
 import (
@@ -30,29 +31,29 @@ type Node interface {
 	GroupHour(context.Context, base.NodeID, *wire.GroupHourRequest) (*wire.GroupHour, error)
 }
 
-// Bootstrapper gives a node its cluster. Both methods return that and the node's id, also if the
-// node has been in it already.
+// Bootstrapper makes a node a member of a cluster. Both methods return the cluster ID and the
+// node's ID. They also succeed if the node is already a member of that cluster.
 type Bootstrapper interface {
-	// Init forms a cluster of the nodes that name each other.
+	// Init forms a new cluster from the nodes that list each other as peers.
 	Init(context.Context) (base.ClusterID, base.NodeID, error)
-	// Join joins the cluster of the first peer that answers.
+	// Join joins the cluster of the first peer that responds.
 	Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error)
 }
 
-// Limits restrict the requests of clients, and the memory that the node uses for them. Zero means
+// Limits restricts client requests and the memory that the node uses for them. A zero field selects
 // the default.
 type Limits struct {
-	KeyBytes     int // of a key; default 4 KiB
-	RequestBytes int // of a request; default 16 MiB
+	KeyBytes     int // size of a key; default 4 KiB
+	RequestBytes int // size of a request; default 16 MiB
 
-	PayloadBytes  int           // of an event, and of all its headers together; default 4 MiB
-	PublishEvents int           // in a publish request; default 10,000
-	DueAhead      time.Duration // how far ahead an event may fall due; default 100 years
+	PayloadBytes  int           // size of an event's payload, and of all its headers; default 4 MiB
+	PublishEvents int           // events per publish request; default 10,000
+	DueAhead      time.Duration // how far ahead an event may be scheduled; default 100 years
 
 	StreamCalls int // calls in flight on one KV stream; default 1,024
-	StreamBytes int // requests and replies held for one KV stream; default 64 MiB
-	Credits     int // deliveries under way to one subscriber; default 10,000. Credits above this wait
-	AckedEvents int // events of one subscriber whose acks are not answered; default 100,000
+	StreamBytes int // bytes of requests and replies buffered per KV stream; default 64 MiB
+	Credits     int // deliveries in flight per subscriber, above which credits are held back; default 10,000
+	AckedEvents int // events per subscriber whose acks await a response; default 100,000
 }
 
 func (l *Limits) setDefaults() {
@@ -86,9 +87,10 @@ type Options struct {
 	Node         Node
 	Bootstrapper Bootstrapper
 	Limits       Limits
-	// MemoryLimiter admits the calls inside streams. If nil, it admits them all.
+	// MemoryLimiter applies admission control to the calls on streams. If it is nil, all calls are
+	// admitted.
 	MemoryLimiter *admission.MemoryLimiter
-	// Authorizer judges calls. If nil, everybody may do everything.
+	// Authorizer authenticates and authorizes calls. If it is nil, all calls are allowed.
 	Authorizer *auth.Authorizer
 	// LargeEventDelay is how long a stream must survive its first large event before the server
 	// assumes that the client accepts such events. The default is one second.
@@ -196,9 +198,9 @@ func New(o Options) *Server {
 	return s
 }
 
-// Stop ends all streams, which clients would otherwise keep open. It first answers the calls
-// and acks that the server has received. Then the streams end with the status Stopped, which
-// tells clients that the server did nothing else.
+// Stop ends all streams, which clients would otherwise keep open. Each stream first responds to the
+// calls and acks that the server has received. It then ends with the reason `stopped`, from which
+// the client can conclude that its remaining requests were not executed.
 func (s *Server) Stop() {
 	s.stop(errStopping())
 	s.events.receivers.end()

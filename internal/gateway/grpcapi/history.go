@@ -11,12 +11,12 @@ import (
 )
 
 const (
-	// maxHistoryVersions is how many versions of a key an answer may have, and defaultHistoryVersions how many it
-	// has if the request does not say.
+	// maxHistoryVersions is the maximum number of versions in a History response, and
+	// defaultHistoryVersions is the limit if the request sets none.
 	maxHistoryVersions     = 1000
 	defaultHistoryVersions = 100
-	// maxHistoryBytes is the size at which an answer ends: clients take 4 MiB, and a version may be
-	// large.
+	// maxHistoryBytes is the size at which a response is truncated. It is well below the 4 MiB that
+	// clients accept by default, because a single version may be large.
 	maxHistoryBytes = 1 << 20
 )
 
@@ -35,12 +35,12 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 		return nil, err
 	}
 	if r.Limit > maxHistoryVersions {
-		return nil, fault.New(fault.Invalid, "limit %d is above %d",
-			r.Limit, maxHistoryVersions).WithRemedy("ask for less, and go on with before_revision")
+		return nil, fault.New(fault.Invalid, "limit %d exceeds the maximum of %d",
+			r.Limit, maxHistoryVersions).WithRemedy("use a lower limit, and fetch the next page with before_revision")
 	}
 	if r.BeforeRevision == 1 || r.BeforeRevision > uint64(base.MaxTimestamp) {
-		return nil, fault.New(fault.Invalid, "before_revision %d is no revision that a write had",
-			r.BeforeRevision).WithRemedy("use a revision that an answer returned")
+		return nil, fault.New(fault.Invalid, "before_revision %d is not a valid revision",
+			r.BeforeRevision).WithRemedy("use a revision from an earlier response")
 	}
 	o := mvcc.RangeOptions{History: true, Limit: defaultHistoryVersions, Bytes: maxHistoryBytes}
 	if r.Limit > 0 {
@@ -62,13 +62,13 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 			Revision: uint64(kv.ModRevision), WrittenMs: kv.ModRevision.Millis(), Deleted: kv.Version == 0,
 		}
 		if v.Deleted && i == len(res.KVs)-1 && !res.More && kv.ModRevision > reply.GCThreshold {
-			break // a try to delete a key that never was
+			break // the oldest version is a tombstone: a delete of a key that never existed
 		}
 		if !v.Deleted {
 			v.Kv = keyValue(kv)
 		}
 		resp.Versions = append(resp.Versions, v)
-		if kv.ModRevision <= reply.GCThreshold { // versions below this one are about to go
+		if kv.ModRevision <= reply.GCThreshold { // older versions are subject to garbage collection
 			resp.More = false
 			break
 		}

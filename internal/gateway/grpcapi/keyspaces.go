@@ -51,22 +51,24 @@ func (s *keyspacesServer) Create(
 	}
 	k, err := s.describe(ctx, r.Name)
 	if made.Created {
-		err = fault.Partial(err, "the keyspace was created, but cannot be described", "see `almanac keyspace list`")
+		err = fault.Partial(err, "the keyspace was created, but reading its new state failed",
+			"see `almanac keyspace list`")
 	}
 	return &almanacv1.KeyspacesCreateResponse{Keyspace: k, Created: made.Created, Pending: made.Pending}, s.status(err)
 }
 
-// protocolOf returns the protocol with a name; raft if that is empty.
+// protocolOf parses the name of a replication protocol. An empty name means Raft.
 func protocolOf(name string) (base.Protocol, error) {
 	for _, p := range [...]base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
 		if name == p.String() || name == "" {
 			return p, nil
 		}
 	}
-	return 0, fault.New(fault.Invalid, "there is no protocol %q", name).WithRemedy("use raft or chain")
+	return 0, fault.New(fault.Invalid, "unknown replication protocol %q", name).WithRemedy("use raft or chain")
 }
 
-// optionalProtocol returns the protocol to which something changes; 0 if the name is absent.
+// optionalProtocol parses the protocol of an alter request. It returns 0, which means no change, if
+// name is nil.
 func optionalProtocol(name *string) (base.Protocol, error) {
 	if name == nil {
 		return 0, nil
@@ -105,10 +107,11 @@ func (s *keyspacesServer) Alter(
 	}
 	if err := s.catalogue.SplitAt(ctx, slices.CompactFunc(cuts, bytes.Equal)); err != nil {
 		return nil, s.status(fault.Partial(err, "the keyspace was changed, but not all its ranges were split",
-			"repeat the change"))
+			"retry the request"))
 	}
 	k, err := s.describe(ctx, r.Name)
-	err = fault.Partial(err, "the keyspace was changed, but cannot be described", "see `almanac keyspace list`")
+	err = fault.Partial(err, "the keyspace was changed, but reading its new state failed",
+		"see `almanac keyspace list`")
 	return &almanacv1.KeyspacesAlterResponse{Keyspace: k}, s.status(err)
 }
 
@@ -132,7 +135,9 @@ func (s *keyspacesServer) List(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	all = filterAuthorized(ctx, s.authorizer, all, func(k *catalogue.Keyspace) rbac.Grant { return rbac.OnKeyspace(rbac.See, k.Name) })
+	all = filterAuthorized(ctx, s.authorizer, all, func(k *catalogue.Keyspace) rbac.Grant {
+		return rbac.OnKeyspace(rbac.See, k.Name)
+	})
 	list, total := paginate(r, all, func(k *catalogue.Keyspace) string { return k.Name })
 	resp := &almanacv1.KeyspacesListResponse{Total: total}
 	for i := range list {
@@ -198,15 +203,15 @@ func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspac
 	}
 }
 
-// splitKeys returns the keys at which ranges should start besides the first one: those that a request
-// names, or those that share all possible keys evenly among n ranges.
+// splitKeys returns the sorted keys at which to pre-split a keyspace: either the explicit keys in
+// at, or keys that divide the space of all possible keys evenly into n ranges.
 func (s *keyspacesServer) splitKeys(n uint32, at [][]byte) ([][]byte, error) {
 	switch {
 	case n > 0 && len(at) > 0:
-		return nil, fault.New(fault.Invalid, "ranges and split_at are both set").WithRemedy("set one of them")
+		return nil, fault.New(fault.Invalid, "ranges and split_at are both set").WithRemedy("set only one of them")
 	case n > catalogue.MaxCuts+1:
-		return nil, fault.New(fault.Invalid, "%d ranges are too many",
-			n).WithRemedy("ask for at most %d; they split by themselves as they grow", catalogue.MaxCuts)
+		return nil, fault.New(fault.Invalid, "cannot pre-split a keyspace into %d ranges",
+			n).WithRemedy("request at most %d; ranges split automatically as they grow", catalogue.MaxCuts)
 	}
 	cuts := slices.SortedFunc(slices.Values(at), bytes.Compare)
 	for _, key := range cuts {

@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Keys of another keyspace are converted there and back.
+// Keys in a keyspace other than the default are encoded in requests and decoded in responses.
 func TestKeysRoundTripInNamedKeyspace(t *testing.T) {
 	var got *mvcc.Txn
 	r := &routes{txn: func(_ context.Context, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {

@@ -13,9 +13,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// kvServer is the KV service. It embeds the Unsafe interface, so that the compiler reports
-// missing methods when the API grows. Its unexported methods do the work and return faults.
-// Unary calls and the stream share them.
+// kvServer is the KV service. It embeds UnsafeKVServer rather than UnimplementedKVServer, so that
+// the compiler reports missing methods when the API grows. Unary calls and the stream share its
+// unexported methods, which return *fault.Error values instead of gRPC statuses.
 type kvServer struct {
 	almanacv1.UnsafeKVServer
 	*errorEncoder
@@ -88,8 +88,8 @@ func getResponse(req *wire.ReadRequest, reply *wire.ReadReply, err error) (*alma
 	return resp, nil
 }
 
-// beginGet starts a get without waiting. It later calls done once with the answer; done must
-// not block. If it returns false, the caller must use get.
+// beginGet starts a get without blocking. It later calls done exactly once with the response; done
+// must not block. If beginGet returns false, nothing was started and the caller must use get.
 func (s *kvServer) beginGet(
 	ctx context.Context, timeout time.Duration, r *almanacv1.GetRequest, done func(*almanacv1.GetResponse, error),
 ) bool {
@@ -123,8 +123,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	req.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
 	reply, err := s.keys.Read(ctx, req)
 	if err == nil && req.Newest && reply.At < max(1, reply.GCThreshold) {
-		// Nobody has written to the range since its history was collected. The caller may read more
-		// at this revision, so it gets one that has a history.
+		// The range's last write is below its GC threshold, so further reads at the reply's
+		// revision would fail. Read again at a fresh timestamp, to return a revision that the
+		// caller can use.
 		req.Newest, req.Age, req.Behind = false, 0, 0
 		reply, err = s.keys.Read(ctx, req)
 	}
@@ -137,15 +138,15 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	return resp, nil
 }
 
-// singleResult returns the result of the only read in a reply, and the revision of the state that it
-// read. A read of the newest versions needs no timestamp of its own: its revision is the last stamp
-// of the range, or the revision of the newest version that it found if that is higher.
+// singleResult returns the result of the only read in a reply, and the revision at which it was
+// read. A read of the newest versions fetches no timestamp. Its revision is the range's last
+// timestamp, or the revision of the newest version found if that is higher.
 func singleResult(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
 	if err != nil {
 		return mvcc.RangeResult{}, 0, err
 	}
 	if len(reply.Results) != 1 {
-		return mvcc.RangeResult{}, 0, fault.New(fault.Internal, "one read got %d answers", len(reply.Results))
+		return mvcc.RangeResult{}, 0, fault.New(fault.Internal, "a single read returned %d results", len(reply.Results))
 	}
 	revision := reply.At
 	for i := range reply.Results[0].KVs {
@@ -166,7 +167,7 @@ func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1
 	return putResponder(r, txn)(s.keys.Txn(ctx, by, txn))
 }
 
-// beginPut starts a put without waiting. See beginGet.
+// beginPut starts a put without blocking, with the same contract as beginGet.
 func (s *kvServer) beginPut(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PutRequest, done func(*almanacv1.PutResponse, error),
 ) bool {
@@ -196,11 +197,12 @@ func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.RequestAttempt, 
 	txn := mvcc.OneOp(op)
 	switch {
 	case r.IfAbsent && r.IfRevision != 0:
-		return nil, by, fault.New(fault.Invalid, "if_absent and if_revision are both set").WithRemedy("set one of them")
+		return nil, by, fault.New(fault.Invalid, "if_absent and if_revision are both set").
+			WithRemedy("set only one of them")
 	case r.IfAbsent:
 		txn.Compares = []mvcc.Compare{{Span: op.Span, Target: mvcc.TargetCreate, Relation: mvcc.Equal}}
 	case r.IfRevision > uint64(base.MaxTimestamp):
-		return nil, by, fault.New(fault.Invalid, "if_revision %d is no revision", r.IfRevision)
+		return nil, by, fault.New(fault.Invalid, "if_revision %d is not a valid revision", r.IfRevision)
 	case r.IfRevision != 0:
 		txn.Compares = []mvcc.Compare{
 			{Span: op.Span, Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: int64(r.IfRevision)},
@@ -209,19 +211,20 @@ func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.RequestAttempt, 
 	return txn, by, nil
 }
 
-// attemptOf converts a request id; a write may have none.
+// attemptOf converts a request ID from the API. The ID is optional, so nil gives the zero value.
 func attemptOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
 	if id == nil {
 		return base.RequestAttempt{}, nil
 	}
 	if id.ClientId == 0 || id.Number == 0 {
-		return base.RequestAttempt{}, fault.New(fault.Invalid, "client_id or number of a request id is 0").
-			WithRemedy("set both, or send no request id")
+		return base.RequestAttempt{}, fault.New(fault.Invalid, "client_id and number of a request ID must not be 0").
+			WithRemedy("set both, or omit the request ID")
 	}
 	return base.RequestAttempt{Request: base.RequestID{Client: id.ClientId, Number: id.Number}, IsRetry: id.Again}, nil
 }
 
-// putResponder returns a function that converts the result of a put's transaction.
+// putResponder returns a function that converts the result of a put's transaction to a response. A
+// failed condition becomes a fault.CompareFailed error.
 func putResponder(
 	r *almanacv1.PutRequest, txn *mvcc.Txn,
 ) func(*mvcc.TxnResult, base.Timestamp, error) (*almanacv1.PutResponse, error) {
@@ -238,7 +241,7 @@ func putResponder(
 			return nil, fault.New(fault.CompareFailed, "the key exists").WithRemedy("drop if_absent to overwrite it")
 		}
 		return nil, fault.New(fault.CompareFailed, "the key's revision is not %d", r.IfRevision).
-			WithRemedy("read the key and decide anew")
+			WithRemedy("read the key again, and retry with its current revision if the write still applies")
 	}
 }
 
@@ -291,8 +294,8 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 	return txnResponse(res, revision)
 }
 
-// isReadOnly says whether a transaction contains only unconditional reads. The server can do
-// those at one timestamp, without the log.
+// isReadOnly reports whether a transaction contains only unconditional reads. The server can serve
+// those at a single timestamp, without writing to the log.
 func isReadOnly(txn *mvcc.Txn) bool {
 	if len(txn.Compares) > 0 {
 		return false
@@ -320,14 +323,15 @@ func (s *kvServer) commit(
 	return res, revision, err
 }
 
-// checkResultShape checks that a result matches its transaction.
+// checkResultShape checks that a result has one entry per operation of the branch that was
+// executed.
 func checkResultShape(txn *mvcc.Txn, res *mvcc.TxnResult) error {
 	ops := txn.Then
 	if res != nil && !res.Succeeded {
 		ops = txn.Else
 	}
 	if res == nil || len(res.Ops) != len(ops) {
-		return fault.New(fault.Internal, "the transaction was committed, and its answer does not fit it")
+		return fault.New(fault.Internal, "the transaction was committed, but its result does not match its operations")
 	}
 	return nil
 }

@@ -90,8 +90,8 @@ func TestReadsByConsistency(t *testing.T) {
 	}
 }
 
-// A client may read more at the revision of an answer. So that has a history, although nobody has
-// written for long.
+// A client may issue further reads at the revision of a response, so that revision must not be
+// below the GC threshold, even if the range has had no recent writes.
 func TestRangeReturnsRevisionAboveGCThreshold(t *testing.T) {
 	kvs := almanacv1.NewKVClient(serve(t,
 		&routes{read: func(_ context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
@@ -106,7 +106,7 @@ func TestRangeReturnsRevisionAboveGCThreshold(t *testing.T) {
 	}
 }
 
-// What an answer is may be more than what was asked for.
+// The consistency that a read reports may be stronger than the one requested.
 func TestExplainedReads(t *testing.T) {
 	for _, c := range []struct {
 		ask   wire.ReadRequest
@@ -228,7 +228,7 @@ func TestPut(t *testing.T) {
 	}
 }
 
-// The request id of a client reaches the range, of whatever kind the write is.
+// The client's request ID reaches the range for every kind of write.
 func TestRequestIDs(t *testing.T) {
 	r := &routes{txn: func(_ context.Context, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 		return &mvcc.TxnResult{Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpDelete}}}, 8, nil

@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// What nodes did in a minute adds up, whichever of them ended it first.
+// The statistics of all nodes are summed per minute, regardless of which node completed the minute
+// first.
 func TestMergeHoursSumsNodesByMinute(t *testing.T) {
 	hour := func(last int64, minutes ...wire.GroupMinute) *wire.GroupHour {
 		return &wire.GroupHour{Minute: last, Minutes: minutes}

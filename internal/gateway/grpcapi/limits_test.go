@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// The answer to an event that came too fast says when to try again, in gRPC and in the JSON of
-// HTTP, and so does the status of a call.
+// The error for a rate-limited event carries the retry delay, both in gRPC and in the JSON of the
+// HTTP API, and so does the status of a call.
 func TestErrorsCarryRetryAfter(t *testing.T) {
 	a := New(with(&routes{}, Options{Node: node{}}))
 	f := fault.New(fault.RateLimited, "too fast")

@@ -74,5 +74,5 @@ func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*
 	return resp, nil
 }
 
-// lockKinds are the names of what is locked.
+// lockKinds maps each kind of lock to its name in the API.
 var lockKinds = map[wire.LockKind]string{wire.KeyLock: "key", wire.EventLock: "event"}

@@ -47,8 +47,8 @@ func lockOf(key, primary string, random uint64, atMS int64) wire.Lock {
 	return wire.Lock{Range: 9, Kind: wire.KeyLock, Holder: h}
 }
 
-// Locks are told with what the primary range knows, and old ones with the ranges that hold up their
-// end.
+// Locks are listed with their transaction's state at the primary range. Old locks also list the
+// ranges that block their resolution.
 func TestLocks(t *testing.T) {
 	n := &locked{
 		locks: map[base.NodeID][]wire.Lock{
@@ -83,7 +83,7 @@ func TestLocks(t *testing.T) {
 	status, err := c.Status(testContext(t), &almanacv1.StatusRequest{})
 	if text := strings.Join(status.GetProblems(), "\n"); err != nil ||
 		!strings.Contains(text,
-			"range 9 has had keys locked by a transaction for up to 40s, because ranges 2 and 9 do not answer") {
+			"range 9 has had keys locked by a transaction for up to 40s, because ranges 2 and 9 do not respond") {
 		t.Errorf("%s, %v", text, err)
 	}
 	n.locks[1] = n.locks[1][1:2]

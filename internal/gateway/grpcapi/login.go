@@ -20,30 +20,34 @@ import (
 )
 
 const (
-	// defaultLoginLifetime is how long a login counts, and maxLoginLifetime the most that a client can ask for.
+	// defaultLoginLifetime is the default lifetime of a login token, and maxLoginLifetime is the
+	// longest that a client can request.
 	defaultLoginLifetime = time.Hour
 	maxLoginLifetime     = 8 * time.Hour
-	// secretRotationInterval is how long a secret signs logins. What it has signed ends long before the second
-	// secret after it.
+	// secretRotationInterval is how long a secret is used to sign login tokens. Those tokens expire
+	// long before the secret has been rotated twice.
 	secretRotationInterval = 24 * time.Hour
 
 	// renewTimeout bounds how long a login waits for a new secret. Placement would otherwise wait
 	// up to a minute for a node that is down.
 	renewTimeout = 1500 * time.Millisecond
 
-	// maxPasswordBytes is bcrypt's limit. It ignores further bytes when it compares.
+	// maxPasswordBytes is bcrypt's input limit. bcrypt ignores further bytes when it compares.
 	maxPasswordBytes = 72
 
-	// After a wrong password, the same user must wait at the same address: a second, then twice as
-	// long each time.
+	// After a wrong password, further logins of that user from the same host are rejected for a
+	// while. The backoff starts at initialBackoff and doubles with each failure, up to maxBackoff.
 	initialBackoff, maxBackoff = time.Second, time.Minute
 	maxBackoffEntries          = 10_000
 )
 
-// passwords compares passwords, two at a time, because that takes a processor's time on purpose.
+// passwords hashes and verifies passwords, and rate-limits failed logins. It runs at most two
+// bcrypt operations at a time, because bcrypt is deliberately CPU-intensive.
 type passwords struct {
-	slots     chan struct{}
-	dummyHash func() []byte // a hash of no password, so that unknown users take as long
+	slots chan struct{}
+	// dummyHash returns the hash of a random password. Logins of unknown users are compared with
+	// it, so that they take as long as those of existing users.
+	dummyHash func() []byte
 
 	mu       sync.Mutex
 	backoffs map[loginSource]backoff
@@ -66,25 +70,25 @@ func newPasswords() *passwords {
 	}
 }
 
-// acquire waits until a password may be worked on. done must be called afterwards.
+// acquire waits for a free slot to run bcrypt. The caller must call done to release the slot.
 func (p *passwords) acquire(ctx context.Context) (done func(), err error) {
 	select {
 	case p.slots <- struct{}{}:
 		return func() { <-p.slots }, nil
 	case <-ctx.Done():
-		return nil, fault.New(fault.Busy, "too many people log in at the same time").WithRemedy("try again in a moment")
+		return nil, fault.New(fault.Busy, "too many concurrent logins").WithRemedy("retry shortly")
 	}
 }
 
-// HashPassword returns what a user's record has of a password.
+// HashPassword returns the bcrypt hash of a password, as it is stored in a user's record.
 func (s *accounts) HashPassword(ctx context.Context, password string) ([]byte, error) {
 	return s.passwords.hash(ctx, password)
 }
 
 func (p *passwords) hash(ctx context.Context, password string) ([]byte, error) {
 	if len(password) > maxPasswordBytes {
-		return nil, fault.New(fault.TooLarge, "the password has %d bytes",
-			len(password)).WithRemedy("use one of up to %d", maxPasswordBytes)
+		return nil, fault.New(fault.TooLarge, "the password is too long: it has %d bytes",
+			len(password)).WithRemedy("use a password of at most %d bytes", maxPasswordBytes)
 	}
 	done, err := p.acquire(ctx)
 	if err != nil {
@@ -94,7 +98,8 @@ func (p *passwords) hash(ctx context.Context, password string) ([]byte, error) {
 	return bcrypt.GenerateFromPassword([]byte(password), bcrypt.DefaultCost)
 }
 
-// checkBackoff refuses a user at an address who must wait after a wrong password.
+// checkBackoff returns a rate-limit error if this user and host are still in backoff after a wrong
+// password.
 func (p *passwords) checkBackoff(by loginSource, now time.Time) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -102,15 +107,18 @@ func (p *passwords) checkBackoff(by loginSource, now time.Time) error {
 	if wait <= 0 {
 		return nil
 	}
-	e := fault.New(fault.RateLimited, "the last password was wrong").WithRemedy("wait for %v before the next try",
-		wait.Round(time.Second)+time.Second)
+	e := fault.New(fault.RateLimited, "logins are temporarily blocked because the last password was wrong").
+		WithRemedy("wait for %v before the next attempt",
+			wait.Round(time.Second)+time.Second)
 	e.RetryAfterMS = wait.Milliseconds() + 1
 	return e
 }
 
-// check says whether a password is that of a user. u is nil if there is no such user.
+// check verifies a user's password and updates the backoff state. u is nil if the user does not
+// exist.
 func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, password string, now time.Time) error {
-	if len(by.user) > rbac.MaxNameBytes { // no user has such a name, and pauses would keep it in memory
+	// No user can have such a long name. Reject it early, so that it is not stored in p.backoffs.
+	if len(by.user) > rbac.MaxNameBytes {
 		return wrongPassword(by.user)
 	}
 	if err := p.checkBackoff(by, now); err != nil {
@@ -121,15 +129,16 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, pas
 		return err
 	}
 	defer done()
-	if err := p.checkBackoff(by, now); err != nil { // others have guessed while this one waited
+	// Check again, because concurrent attempts may have failed while this one waited for a slot.
+	if err := p.checkBackoff(by, now); err != nil {
 		return err
 	}
 	hash := p.dummyHash()
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
-	// Release 2026-12-25 kept the byte order mark of a password file, which the command line now
-	// drops.
+	// Release 2026-12-25 included the byte order mark of a password file in the password, whereas
+	// the current command line strips it. Accept hashes of both forms.
 	wrong := !matches(hash, password) && !matches(hash, "\uFEFF"+password)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -150,7 +159,8 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, pas
 	return wrongPassword(by.user)
 }
 
-// matches reports whether a password has a hash. bcrypt itself ignores the end of a long password.
+// matches reports whether a password matches a bcrypt hash. It checks the length itself, because
+// bcrypt ignores the end of an overlong password.
 func matches(hash []byte, password string) bool {
 	return bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil && len(password) <= maxPasswordBytes
 }
@@ -162,25 +172,28 @@ func wrongPassword(user string) error {
 
 // Login implements almanacv1.AccessServer.
 func (s *accessServer) Login(ctx context.Context, r *almanacv1.LoginRequest) (*almanacv1.LoginResponse, error) {
-	if r.LastsMs < 0 || r.LastsMs > maxLoginLifetime.Milliseconds() { // checked in ms: a Duration can overflow
-		return nil, s.status(fault.New(fault.Invalid, "a login can't last for %d ms", r.LastsMs).
-			WithRemedy("ask for a positive lifetime of up to %v", maxLoginLifetime))
+	// compare in milliseconds, because a Duration could overflow
+	if r.LastsMs < 0 || r.LastsMs > maxLoginLifetime.Milliseconds() {
+		return nil, s.status(fault.New(fault.Invalid, "a login lifetime of %d ms is out of range", r.LastsMs).
+			WithRemedy("request a positive lifetime of up to %v", maxLoginLifetime))
 	}
 	lifetime := cmp.Or(time.Duration(r.LastsMs)*time.Millisecond, defaultLoginLifetime)
 	token, err := s.LogIn(ctx, r.User, r.Password, lifetime)
 	return &almanacv1.LoginResponse{Token: token, LastsMs: lifetime.Milliseconds()}, s.status(err)
 }
 
-// LogInForAnHour is LogIn for clients that cannot say how long it should last.
+// LogInForAnHour calls LogIn with the default lifetime, for APIs in which clients cannot request
+// one.
 func (s *accounts) LogInForAnHour(ctx context.Context, user, password string) (string, error) {
 	return s.LogIn(ctx, user, password, defaultLoginLifetime)
 }
 
-// LogIn returns a token that proves a user for some time, if the password is his.
+// LogIn verifies a user's password, and returns a token that authenticates the user for the given
+// lifetime.
 func (s *accounts) LogIn(ctx context.Context, user, password string, lifetime time.Duration) (string, error) {
 	token, err := s.logIn(ctx, user, password, lifetime)
 	method, ok := grpc.Method(ctx)
-	if !ok { // over HTTP
+	if !ok { // the call arrived over HTTP
 		method = almanacv1.Access_Login_FullMethodName
 	}
 	s.authorizer.LoggedIn(ctx, method, user, err)
@@ -200,7 +213,9 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 		return "", err
 	}
 	now := cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
-	checked := *snapshot // the token must end with the password that was checked, even if that has just changed
+	// Sign against the records that were checked. If the password has changed in the meantime, the
+	// token is then invalid too.
+	checked := *snapshot
 	if checked.Rules.Secrets, err = s.loginSecrets(ctx, snapshot.Rules, now); err != nil {
 		return "", err
 	}
@@ -217,9 +232,9 @@ func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapsho
 	return s.authorizer.Records(ctx, user)
 }
 
-// loginSecrets returns the secrets for auth.Sign, and adds a new one to the cluster's if that is
-// due. The old secret signs until all nodes know the new one, so a renewal that fails does no harm:
-// the next login tries again.
+// loginSecrets returns the secrets for auth.Sign, and rotates the cluster's signing secret if that
+// is due. This login is still signed with the old secret, because other nodes may not have the new
+// one yet. A failed rotation is therefore harmless, and the next login retries it.
 func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) ([]rbac.Secret, error) {
 	old := rules.Secrets
 	if len(old) > 0 && now-old[0].MadeMS <= secretRotationInterval.Milliseconds() {
@@ -234,12 +249,13 @@ func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64
 	if len(old) > 0 {
 		return old, nil
 	}
-	// An earlier release stored the passwords, and this is the cluster's first login.
+	// There was no secret: the passwords were stored by an earlier release, and this is the
+	// cluster's first login.
 	if err == nil {
 		return to.Rules.Secrets, nil
 	}
 	return nil, fault.New(fault.Unavailable, "the cluster has no secret for signing logins yet: %v", err).
-		WithRemedy("try again in a moment")
+		WithRemedy("retry shortly")
 }
 
 func newSecret(nowMS int64) rbac.Secret {

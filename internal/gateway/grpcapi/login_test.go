@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Whoever guesses must wait longer each time. Nobody else does, and an unknown user is no
-// different.
+// The backoff grows with each wrong password. It does not affect other callers, and it applies to
+// unknown users in the same way.
 func TestPasswordCheckBacksOffAfterFailure(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
 	if err != nil {
@@ -46,7 +46,7 @@ func TestPasswordCheckBacksOffAfterFailure(t *testing.T) {
 	}
 }
 
-// Many guesses at once are no way around the pause after a wrong one.
+// Concurrent guesses cannot bypass the backoff that follows a wrong password.
 func TestPasswordBackoffAppliesToConcurrentGuesses(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
 	if err != nil {
@@ -57,7 +57,8 @@ func TestPasswordBackoffAppliesToConcurrentGuesses(t *testing.T) {
 	var guesses sync.WaitGroup
 	for range 100 {
 		guesses.Go(func() {
-			if fault.KindOf(p.check(t.Context(), ann, loginSource{"ann", "here"}, "wrong", now)) == fault.Unauthenticated {
+			if fault.KindOf(p.check(t.Context(), ann, loginSource{"ann", "here"}, "wrong",
+				now)) == fault.Unauthenticated {
 				compared.Add(1)
 			}
 		})
@@ -71,7 +72,7 @@ func TestPasswordBackoffAppliesToConcurrentGuesses(t *testing.T) {
 	}
 }
 
-// bcrypt would ignore what is beyond.
+// Longer passwords are rejected, because bcrypt would ignore the extra bytes.
 func TestPasswordIsLimitedTo72Bytes(t *testing.T) {
 	for n, want := range map[int]fault.Kind{72: 0, 73: fault.TooLarge} {
 		if _, err := newPasswords().hash(t.Context(), strings.Repeat("x", n)); fault.KindOf(err) != want {
@@ -86,7 +87,8 @@ func TestPasswordCheckAcceptsHashWithByteOrderMark(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := p.check(t.Context(), &rbac.User{Password: hash}, loginSource{user: "ann"}, "pens", time.Now()); err != nil {
+	if err := p.check(t.Context(), &rbac.User{Password: hash}, loginSource{user: "ann"}, "pens",
+		time.Now()); err != nil {
 		t.Error(err)
 	}
 }
@@ -102,7 +104,8 @@ func TestPasswordCheckRejectsOversizedInput(t *testing.T) {
 	if fault.KindOf(err) != fault.Unauthenticated || len(p.backoffs) > 0 {
 		t.Errorf("a long name: %v, and %d names are kept", err, len(p.backoffs))
 	}
-	err = p.check(t.Context(), &rbac.User{Name: "ann", Password: hash}, loginSource{"ann", "here"}, password+"more", now)
+	err = p.check(t.Context(), &rbac.User{Name: "ann", Password: hash}, loginSource{"ann", "here"},
+		password+"more", now)
 	if fault.KindOf(err) != fault.Unauthenticated {
 		t.Errorf("the password with a suffix: %v", err)
 	}

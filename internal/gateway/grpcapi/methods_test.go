@@ -48,8 +48,8 @@ func (s idle) Register(r grpc.ServiceRegistrar) {
 	almanacv1.RegisterBackupsServer(r, almanacv1.UnimplementedBackupsServer{})
 }
 
-// Each method that needs something lets through whoever proves that he has it, and nobody else,
-// over gRPC, over HTTP and, if it may be called there, within KV.Stream.
+// Each method that requires a permission admits only authenticated callers who have it: over gRPC,
+// over HTTP and, where the method is available there, on KV.Stream.
 func TestEveryMethodEnforcesAccessControl(t *testing.T) {
 	g := auth.New(auth.Options{
 		Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 10 }, Validity: time.Minute,

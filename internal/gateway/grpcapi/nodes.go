@@ -37,8 +37,9 @@ func (s *clusterServer) Remove(ctx context.Context, r *almanacv1.RemoveRequest) 
 func (s *clusterServer) Leave(ctx context.Context, r *almanacv1.LeaveRequest) (*almanacv1.LeaveResponse, error) {
 	own := uint64(s.node.Status().ID)
 	if r.NodeId != 0 && r.NodeId != own {
-		return nil, s.status(fault.New(fault.Invalid, "node %d is to leave, and this is node %d", r.NodeId, own).
-			WithRemedy("ask node %d itself", r.NodeId))
+		return nil, s.status(fault.New(fault.Invalid, "the request for node %d to leave was sent to node %d",
+			r.NodeId, own).
+			WithRemedy("send the request to node %d itself", r.NodeId))
 	}
 	n, err := s.changeNode(ctx, own, wire.DrainNode)
 	if err == nil && n.State == string(allocator.Drained) {
@@ -47,7 +48,7 @@ func (s *clusterServer) Leave(ctx context.Context, r *almanacv1.LeaveRequest) (*
 	return &almanacv1.LeaveResponse{Node: n}, err
 }
 
-// changeNode has placement carry out an order about a node, and returns the node's state.
+// changeNode asks placement to drain, undrain or remove a node, and returns the node's new state.
 func (s *clusterServer) changeNode(ctx context.Context, id uint64, do wire.NodeVerb) (*almanacv1.Node, error) {
 	reply, err := s.catalogue.CallPlacement(ctx,
 		&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: base.NodeID(id), Do: do}})

@@ -18,15 +18,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// onlyIf checks the guard of a new event, and returns it as the event carries it.
+// onlyIf validates the guard of a new event, and returns it in the encoding that is stored with the
+// event.
 func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
 	switch n := len(r.GetCompares()); {
 	case n == 0:
-		return nil, fault.New(fault.Invalid, "the guard compares nothing").
-			WithRemedy("set compares, or leave only_if out")
+		return nil, fault.New(fault.Invalid, "the guard must have at least one compare").
+			WithRemedy("set compares, or omit only_if")
 	case n > mvcc.MaxGuardCompares:
-		return nil, fault.New(fault.TooLarge, "the guard has %d compares, and may have %d", n, mvcc.MaxGuardCompares).
-			WithRemedy("compare a span, or one key that sums up the others")
+		return nil, fault.New(fault.TooLarge, "the guard has %d compares, but the limit is %d",
+			n, mvcc.MaxGuardCompares).
+			WithRemedy("compare a span, or a single key that summarizes the others")
 	}
 	id, err := s.keys.Guarding(ctx, r.GetKeyspace())
 	if err != nil {
@@ -41,8 +43,8 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 	return g.Append(nil), nil
 }
 
-// publishGrants returns what a publish needs: to publish in the topic, and to read what guards look
-// at.
+// publishGrants returns the grants that a publish requires: permission to publish to the topic, and
+// to read every key that the events' guards compare.
 func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	grants := []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}
 	for _, e := range r.GetEvents() {
@@ -60,8 +62,8 @@ func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	return grants, nil
 }
 
-// storedEvents describes events with their guards. A guard contains keys and values, so it is empty
-// unless the caller may read all of its keys.
+// storedEvents converts events and their guards to API messages. A guard contains keys and values,
+// so it is returned empty unless the caller may read all of its keys.
 func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
 	list, names := make([]*almanacv1.StoredEvent, len(found)), make(map[base.KeyspaceID]string)
 	for i := range found {
@@ -81,7 +83,8 @@ func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Liste
 		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
 		denied := func(need rbac.Grant) bool { return !s.authorizer.May(ctx, need) }
 		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
-			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf))) // the length of its values is secret too
+			// do not reveal the length of the guard's values either
+			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf)))
 			continue
 		}
 		list[i].OnlyIf.Keyspace = names[g.Keyspace]
@@ -102,9 +105,9 @@ func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 	return needs
 }
 
-// authorizeMove denies rescheduling an event to a caller who may not read the keys of its guard. A
-// move chooses when the guard is evaluated, so it needs what publishing the guard needs. method is
-// for the audit log.
+// authorizeMove denies rescheduling an event to a caller who may not read the keys of its guard.
+// Rescheduling determines when the guard is evaluated, so it requires the same permissions as
+// publishing the guard. method is the gRPC method to record in the audit log.
 func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
 	if s.authorizer.Open() {
 		return nil
@@ -123,15 +126,16 @@ func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string
 	}
 	err = s.authorizer.Authorize(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
 	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
-		// The original error names the missing grant, and with it a key of the guard.
+		// Replace the original error, because the missing grant that it names reveals a key of the
+		// guard.
 		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").
 			WithRemedy("ask an administrator for that permission, or publish a replacement for the event")
 	}
 	return err
 }
 
-// nameOf returns the name of the keyspace that a guard with this id reads, or else describes the
-// id.
+// nameOf returns the name of the keyspace that a guard with this keyspace ID reads. If that
+// keyspace is deleted or not yet restored, nameOf returns a description instead.
 func (s *eventValidator) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
 	if name := s.keys.KeyspaceName(id); name != "" {
 		return name, nil

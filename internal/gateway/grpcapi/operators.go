@@ -14,8 +14,9 @@ import (
 // Move implements almanacv1.ClusterServer.
 func (s *clusterServer) Move(ctx context.Context, r *almanacv1.MoveRequest) (*almanacv1.MoveResponse, error) {
 	if r.From == 0 {
-		return nil, s.status(fault.New(fault.Invalid, "the request does not say from which node the replica moves").
-			WithRemedy("almanac cluster ranges shows where the range's replicas are"))
+		return nil, s.status(fault.New(fault.Invalid,
+			"the request must specify the node from which to move the replica").
+			WithRemedy("run almanac cluster ranges to see which nodes have the range's replicas"))
 	}
 	m := &catalogue.Move{Range: base.RangeID(r.RangeId), From: base.NodeID(r.From), To: base.NodeID(r.To)}
 	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Move: m})
@@ -79,7 +80,7 @@ func (s *clusterServer) CancelOperator(
 	ctx context.Context, r *almanacv1.CancelOperatorRequest,
 ) (*almanacv1.CancelOperatorResponse, error) {
 	if r.Id == 0 {
-		return nil, s.status(fault.New(fault.Invalid, "the request names no operator").
+		return nil, s.status(fault.New(fault.Invalid, "the request must specify the ID of the operator to cancel").
 			WithRemedy("see almanac cluster operators"))
 	}
 	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{CancelMove: base.RangeID(r.Id)})

@@ -117,7 +117,7 @@ func overviewed(t *testing.T, patience ...time.Duration) (*watched, almanacv1.Cl
 	return w, almanacv1.NewClusterClient(dial(t, s)), func(d time.Duration) { moved.Add(int64(d)) }
 }
 
-// Ten viewers cost what one costs.
+// Ten viewers cause no more work than one.
 func TestViewersShareTheOverview(t *testing.T) {
 	w, c, move := overviewed(t)
 	look := func(viewers int) int64 {
@@ -176,7 +176,7 @@ func TestOverview(t *testing.T) {
 	}
 	found := 0
 	for _, p := range r.Problems {
-		if slices.Equal(p.NodeIds, []uint64{3}) && strings.Contains(p.Text, "node 3 has not been heard from") ||
+		if slices.Equal(p.NodeIds, []uint64{3}) && strings.Contains(p.Text, "node 3 is unreachable") ||
 			p.Group == "pdf" && p.Text == "group pdf of topic orders is paused" {
 			found++
 		}
@@ -186,7 +186,7 @@ func TestOverview(t *testing.T) {
 	}
 }
 
-// A topic that can't be read hides no other.
+// A topic that cannot be read does not hide the other topics.
 func TestOverviewWithABrokenTopic(t *testing.T) {
 	w, c, _ := overviewed(t)
 	w.topics = append(w.topics, catalogue.Topic{ID: 9, Name: "broken", Partitions: 1})
@@ -197,7 +197,8 @@ func TestOverviewWithABrokenTopic(t *testing.T) {
 	}
 }
 
-// A topic whose events take long to count holds up nothing else. Later overviews have it.
+// A topic whose events are slow to count does not delay the overview. Later overviews include its
+// counts.
 func TestOverviewWithASlowTopic(t *testing.T) {
 	w, c, move := overviewed(t, time.Millisecond)
 	w.counted = make(chan struct{})
@@ -220,7 +221,7 @@ func TestOverviewWithASlowTopic(t *testing.T) {
 	}
 }
 
-// An overview of a large cluster is no larger than a page has room for, and has what needs help.
+// The overview of a large cluster has a bounded size, and includes the items that have problems.
 func TestOverviewIsBounded(t *testing.T) {
 	w, c, _ := overviewed(t)
 	f := w.figures[1]
@@ -240,8 +241,8 @@ func TestOverviewIsBounded(t *testing.T) {
 	}
 }
 
-// In a cluster with 10,000 ranges, 1,000 topics and 1,000 nodes, what the pages ask for stays
-// small, and few questions make it.
+// In a cluster with 10,000 ranges, 1,000 topics and 1,000 nodes, the responses that the dashboard
+// needs stay small and require few internal queries.
 func TestResponsesStaySmallInLargeClusters(t *testing.T) {
 	const limit = 100 << 10 // bytes
 	w, c, _ := overviewed(t)
@@ -285,8 +286,8 @@ func TestResponsesStaySmallInLargeClusters(t *testing.T) {
 	}
 }
 
-// A problem has what it names as fields, whether this node or placement found it. An older
-// placement names nothing, and nobody reads its sentences for numbers.
+// A problem lists the nodes and ranges that it concerns in structured fields, whether this node or
+// placement detected it. An older placement leader sends only text, which is not parsed for IDs.
 func TestProblemsCarryStructuredIDs(t *testing.T) {
 	w, c, _ := overviewed(t)
 	w.problems = []wire.Problem{

@@ -8,14 +8,16 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
-// listRequest asks for a part of a list of things with names.
+// listRequest is a request for one page of a list of named items, optionally filtered by a
+// substring of the name.
 type listRequest interface {
 	GetContains() string
 	GetAfter() string
 	GetLimit() uint32
 }
 
-// paginate returns what a request selects of a list, by name, and how many there are on all pages.
+// paginate returns the requested page of list, filtered and sorted by name, and the total number of
+// matching items on all pages.
 func paginate[T any](r listRequest, list []T, name func(*T) string) (page []T, total uint32) {
 	part := strings.ToLower(r.GetContains())
 	page = slices.DeleteFunc(slices.Clone(list), func(x T) bool {
@@ -29,7 +31,8 @@ func paginate[T any](r listRequest, list []T, name func(*T) string) (page []T, t
 	return apimsg.First(page, r.GetLimit()), total
 }
 
-// itemsAfter returns the part of a sorted list after a key, which may be gone.
+// itemsAfter returns the items of a sorted list whose keys are greater than key. The list does not
+// need to contain key itself.
 func itemsAfter[T any, K cmp.Ordered](list []T, key K, of func(*T) K) []T {
 	i, found := slices.BinarySearchFunc(list, key, func(x T, key K) int { return cmp.Compare(of(&x), key) })
 	if found {

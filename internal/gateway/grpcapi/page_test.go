@@ -27,7 +27,7 @@ func (g manyGroups) List(context.Context, string) (list []catalogue.Group, err e
 	return list, nil
 }
 
-// Each list comes in pages if somebody wants that, and whole if not. The server looks for names.
+// Each list is paginated on request, and complete otherwise. The server filters by name.
 func TestListsHavePages(t *testing.T) {
 	const many, rows = 450, 200
 	r := threeNodes()

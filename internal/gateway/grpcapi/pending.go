@@ -37,7 +37,8 @@ func (s *eventsServer) get(ctx context.Context, r *almanacv1.EventsGetRequest) (
 	if found == nil {
 		return nil, fault.New(fault.NotFound, "topic %q has no such event", r.Topic).
 			WithRemedy(
-				"an event with an ordering key is found by its message id and that key, or by partition and position")
+				"if the event has an ordering key, specify that key with the message ID, or use its partition and " +
+					"position")
 	}
 	event, err := s.storedEvents(ctx, found.Listed)
 	if err != nil {
@@ -65,18 +66,19 @@ func eventGroup(name string, g *timeline.GroupState, flights []wire.Flight) *alm
 	return to
 }
 
-// eventRef checks and converts the name of an event.
+// eventRef validates and converts a reference to an event.
 func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
 	named, placed := r.GetMessageId() != "", r.GetHandle() != nil
 	switch {
 	case named == placed:
-		return ref, fault.New(fault.Invalid, "an event is named by its message id or by its handle").
-			WithRemedy("set one of them")
+		return ref, fault.New(fault.Invalid, "an event must be identified by either its message ID or its handle").
+			WithRemedy("set exactly one of them")
 	case placed && len(r.GetOrderingKey()) > 0, named && r.GetPartition() != 0:
-		return ref, fault.New(fault.Invalid, "an ordering key goes with a message id, and a partition with a handle")
+		return ref, fault.New(fault.Invalid,
+			"an ordering key is only allowed with a message ID, and a partition only with a handle")
 	case r.GetHandle().GetDueMs() < 0:
-		return ref, fault.New(fault.Invalid, "the handle's due_ms is negative").
-			WithRemedy("use the position that publish answered")
+		return ref, fault.New(fault.Invalid, "the handle's due_ms must not be negative").
+			WithRemedy("use the position that publish returned")
 	}
 	return events.Ref{
 		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: apimsg.Position(r.GetHandle())},
@@ -112,7 +114,7 @@ func (s *eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Eve
 	return s.untilStopped(stream.Context(), func(ctx context.Context) error { return s.list(ctx, r, stream.Send) })
 }
 
-// untilStopped runs a call that answers with a stream, and ends it when the server stops.
+// untilStopped runs a server-streaming call, and cancels it when the server stops.
 func (s *eventsServer) untilStopped(ctx context.Context, run func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -140,7 +142,8 @@ func (s *eventsServer) list(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as it is read, merged, and a message
+	// Reserve memory for a page of events as it is read, merged and converted to a message.
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil {
 		return err
 	}
 	list := timeline.List{Filter: filter, From: from.Place, Events: int(r.Limit)}
@@ -153,7 +156,7 @@ func (s *eventsServer) list(
 	})
 }
 
-// eventFilter checks and converts a filter. None selects all pending events.
+// eventFilter validates and converts a filter. A nil filter selects all pending events.
 func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
 	to := timeline.Filter{
 		States:      timeline.Pending,
@@ -169,11 +172,12 @@ func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
 	case almanacv1.EventStates_EVENT_STATES_ALL:
 		to.States = timeline.Pending | timeline.Due | timeline.Cancelled
 	default:
-		return to, fault.New(fault.Invalid, "states %d are unknown", f.GetStates())
+		return to, fault.New(fault.Invalid, "the filter's states field has the unknown value %d", f.GetStates())
 	}
 	if to.FromMS < 0 || to.ToMS < 0 || to.ToMS != 0 && to.ToMS <= to.FromMS {
-		return to, fault.New(fault.Invalid, "no due time is at or after %d and before %d", to.FromMS, to.ToMS).
-			WithRemedy("use milliseconds since 1970, the earlier time in from_ms")
+		return to, fault.New(fault.Invalid, "the filter's time range from %d to %d is empty or has a negative bound",
+			to.FromMS, to.ToMS).
+			WithRemedy("use Unix milliseconds, with from_ms less than to_ms")
 	}
 	for _, h := range f.GetHeaders() {
 		to.Headers = append(to.Headers, timeline.Header{Name: h.GetName(), Value: h.GetValue()})
@@ -181,7 +185,8 @@ func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
 	return to, nil
 }
 
-// resumeToken returns what a client needs to go on with a list; nil if it is over.
+// resumeToken encodes the token with which a client resumes a listing at m. It returns nil at the
+// end of the list.
 func resumeToken(m events.Mark) []byte {
 	if m.Place == timeline.EndOfList {
 		return nil
@@ -199,8 +204,8 @@ func markOf(token []byte) (m events.Mark, err error) {
 	m.Place = timeline.Place{DueMS: int64(d.Uvarint()), Partition: base.Partition(d.Uint32()), Seq: d.Uvarint()}
 	m.EndMS = int64(d.Uvarint())
 	if err := d.End("a token"); err != nil || m.Topic == 0 || m.Place.DueMS < 0 || m.EndMS < 0 {
-		return m, fault.New(fault.Invalid, "the token is none that a list has returned").
-			WithRemedy("leave it empty to begin anew")
+		return m, fault.New(fault.Invalid, "the resume token is invalid").
+			WithRemedy("use the token of an earlier response, or omit it to start from the beginning")
 	}
 	return m, nil
 }
@@ -235,13 +240,13 @@ func (s *eventsServer) cancel(
 	return resp, nil
 }
 
-// cancelRefs checks a request and returns the events that it names.
+// cancelRefs validates a cancel request and returns references to the events to cancel.
 func (s *eventValidator) cancelRefs(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, err
 	}
 	if n := len(r.Events); n > s.limits.PublishEvents {
-		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d",
+		return nil, fault.New(fault.TooLarge, "%d events in one request exceed the limit of %d",
 			n, s.limits.PublishEvents).
 			WithRemedy("cancel them in several requests")
 	}
@@ -276,10 +281,11 @@ func (s *eventsServer) cancelWhere(
 	}
 	switch {
 	case filter.States != timeline.Pending:
-		return fault.New(fault.Invalid, "only pending events are cancelled by a filter").
-			WithRemedy("name those that are due one by one")
+		return fault.New(fault.Invalid, "only pending events can be cancelled by a filter").
+			WithRemedy("cancel due events individually, by message ID or handle")
 	case filter.All() && filter.FromMS == 0 && filter.ToMS == 0 && !r.All:
-		return fault.New(fault.Invalid, "the filter selects all pending events").WithRemedy("set all if they are meant")
+		return fault.New(fault.Invalid, "the filter selects all pending events").
+			WithRemedy("narrow the filter, or set all to confirm")
 	}
 	from, err := markOf(r.Token)
 	if err != nil {
@@ -287,7 +293,7 @@ func (s *eventsServer) cancelWhere(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page, as in list
 		return err
 	}
 	return s.timeline.CancelWhere(ctx, r.Topic, from, filter, r.DryRun, func(n events.Cancels, next events.Mark) error {
@@ -297,7 +303,8 @@ func (s *eventsServer) cancelWhere(
 	})
 }
 
-// eventChange converts an answer. Its numbers are the same in the API.
+// eventChange converts the result of a cancel or reschedule. The result codes have the same numeric
+// values in the API.
 func eventChange(c *events.Changed) *almanacv1.EventChange {
 	to := &almanacv1.EventChange{Answer: almanacv1.EventAnswer(c.Result), Partition: uint32(c.Partition)}
 	if c.Position != (base.Position{}) {
@@ -335,7 +342,7 @@ func (s *eventsServer) reschedule(
 	return &almanacv1.EventsRescheduleResponse{Result: eventChange(&c)}, nil
 }
 
-// moveOf checks a request and returns the event that it names, and where that goes.
+// moveOf validates a reschedule request, and returns the event reference and the change to apply.
 func (s *eventValidator) moveOf(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to timeline.Move, err error) {
 	if err = catalogue.CheckName("topic", r.Topic); err != nil {
 		return ref, to, err

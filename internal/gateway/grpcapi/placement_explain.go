@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// explainPlacement says in sentences why the replicas of a range are where they are, and what will become of it.
+// explainPlacement returns sentences that explain the placement of a range: its policy, the
+// locations of its replicas, when it splits, and any replica change in progress.
 func (s *clusterServer) explainPlacement(ctx context.Context, v *view, d *base.RangeDescriptor) ([]string, error) {
 	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Operators: true})
 	if err != nil {
@@ -44,7 +45,7 @@ func (s *clusterServer) explainPlacement(ctx context.Context, v *view, d *base.R
 	return list, nil
 }
 
-// describeLocations says where the nodes of a range are.
+// describeLocations lists the nodes of a range's replicas with their localities.
 func (v *view) describeLocations(d *base.RangeDescriptor) string {
 	at := make(map[base.NodeID]base.Locality)
 	for _, r := range v.reports {

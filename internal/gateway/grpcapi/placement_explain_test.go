@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// A range says why it is where it is, if somebody asks for its key.
+// A range that is requested by key comes with an explanation of its placement.
 func TestRangesExplainPlacement(t *testing.T) {
 	r := threeNodes()
 	for i := range r.reports {

@@ -18,21 +18,22 @@ import (
 )
 
 const (
-	// defaultReceiveWait is how long a Receive waits for the first event if the client does not say it,
-	// and maxReceiveWait the most that it can say.
+	// defaultReceiveWait is how long Receive waits for the first event by default, and
+	// maxReceiveWait is the longest wait that a client can request.
 	defaultReceiveWait = 20 * time.Second
 	maxReceiveWait     = time.Minute
-	// receiveLingerDelay is how long it then waits for further events: the ranges of a topic do not answer
-	// at the same moment.
+	// receiveLingerDelay is how long Receive waits for more events once it has one, because the
+	// ranges of a topic do not all respond at the same time.
 	receiveLingerDelay = 20 * time.Millisecond
 )
 
-// membership is a group of a topic, by name.
+// membership identifies a consumer group by its topic and name.
 type membership struct{ topic, group string }
 
-// receivers are subscriptions for clients that keep no stream open. Between two calls nobody uses
-// them, but the group counts on their members: a subscription ends only when the time to ack its
-// last deliveries is over.
+// receivers pools the subscriptions of clients that poll with Receive instead of keeping a stream
+// open. A subscription is idle between calls, but it must stay open because closing it would return
+// its unacked deliveries to the group. It is closed only after the ack deadline of its last
+// deliveries has passed.
 type receivers struct {
 	mu    sync.Mutex
 	idle  map[membership][]*receiver
@@ -41,10 +42,10 @@ type receivers struct {
 
 type receiver struct {
 	subscriber.Subscription
-	expire *time.Timer // ends it while it is idle
+	expire *time.Timer // closes the subscription if it stays idle
 }
 
-// take returns a subscription that nobody uses; nil if there is none.
+// take removes an idle subscription from the pool and returns it, or nil if there is none.
 func (x *receivers) take(m membership) *receiver {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -57,7 +58,7 @@ func (x *receivers) take(m membership) *receiver {
 	return r
 }
 
-// remove forgets an idle subscription, and says whether there was one. mu is held.
+// remove deletes r from the pool, and reports whether it was there. The caller must hold mu.
 func (x *receivers) remove(m membership, r *receiver) bool {
 	i := slices.Index(x.idle[m], r)
 	if i < 0 {
@@ -70,7 +71,8 @@ func (x *receivers) remove(m membership, r *receiver) bool {
 	return true
 }
 
-// put keeps a subscription until somebody takes it, or its deliveries are acked or overdue.
+// put returns a subscription to the pool. Unless another call takes it first, it is closed shortly
+// after the ack deadline of its deliveries.
 func (x *receivers) put(m membership, r *receiver) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -92,7 +94,7 @@ func (x *receivers) put(m membership, r *receiver) {
 	})
 }
 
-// end ends all subscriptions, also those that are put back later.
+// end closes all idle subscriptions, and makes put close those that are returned later.
 func (x *receivers) end() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -108,7 +110,8 @@ func (x *receivers) end() {
 
 // Receive implements almanacv1.EventsServer.
 func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
-	ctx, done := s.authorizer.Watch(ctx, almanacv1.Events_Receive_FullMethodName, rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
+	ctx, done := s.authorizer.Watch(ctx, almanacv1.Events_Receive_FullMethodName,
+		rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
 	resp, err := s.receive(ctx, r)
 	if denied := done(); denied != nil { // events that were already taken are redelivered after their ack deadline
 		return nil, s.status(denied)
@@ -122,8 +125,9 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 		wait = time.Duration(*r.WaitMs) * time.Millisecond
 	}
 	if limit > apimsg.MaxDeliveries || wait < 0 || wait > maxReceiveWait {
-		return nil, fault.New(fault.Invalid, "nobody can wait %v for %d events at once", wait, limit).
-			WithRemedy("ask for up to %d events, and wait up to %v", apimsg.MaxDeliveries, maxReceiveWait)
+		return nil, fault.New(fault.Invalid, "the wait time (%v) or the number of events (%d) is out of range",
+			wait, limit).
+			WithRemedy("request at most %d events, and wait between 0 and %v", apimsg.MaxDeliveries, maxReceiveWait)
 	}
 	m := membership{r.Topic, r.Group}
 	member := s.receivers.take(m)
@@ -143,14 +147,17 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 			return receiveResponse(batch, member.Group().ID), nil
 		}
 		member.Close()
-		if fresh || fault.KindOf(err) != fault.NotFound { // else topic or group were deleted since the last call
+		// NotFound from a pooled subscription means that its topic or group was deleted after the
+		// last call. Only in that case, retry with a new subscription.
+		if fresh || fault.KindOf(err) != fault.NotFound {
 			return nil, err
 		}
 		fresh = true
 	}
 }
 
-// collect waits for deliveries to a member. Those that it returns are with the client from then on.
+// collect waits for up to limit deliveries to a group member. The deliveries that it returns count
+// as taken by the client, so their ack deadlines have started.
 func (s *eventsServer) collect(
 	ctx context.Context, member *receiver, limit int, wait time.Duration,
 ) (batch []wire.Delivery, err error) {
@@ -168,7 +175,7 @@ func (s *eventsServer) collect(
 		case len(more) > 0:
 			member.Taken(len(more))
 			until = time.Now().Add(receiveLingerDelay)
-		case err == nil: // the group was paused, or goes on
+		case err == nil: // the group was paused or resumed; keep waiting
 		case len(batch) > 0 || over && ctx.Err() == nil && s.stopping.Err() == nil:
 			return batch, nil
 		case s.stopping.Err() != nil:
@@ -184,7 +191,8 @@ func (s *eventsServer) collect(
 	return batch, nil
 }
 
-// receiveResponse returns the answer with deliveries. Each has an id.
+// receiveResponse converts deliveries to a response, and gives each the ID by which the client
+// settles it.
 func receiveResponse(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
 	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
 	for i := range list {

@@ -36,8 +36,8 @@ func member(t *testing.T, sub *subscription) (*Server, *routes) {
 	return New(with(r, Options{Cluster: testCluster, Node: node{}, Groups: named{}})), r
 }
 
-// A member gets what is due, at most as many as it asks for. The subscription stays for its next
-// call, and ends when the time to ack is over.
+// A group member receives due events, up to the number that it requests. Its subscription is kept
+// for the next call, and closed after the ack deadline.
 func TestReceive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sub := newSubscription(4)
@@ -71,7 +71,7 @@ func TestReceive(t *testing.T) {
 	})
 }
 
-// A node that stops ends the waiting at once, and gives the deliveries back.
+// When the node stops, a waiting Receive ends immediately and the deliveries return to the group.
 func TestStopEndsReceive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sub := newSubscription(4)
@@ -90,8 +90,8 @@ func TestStopEndsReceive(t *testing.T) {
 	})
 }
 
-// Acks and refusals are settled together, each by the id that came with the event. Ids that are
-// made up, or of another group or topic, settle nothing.
+// One request can mix acks and nacks, each identified by its delivery ID. Invalid IDs, and IDs of
+// another group or topic, settle nothing.
 func TestSettle(t *testing.T) {
 	s, r := member(t, newSubscription(4))
 	var settled []timeline.SettleBatch

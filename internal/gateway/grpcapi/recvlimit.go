@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
-// sizeLimitRegistrar registers services. It refuses the answers of unary calls, and the messages of streams
-// that only the server sends, if the client says that it does not take them. Other streams see to
-// that themselves.
+// sizeLimitRegistrar wraps services to enforce the receive limit that a client declares in
+// apimsg.RecvLimitHeader. It replaces oversized responses of unary and server-streaming calls by an
+// error. Bidirectional streams enforce the limit themselves.
 type sizeLimitRegistrar struct {
 	grpc.ServiceRegistrar
 	status func(error) error
@@ -64,7 +64,7 @@ func (f sizeLimitRegistrar) stream(handle grpc.StreamHandler) grpc.StreamHandler
 
 func (f sizeLimitRegistrar) check(reply any, limit int) error {
 	if size := proto.Size(reply.(proto.Message)); size > limit {
-		return f.status(apimsg.TooLarge("the call was carried out, but its answer", size, limit))
+		return f.status(apimsg.TooLarge("the call was executed, but its response", size, limit))
 	}
 	return nil
 }

@@ -32,7 +32,7 @@ func (s *eventsServer) replay(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page, as in list
 		return err
 	}
 	if r.Group != "" {
@@ -50,7 +50,7 @@ func (s *eventsServer) replay(
 	})
 }
 
-// replayOf checks and converts a request, and returns where it begins.
+// replayOf validates and converts a replay request, and returns the position at which it starts.
 func replayOf(r *almanacv1.EventsReplayRequest) (what events.Replay, from events.Mark, err error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return what, from, err
@@ -61,23 +61,24 @@ func replayOf(r *almanacv1.EventsReplayRequest) (what events.Replay, from events
 	at := r.GetPosition()
 	switch {
 	case r.GetFilter().GetStates() != almanacv1.EventStates_EVENT_STATES_UNSPECIFIED:
-		return what, from, fault.New(fault.Invalid, "a replay is of events that are due, and the filter names states").
-			WithRemedy("leave states out")
+		return what, from, fault.New(fault.Invalid,
+			"the filter of a replay must not set states, because only due events are replayed").
+			WithRemedy("omit states")
 	case !(r.Speed >= 0) || math.IsInf(r.Speed, 0):
-		return what, from, fault.New(fault.Invalid, "a replay cannot have the speed %v",
-			r.Speed).WithRemedy("use 1 for the rhythm in which the events fell due, 0 for full speed")
+		return what, from, fault.New(fault.Invalid, "the replay speed is %v, but must be finite and not negative",
+			r.Speed).WithRemedy("use 1 for the original pace of the events, or 0 for full speed")
 	case r.Rate > 0 && r.Group == "":
-		return what, from, fault.New(fault.Invalid, "a rate goes with a group, and none is named").
-			WithRemedy("name the group, or use speed")
+		return what, from, fault.New(fault.Invalid, "rate is only allowed when replaying to a group").
+			WithRemedy("specify the group, or use speed instead")
 	case r.Follow && (r.Speed > 0 || r.Group != "" || r.GetFilter().GetToMs() > 0):
-		return what, from, fault.New(fault.Invalid, "what falls due has neither an end, a speed nor a group").
-			WithRemedy("leave out follow, or to_ms, speed and group")
+		return what, from, fault.New(fault.Invalid, "follow cannot be combined with to_ms, speed or group").
+			WithRemedy("omit either follow, or to_ms, speed and group")
 	case at != nil && r.Partition == nil:
-		return what, from, fault.New(fault.Invalid, "a position is one of a partition, and none is named").
-			WithRemedy("name the partition")
+		return what, from, fault.New(fault.Invalid, "a position requires a partition").
+			WithRemedy("specify the partition that contains the position")
 	case at.GetDueMs() < 0:
-		return what, from, fault.New(fault.Invalid, "the position's due_ms is negative").
-			WithRemedy("use a position that publish or list answered")
+		return what, from, fault.New(fault.Invalid, "the position's due_ms must not be negative").
+			WithRemedy("use a position that publish or list returned")
 	}
 	what.Partition, what.Count, what.Speed = partitionOf(r.Partition), int(r.Count), r.Speed
 	if from, err = markOf(r.Token); from.Topic == 0 && at != nil {

@@ -92,8 +92,8 @@ func (f *falls) Follow(
 	return next, found(due, next)
 }
 
-// Whoever follows a topic first gets a token, then each event in a piece of its own, whose token
-// goes on behind it.
+// A client that follows a topic first receives a resume token. Each event then arrives in its own
+// message, with a token that resumes after that event.
 func TestFollow(t *testing.T) {
 	f := &falls{}
 	s := New(with(&routes{}, Options{Node: node{}, Timeline: f}))
@@ -120,7 +120,7 @@ func TestFollow(t *testing.T) {
 	wantReason(t, err, fault.Stopped)
 }
 
-// One that wants a number of events gets no more.
+// A client that sets a count receives no more than that number of events.
 func TestFollowStopsAtCount(t *testing.T) {
 	stream, err := serveFuture(t, &falls{}).
 		Replay(testContext(t), &almanacv1.EventsReplayRequest{Topic: "t", Follow: true, Count: 2})

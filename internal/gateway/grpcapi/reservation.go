@@ -31,7 +31,7 @@ func (s *transactionsServer) reserve(ctx context.Context, r *almanacv1.TurnReque
 	return &almanacv1.TurnResponse{Snapshot: uint64(at)}, err
 }
 
-// reservationOf converts a request for a turn.
+// reservationOf validates a Turn request and converts it to a key reservation.
 func (s *transactionsServer) reservationOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Reservation, error) {
 	by, err := attemptOf(r.GetRequestId())
 	if err != nil {
@@ -46,17 +46,19 @@ func (s *transactionsServer) reservationOf(ctx context.Context, r *almanacv1.Tur
 	}
 	switch none := by.Request == (base.RequestID{}); {
 	case none:
-		return nil, fault.New(fault.Invalid, "the turn has no request id").
-			WithRemedy("name the request with which the transaction will commit")
+		return nil, fault.New(fault.Invalid, "a key reservation requires a request ID").
+			WithRemedy("set the request ID with which the transaction will commit")
 	case len(r.GetSpans()) == 0 || len(r.GetSpans()) > mvcc.MaxOps || len(r.GetReads()) > mvcc.MaxOps:
-		return nil, fault.New(fault.Invalid, "a turn is for 1 to %d spans of keys, after at most as many reads",
+		return nil, fault.New(fault.Invalid, "a key reservation must have 1 to %d spans, and at most that many reads",
 			mvcc.MaxOps)
 	case r.GetSnapshot() > uint64(base.MaxTimestamp), len(r.GetReads()) > 0 && r.GetSnapshot() == 0:
-		return nil, fault.New(fault.Invalid, "snapshot %d is no revision at which a transaction can have read",
+		return nil, fault.New(fault.Invalid, "snapshot %d is not a valid revision for the transaction's reads",
 			r.GetSnapshot()).
-			WithRemedy("use the one that Begin returned")
+			WithRemedy("use the snapshot that Begin returned")
 	}
-	reservation := &txn.Reservation{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}
+	reservation := &txn.Reservation{
+		First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot()),
+	}
 	if reservation.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
 		reservation.Reads, err = s.readSet(ctx, r.GetReads(), reservation.Snapshot)
 	}

@@ -13,29 +13,32 @@ import (
 )
 
 const (
-	// routePollInterval is how often a node looks for changed routes while clients follow them.
+	// routePollInterval is how often a Routes stream checks for changed routes.
 	routePollInterval = time.Second
-	// refreshDelayPerRange is the time between two looks for each range. The system range's leader sends
-	// about 120 bytes a range, to every node. A client whose routes are outdated goes through
-	// another node.
+	// refreshDelayPerRange scales the minimum time between two refreshes of the route table with
+	// the number of ranges. Each refresh, on every node, makes the leader of the system range send
+	// about 120 bytes per range. A stale route only costs the client a hop through another node.
 	refreshDelayPerRange = time.Millisecond
-	// maxRoutesPerResponse is the number of routes in a response, and maxRouteKeyBytes how many bytes their bounds
-	// have about.
+	// maxRoutesPerResponse limits the number of routes in a response, and maxRouteKeyBytes is the
+	// approximate limit on the total size of their boundary keys.
 	maxRoutesPerResponse = 1000
 	maxRouteKeyBytes     = 1 << 20
 )
 
-// routeTable is where all ranges are, as this node last saw it. All clients that follow it share
-// one look.
+// routeTable caches the locations of all ranges. All Routes streams of a node share it, so that one
+// refresh serves them all.
 type routeTable struct {
 	mu       sync.Mutex
 	loadedAt time.Time
-	err      error              // of the last look
-	routes   []*almanacv1.Route // by key. A route that does not change stays the same object, and so does the list
-	nodes    []*almanacv1.Node  // by id; the same holds
+	err      error // error of the last refresh
+	// routes is sorted by key, and nodes by ID. A refresh reuses unchanged routes and unchanged
+	// slices, so that watchers can detect changes by comparing pointers.
+	routes []*almanacv1.Route
+	nodes  []*almanacv1.Node
 }
 
-// load returns the table, which the caller must not change.
+// load returns the routes and nodes, after refreshing them if they are stale. The caller must not
+// modify the results.
 func (t *routeTable) load(ctx context.Context, s *clusterServer) ([]*almanacv1.Route, []*almanacv1.Node, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -43,7 +46,8 @@ func (t *routeTable) load(ctx context.Context, s *clusterServer) ([]*almanacv1.R
 		return t.routes, t.nodes, t.err
 	}
 	v, err := s.view(ctx, catalogue.RangesSpan(), 0)
-	if t.err = err; ctx.Err() == nil { // else only this caller has gone
+	// Cache the result, even an error, unless only this caller's context was cancelled.
+	if t.err = err; ctx.Err() == nil {
 		t.loadedAt = time.Now()
 	}
 	if err != nil {
@@ -98,7 +102,9 @@ func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Clus
 		if err != nil && watcher.nodes == nil {
 			return s.status(err)
 		}
-		if err == nil { // else the system range has no leader, and what the client knows has to do
+		// A later error means that the system range has no leader. The client then keeps using the
+		// routes that it already has.
+		if err == nil {
 			if err := watcher.sendChanges(s.visibleRoutes(stream.Context(), routes), nodes, stream.Send); err != nil {
 				return err
 			}
@@ -113,15 +119,15 @@ func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Clus
 	}
 }
 
-// routeWatcher is a client that follows the routes.
+// routeWatcher is the state of one client's Routes stream.
 type routeWatcher struct {
-	keyspace string                      // empty: all
-	known    map[uint64]*almanacv1.Route // by range: what it was told
+	keyspace string                      // send only the routes of this keyspace; empty means all routes
+	known    map[uint64]*almanacv1.Route // routes that were sent to the client, by range ID
 	nodes    []*almanacv1.Node
-	routes   []*almanacv1.Route // the table that known is from
+	routes   []*almanacv1.Route // the table from which known was computed
 }
 
-// sendChanges sends the difference between the table and what the client knows.
+// sendChanges sends the difference between the current table and the routes that the client has.
 func (f *routeWatcher) sendChanges(
 	routes []*almanacv1.Route, nodes []*almanacv1.Node, send func(*almanacv1.RoutesResponse) error,
 ) error {
@@ -137,7 +143,8 @@ func (f *routeWatcher) sendChanges(
 				continue
 			}
 			there[r.RangeId] = true
-			// one that was cut for the client is always new
+			// A route that was narrowed to the client's permissions is a new object each time, so
+			// compare its contents too.
 			if old := f.known[r.RangeId]; old == r || proto.Equal(old, r) {
 				continue
 			}

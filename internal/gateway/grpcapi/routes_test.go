@@ -15,7 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A follower gets the whole table, in several responses if it is large, and then what changes.
+// A client receives the whole route table, in several responses if it is large, and then only the
+// changes.
 func TestRoutesSendsTableThenChanges(t *testing.T) {
 	r := &routes{reports: []wire.NodeReport{{Node: base.NodeDescriptor{Node: 1, Address: "one:7400"}, Alive: true}}}
 	key := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%05d", i)) }
@@ -32,7 +33,10 @@ func TestRoutesSendsTableThenChanges(t *testing.T) {
 		s.cluster.table.loadedAt = time.Time{}
 		list, nodes, err := s.cluster.table.load(t.Context(), s.cluster)
 		if err == nil {
-			err = f.sendChanges(list, nodes, func(m *almanacv1.RoutesResponse) error { got = append(got, m); return nil })
+			err = f.sendChanges(list, nodes, func(m *almanacv1.RoutesResponse) error {
+				got = append(got, m)
+				return nil
+			})
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -40,7 +44,8 @@ func TestRoutesSendsTableThenChanges(t *testing.T) {
 		return got
 	}
 	first := follow()
-	if len(first) != 2 || len(first[0].Changed) != maxRoutesPerResponse || first[0].Complete || len(first[1].Changed) != 10 ||
+	if len(first) != 2 || len(first[0].Changed) != maxRoutesPerResponse || first[0].Complete ||
+		len(first[1].Changed) != 10 ||
 		!first[1].Complete ||
 		len(first[0].Nodes) != 1 || string(first[0].Changed[1].Start) != "00001" {
 		t.Fatalf("%d responses", len(first))
@@ -57,7 +62,7 @@ func TestRoutesSendsTableThenChanges(t *testing.T) {
 	}
 }
 
-// Routes between long keys come in messages that every client takes.
+// Routes with long boundary keys are split into messages that fit the default receive limit.
 func TestRoutesBetweenLongKeys(t *testing.T) {
 	list := make([]*almanacv1.Route, maxRoutesPerResponse-1)
 	for i := range list {
@@ -99,7 +104,8 @@ func TestRoutesOfAKeyspace(t *testing.T) {
 	wantReason(t, err, fault.NotFound)
 }
 
-// Followers that wait for a look that fails do not each try again, one after the other.
+// Clients that wait for a failing refresh of the route table share its error, instead of each
+// retrying in sequence.
 func TestRouteTableCachesFailedRefresh(t *testing.T) {
 	r := &routes{broken: fault.New(fault.Unavailable, "no leader")}
 	s := New(with(r, Options{Node: node{}}))

@@ -31,7 +31,8 @@ func (s *kvServer) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer
 	return s.status(err)
 }
 
-// scanAll reads one chunk while it sends the one before.
+// scanAll streams the result of a scan. It is pipelined: it reads the next chunk while it sends the
+// previous one.
 func (s *kvServer) scanAll(
 	ctx context.Context, r *almanacv1.ScanRequest, send func(*almanacv1.ScanResponse) error,
 ) error {
@@ -45,7 +46,8 @@ func (s *kvServer) scanAll(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * chunk); err != nil { // two chunks, as they are read and as messages
+	// Reserve memory for two chunks, each both as it is read and as a message.
+	if err := admitted.Hold(4 * chunk); err != nil {
 		return err
 	}
 	chunks := make(chan scanChunk)
@@ -66,8 +68,8 @@ func (s *kvServer) scanAll(
 	})
 	group.Go(func() error {
 		for c := range chunks {
-			// A chunk ends with the key that reaches its size. If that makes it too large for some
-			// clients, the key gets a message of its own.
+			// A chunk ends with the key that reaches the chunk size, so it can overshoot. If it
+			// exceeds the default receive limit of clients, send that key in a separate message.
 			if last := len(c.kvs) - 1; last > 0 && c.size() > apimsg.DefaultRecvLimit {
 				if err := send(scanChunk{c.at, c.kvs[:last]}.response()); err != nil {
 					return err
@@ -83,23 +85,24 @@ func (s *kvServer) scanAll(
 	return group.Wait()
 }
 
-// scanChunk is a part of the answer to a scan.
+// scanChunk is one part of the result of a scan.
 type scanChunk struct {
 	at  base.Timestamp
 	kvs []mvcc.KeyValue
 }
 
-// size returns the most bytes that the message of a piece has.
+// size returns an upper bound on the encoded size of the chunk's message, in bytes.
 func (p scanChunk) size() int {
-	size := maxKeyValueOverhead // for the message itself
+	size := maxKeyValueOverhead // allowance for the enclosing message
 	for i := range p.kvs {
 		size += len(p.kvs[i].Key) + len(p.kvs[i].Value) + maxKeyValueOverhead
 	}
 	return size
 }
 
-// response encodes the keys itself and adds them as unknown fields, which look the same on the
-// wire. Conversion and gRPC's encoding would take several times as long.
+// response builds the chunk's message. It encodes the key-value pairs by hand and attaches them as
+// unknown fields, which are identical on the wire. Converting them to messages for gRPC to encode
+// would take several times as long.
 func (p scanChunk) response() *almanacv1.ScanResponse {
 	b := make([]byte, 0, p.size())
 	for i := range p.kvs {
@@ -110,11 +113,12 @@ func (p scanChunk) response() *almanacv1.ScanResponse {
 	return r
 }
 
-// maxKeyValueOverhead is the most that an encoded KeyValue has besides key and value: seven tags, three
-// lengths, four numbers.
+// maxKeyValueOverhead is the maximum size of an encoded KeyValue without its key and value: seven
+// tags, three lengths and four varints.
 const maxKeyValueOverhead = 7 + 3*5 + 4*10
 
-// appendKeyValue appends an encoded KeyValue as a field of the message around it.
+// appendKeyValue appends kv to b in protobuf wire format, as the given field of the enclosing
+// message.
 func appendKeyValue(b []byte, field protowire.Number, kv *mvcc.KeyValue) []byte {
 	key := keys.UserKey(kv.Key)
 	numbers := [...]uint64{uint64(kv.CreateRevision), uint64(kv.ModRevision), uint64(kv.Version), uint64(kv.Lease)}
@@ -138,13 +142,13 @@ func (s *kvServer) scanSpan(ctx context.Context, r *almanacv1.ScanRequest) (base
 		return base.Span{}, err
 	}
 	if r.Revision > uint64(base.MaxTimestamp) {
-		return base.Span{}, fault.New(fault.Invalid, "%d is no revision",
+		return base.Span{}, fault.New(fault.Invalid, "%d is not a valid revision",
 			r.Revision).WithRemedy("use a revision that a read or write returned")
 	}
 	return in.span(scanRange(r))
 }
 
-// scanRange returns a request for what a scan reads.
+// scanRange returns a range request that selects the same keys as the scan.
 func scanRange(r *almanacv1.ScanRequest) *almanacv1.RangeRequest {
 	return &almanacv1.RangeRequest{Key: r.GetStart(), End: r.GetEnd(), ToEnd: len(r.GetEnd()) == 0}
 }

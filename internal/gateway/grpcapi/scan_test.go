@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// A scan tells its revision first, then sends its pieces, and ends with the router's error.
+// A scan sends its revision first, then its chunks, and ends with the router's error.
 func TestScan(t *testing.T) {
 	for _, want := range []error{nil, fault.New(fault.Compacted, "gone")} {
 		kvs := almanacv1.NewKVClient(serve(t, &routes{broken: want}, Limits{}))

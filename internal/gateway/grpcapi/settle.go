@@ -18,7 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// deliveryID names a delivery, so that any node can take its ack.
+// deliveryID identifies a delivery completely, so that any node can accept its ack or nack.
 type deliveryID struct {
 	partition  base.PartitionID
 	group      base.GroupID
@@ -31,7 +31,7 @@ func idOf(d *wire.Delivery, to base.GroupID) deliveryID {
 	return deliveryID{d.Partition, to, d.Generation, d.Attempt, d.Event.Position}
 }
 
-// String returns the id as clients know it, with a checksum.
+// String encodes the ID as the opaque, checksummed string that clients see.
 func (d deliveryID) String() string {
 	b := codec.AppendNumbers(nil, uint64(d.partition.Topic), uint64(d.partition.Partition), uint64(d.group),
 		d.generation, uint64(d.attempt))
@@ -45,12 +45,12 @@ func parseDeliveryID(text string) (d deliveryID, err error) {
 		r := codec.NewReader(b[:n])
 		d.partition = base.PartitionID{Topic: base.TopicID(r.Uvarint()), Partition: base.Partition(r.Uint32())}
 		d.group, d.generation, d.attempt, d.position = base.GroupID(r.Uvarint()), r.Uvarint(), r.Uint32(), r.Position()
-		if r.End("the id of a delivery") == nil {
+		if r.End("a delivery ID") == nil {
 			return d, nil
 		}
 	}
-	return d, fault.New(fault.Invalid, "%.100q is not the id of a delivery",
-		text).WithRemedy("repeat the id that came with the event")
+	return d, fault.New(fault.Invalid, "%.100q is not a valid delivery ID",
+		text).WithRemedy("send the ID that came with the event, unchanged")
 }
 
 // Settle implements almanacv1.EventsServer.
@@ -61,7 +61,7 @@ func (s *eventsServer) Settle(ctx context.Context, r *almanacv1.SettleRequest) (
 
 func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
 	if n := len(r.Settlements); n > s.limits.PublishEvents {
-		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d",
+		return nil, fault.New(fault.TooLarge, "%d events in one request exceed the limit of %d",
 			n, s.limits.PublishEvents).
 			WithRemedy("settle them in several requests")
 	}
@@ -88,7 +88,8 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	for _, b := range x.order {
 		outcomes, err := s.events.Settle(ctx, []timeline.SettleBatch{b.SettleBatch})
 		if err == nil && len(outcomes) != len(b.indexes) {
-			err = fault.New(fault.UnknownOutcome, "%d events got %d answers", len(b.indexes), len(outcomes))
+			err = fault.New(fault.UnknownOutcome, "settling %d events returned %d results",
+				len(b.indexes), len(outcomes))
 		}
 		for i, at := range b.indexes {
 			if err != nil {
@@ -101,7 +102,7 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	return resp, nil
 }
 
-// settleBatcher sorts the settlements of a request.
+// settleBatcher groups the acks and nacks of a Settle request into batches.
 type settleBatcher struct {
 	topic   base.TopicID
 	group   base.GroupID
@@ -109,7 +110,7 @@ type settleBatcher struct {
 	order   []*settledBatch
 }
 
-// settleBatchKey is what the settlements of one batch have in common.
+// settleBatchKey holds the properties that all acks or nacks of one batch share.
 type settleBatchKey struct {
 	partition  base.Partition
 	generation uint64
@@ -118,7 +119,7 @@ type settleBatchKey struct {
 
 type settledBatch struct {
 	timeline.SettleBatch
-	indexes []int // which settlements of the request they are
+	indexes []int // index in the request of each settlement in the batch
 }
 
 func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {
@@ -127,8 +128,8 @@ func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {
 		return err
 	}
 	if (id.partition.Topic != x.topic || id.group != x.group) && !plant.On(plant.SettlesForOthers) {
-		return fault.New(fault.Invalid, "the delivery is one to another group, or of another topic").
-			WithRemedy("name the topic and the group from which the event came")
+		return fault.New(fault.Invalid, "the delivery ID belongs to a different topic or group").
+			WithRemedy("specify the topic and group from which the event was received")
 	}
 	key := settleBatchKey{id.partition.Partition, id.generation, m.Error != nil || m.DelayMs != nil}
 	b := x.batches[key]

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A stopping node answers the calls that it has begun. The test accepts either result for the
+// A stopping node responds to the calls that it has started. The test accepts either result for the
 // waiting call, because that depends on timing.
 func TestStopCompletesAcceptedCalls(t *testing.T) { bothWays(t, testStopAnswersWhatWasTaken) }
 
@@ -39,8 +39,8 @@ func testStopAnswersWhatWasTaken(t *testing.T, r *routes) {
 	}
 }
 
-// A stopping node commits the acks that it has accepted, returns the remaining events to the
-// group, and says why the stream ends.
+// A stopping node commits the acks that it has accepted, returns the remaining events to the group,
+// and reports why the stream ends.
 func TestStopEndsSubscriptions(t *testing.T) {
 	sub := newSubscription(4)
 	r := withSubscription(sub)

@@ -20,48 +20,52 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// These are the limits of a frame of replies.
+// These constants limit the number and total size of the replies in one frame.
 const (
 	maxFrameReplies = 512
 	maxFrameBytes   = 1 << 20
 )
 
-// maxCallsPerBatch is how many calls the reader begins at most before it sends the replies to those that
-// are done.
+// maxCallsPerBatch is the maximum number of calls that the reader starts before it flushes the
+// replies of those that have completed.
 const maxCallsPerBatch = 64
 
-// kvStream is a KV stream. Its reader goroutine reads frames. It only begins calls that need no
-// waiting, which are most gets and puts. It passes the others to workers. There are never more
-// workers than calls in flight. A worker stays for the next call, because its stack has already
-// grown.
+// kvStream multiplexes many calls over one KV.Stream RPC. Each stream message, called a frame,
+// carries a batch of calls or replies.
 //
-// A call is in flight until its reply is sent. If there are too many calls, or they use too
-// much memory, the reader stops reading, and flow control tells the client.
+// A reader goroutine receives the frames. It starts calls that cannot block, such as most gets and
+// puts, directly, and passes the others to worker goroutines. There are never more workers than
+// calls in flight. Workers are reused, because their stacks have already grown.
 //
-// A goroutine that finds replies waiting, while no other is sending, sends them, together with
-// all replies that others add meanwhile. Sending may block. While the reader begins the calls of a
-// frame, it holds back all replies, so that those to calls that are done at once share a frame.
+// A call is in flight until its reply has been sent. If too many calls are in flight, or they use
+// too much memory, the reader stops reading, and gRPC flow control applies backpressure to the
+// client.
+//
+// There is no dedicated sender. A goroutine that queues a reply while no other goroutine is sending
+// becomes the sender, and also sends all replies that are queued in the meantime. Sending may
+// block. While the reader starts the calls of a frame, it holds back all replies, so that calls
+// that complete immediately share one reply frame.
 type kvStream struct {
 	kv            *kvServer
 	stream        almanacv1.KV_StreamServer
 	memory        *admission.MemoryLimiter // this stream's share of the node's memory for requests
 	work          chan *almanacv1.StreamCall
-	maxReplyBytes int // largest reply that the client takes, in bytes
+	maxReplyBytes int // the client's receive limit
 
 	mu       sync.Mutex
-	changed  sync.Cond // signals that calls or bytes fell, or that err or ending was set
-	replies  []reply   // replies to send
-	oracleMS int64     // the oracle's time to send; 0: none
+	changed  sync.Cond // signalled when calls or bytes decreases, or err or ending is set
+	replies  []reply   // replies waiting to be sent
+	oracleMS int64     // oracle time to send in the next frame; 0 if there is none
 	sending  bool
-	holding  bool  // the reader will send the replies that others leave
-	calls    int   // number in flight
-	bytes    int   // size of the calls in flight and their replies
-	idle     int   // number of workers that wait for a call
-	err      error // why the stream is broken; then replies are dropped
-	ending   bool  // begin no more calls
+	holding  bool  // the reader is holding back replies and will send them itself
+	calls    int   // number of calls in flight
+	bytes    int   // total size of the calls in flight and their replies
+	idle     int   // number of idle workers
+	err      error // why the stream is broken; once it is set, replies are dropped
+	ending   bool  // the stream is draining and starts no more calls
 }
 
-// reply is the reply to a call, with its size.
+// reply is a queued reply, with the sizes needed for memory accounting.
 type reply struct {
 	message   *almanacv1.StreamReply
 	size      int // size of the reply
@@ -85,7 +89,7 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	k.changed.L = &k.mu
 	stop := context.AfterFunc(stream.Context(), func() { k.fail(stream.Context().Err()) })
 	defer stop()
-	timer := time.NewTimer(k.sendOracleTime()) // the first frame tells the time
+	timer := time.NewTimer(k.sendOracleTime()) // the first frame carries the oracle time
 	defer timer.Stop()
 	read := make(chan error, 1)
 	go func() {
@@ -109,7 +113,8 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	}
 }
 
-// sendOracleTime tells the client the oracle's time, for its request ids, and returns when to do so again.
+// sendOracleTime sends the oracle's time to the client, which needs it to generate request IDs. It
+// returns the delay until the next update.
 func (k *kvStream) sendOracleTime() time.Duration {
 	now := k.kv.oracle.OracleTime()
 	if now == 0 { // the node has just started, or the system range has no leader
@@ -125,8 +130,8 @@ func (k *kvStream) sendOracleTime() time.Duration {
 	return 10 * time.Second
 }
 
-// drain begins no more calls. It waits until all calls in flight are answered or the stream is
-// broken.
+// drain stops starting new calls, and waits until the replies of all calls in flight have been
+// sent, or dropped because the stream is broken.
 func (k *kvStream) drain() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -137,8 +142,8 @@ func (k *kvStream) drain() {
 	}
 }
 
-// read begins calls until the client half-closes the stream. It returns an error if the stream
-// breaks.
+// read receives frames and starts their calls until the client half-closes the stream. It returns
+// an error if the stream breaks.
 func (k *kvStream) read() error {
 	for {
 		frame, err := k.stream.Recv()
@@ -157,9 +162,9 @@ func (k *kvStream) read() error {
 	}
 }
 
-// start begins some calls, and then sends the replies to those that are done.
+// start starts a batch of calls, and then sends the replies of those that have completed.
 func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
-	ctx := k.kv.authorizer.Found(k.stream.Context()) // it may wait
+	ctx := k.kv.authorizer.Found(k.stream.Context()) // may block, so call it before locking mu
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.holding = true
@@ -170,7 +175,7 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 		}
 		waited := !k.holding
 		k.mu.Unlock()
-		if waited { // and meanwhile he may have lost rights
+		if waited { // the caller's permissions may have changed during the wait
 			ctx = k.kv.authorizer.Found(k.stream.Context())
 		}
 		if !k.begin(ctx, call) {
@@ -181,8 +186,8 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 	return nil
 }
 
-// release sends the replies that the reader has held back. Another goroutine sends those that come
-// meanwhile, so that the reader can go on. mu is held.
+// release sends one frame of the replies that the reader has held back. It leaves any further
+// replies to a new goroutine, so that the reader can continue. The caller must hold mu.
 func (k *kvStream) release() {
 	k.holding = false
 	if k.sending || !k.hasPending() {
@@ -195,13 +200,14 @@ func (k *kvStream) release() {
 	}
 }
 
-// admit waits until there is room for another call. mu is held.
+// admit waits until the stream's limits allow another call of the given size. The caller must hold
+// mu.
 func (k *kvStream) admit(weight int) error {
 	limits := k.kv.limits
 	for k.err == nil && !k.ending &&
 		k.calls > 0 && (k.calls >= limits.StreamCalls || k.bytes+weight > limits.StreamBytes) {
 		if k.holding {
-			k.release() // which makes room
+			k.release() // sending the held-back replies frees capacity
 		} else {
 			k.changed.Wait()
 		}
@@ -217,7 +223,7 @@ func (k *kvStream) admit(weight int) error {
 	return nil
 }
 
-// begin starts a call that needs no worker. It returns false if the call needs one.
+// begin starts a call without blocking. It returns false if the call needs a worker instead.
 func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 	timeout := callTimeout(call)
 	if timeout < router.ShortestBegun {
@@ -266,7 +272,7 @@ func (k *kvStream) complete(call *almanacv1.StreamCall, admitted *admission.Call
 	}
 }
 
-// submitToWorker passes a call to a worker.
+// submitToWorker passes a call to an idle worker, or to a new one if none is idle.
 func (k *kvStream) submitToWorker(call *almanacv1.StreamCall) {
 	k.mu.Lock()
 	spawn := k.idle == 0
@@ -274,13 +280,13 @@ func (k *kvStream) submitToWorker(call *almanacv1.StreamCall) {
 		k.idle--
 	}
 	k.mu.Unlock()
-	k.work <- call // does not block: the channel has room for all calls in flight
+	k.work <- call // never blocks: the channel has capacity for all calls in flight
 	if spawn {
 		go k.serve()
 	}
 }
 
-// serve is a worker. It answers calls until the stream ends.
+// serve is the loop of a worker. It executes calls until the stream ends.
 func (k *kvStream) serve() {
 	for call := range k.work {
 		admitted := k.memory.Begin()
@@ -299,13 +305,14 @@ func (k *kvStream) finish(call *almanacv1.StreamCall, admitted *admission.Call, 
 	k.idle++
 }
 
-// queue adds a reply to be sent. If it returns true, the caller must call send. mu is held.
+// queue adds a reply to the send queue. If it returns true, the caller has become the sender and
+// must call send. The caller must hold mu.
 func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m *almanacv1.StreamReply) bool {
 	m.Id = call.GetId()
 	own := replyWeight(m)
 	if own > k.maxReplyBytes {
 		m.Response = &almanacv1.StreamReply_Error{
-			Error: k.kv.message(apimsg.TooLarge("the call was carried out, but its answer", own, k.maxReplyBytes)),
+			Error: k.kv.message(apimsg.TooLarge("the call was executed, but its response", own, k.maxReplyBytes)),
 		}
 		own = replyWeight(m)
 	}
@@ -318,18 +325,18 @@ func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m
 	return true
 }
 
-// sendLater is send for a goroutine of its own.
+// sendLater locks mu and calls send. It is meant to run in a new goroutine.
 func (k *kvStream) sendLater() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.send()
 }
 
-// send sends replies until none are left or the reader holds them back. mu is held. Only the
-// goroutine that set sending calls it.
+// send sends replies until none are left or the reader holds them back. The caller must hold mu,
+// and must be the goroutine that set k.sending.
 func (k *kvStream) send() {
 	k.mu.Unlock()
-	runtime.Gosched() // lets calls that are about to finish join the frame
+	runtime.Gosched() // yield, so that calls that are about to finish can join this frame
 	k.mu.Lock()
 	for k.hasPending() && !k.holding {
 		k.sendFrame()
@@ -337,10 +344,10 @@ func (k *kvStream) send() {
 	k.sending = false
 }
 
-// hasPending says whether there is anything to send. mu is held.
+// hasPending reports whether there are replies or an oracle time to send. The caller must hold mu.
 func (k *kvStream) hasPending() bool { return len(k.replies) > 0 || k.oracleMS != 0 }
 
-// sendFrame sends one frame of replies. mu is held, but not meanwhile.
+// sendFrame sends one frame of replies. The caller must hold mu, which is released during the send.
 func (k *kvStream) sendFrame() {
 	batch := k.take()
 	frame := &almanacv1.StreamResponse{OracleMs: k.oracleMS, Replies: make([]*almanacv1.StreamReply, len(batch))}
@@ -364,7 +371,7 @@ func (k *kvStream) sendFrame() {
 	k.changed.Broadcast()
 }
 
-// take returns the replies for the next frame. mu is held.
+// take dequeues the replies for the next frame. The caller must hold mu.
 func (k *kvStream) take() []reply {
 	n, size := 0, 0
 	for n < len(k.replies) && n < maxFrameReplies && (n == 0 || size+k.replies[n].size <= maxFrameBytes) {
@@ -393,7 +400,8 @@ func (k *kvStream) failure() error {
 	return k.err
 }
 
-// maxTimeout is the longest timeout of a call. It prevents an overflow.
+// maxTimeout is the longest timeout of a call. It prevents an overflow when milliseconds are
+// converted to a Duration.
 const maxTimeout = 24 * time.Hour
 
 // callTimeout returns how long a call may take.
@@ -404,7 +412,7 @@ func callTimeout(call *almanacv1.StreamCall) time.Duration {
 	return maxTimeout
 }
 
-// execute runs a call and returns its reply.
+// execute runs a call synchronously and returns its reply.
 func (s *kvServer) execute(
 	ctx context.Context, admitted *admission.Call, call *almanacv1.StreamCall,
 ) *almanacv1.StreamReply {
@@ -467,7 +475,8 @@ func (s *kvServer) execute(
 	return reply
 }
 
-// authorizeCall says why a call may not be made; nil if it may.
+// authorizeCall returns an error if the caller is not permitted to make a call, or if the type of
+// the call is unknown.
 func (s *kvServer) authorizeCall(ctx context.Context, call *almanacv1.StreamCall) error {
 	switch r := call.GetRequest().(type) {
 	case *almanacv1.StreamCall_Get:
@@ -489,16 +498,17 @@ func (s *kvServer) authorizeCall(ctx context.Context, call *almanacv1.StreamCall
 	case *almanacv1.StreamCall_Publish:
 		return s.authorize(ctx, almanacv1.Events_Publish_FullMethodName, r.Publish)
 	}
-	return fault.New(fault.Invalid, "the call has no request that this version knows")
+	return fault.New(fault.Invalid, "the call is empty or has a request type that this server version does not support")
 }
 
-// callBytes is about how much memory a worker needs.
+// callBytes is the approximate memory use of a worker, in bytes.
 const callBytes = 8 << 10
 
-// callWeight is about how much memory a call needs besides its contents.
+// callWeight is the approximate memory overhead of a call beyond its contents, in bytes.
 const callWeight = 256
 
-// publishedWeight is about the size of the answer for a published event, without an error.
+// publishedWeight is the approximate size in bytes of one event's publish result, excluding any
+// error.
 const publishedWeight = 64
 
 // weight estimates the memory that a call needs, in bytes.

@@ -125,7 +125,7 @@ func testStreamAnswersAsCallsAreDone(t *testing.T, r *routes) {
 	}
 }
 
-// Calls of a frame that are done at once are answered in one frame.
+// The calls of a frame that complete immediately share one reply frame.
 func TestStreamBatchesReplies(t *testing.T) {
 	stream, _ := openStream(t, &routes{begins: true,
 		txn: func(context.Context, *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
@@ -191,7 +191,7 @@ func testBrokenStreamEndsItsCalls(t *testing.T, r *routes) {
 	}
 }
 
-// A client learns the oracle's time with the first frame, before it calls.
+// The first frame carries the oracle's time, before the client has made any call.
 func TestStreamSendsOracleTime(t *testing.T) {
 	stream, _ := openStream(t, &routes{}, Limits{})
 	if frame, err := stream.Recv(); err != nil || frame.OracleMs != (node{}).OracleTime() {

@@ -25,8 +25,8 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	setPolicy(&as.Policy, open.GetPolicy())
 	if mode := modeOf(open.GetMode()); mode != 0 {
 		if set := as.Policy.Mode; set != 0 && set != mode {
-			return s.status(fault.New(fault.Invalid, "the mode is %v, and that of the policy is %v",
-				mode, set).WithRemedy("set one of them"))
+			return s.status(fault.New(fault.Invalid, "mode %v conflicts with the policy's mode %v",
+				mode, set).WithRemedy("set only one of them"))
 		}
 		as.Policy.Mode = mode
 	}
@@ -37,18 +37,20 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	return s.status(subscriber.Serve(s.subscribers, stream, open, limit, sub))
 }
 
-// receiveOpen receives the first message.
+// receiveOpen receives and validates the first message of a Subscribe stream, which must be open.
 func receiveOpen(stream almanacv1.Events_SubscribeServer) (*almanacv1.SubscribeOpen, timeline.StartRule, error) {
 	first, err := stream.Recv()
 	if errors.Is(err, io.EOF) {
-		return nil, 0, fault.New(fault.Invalid, "the stream ended before it was opened").WithRemedy("send open first")
+		return nil, 0, fault.New(fault.Invalid, "the stream ended before the client sent an open message").
+			WithRemedy("send open first")
 	}
 	if err != nil {
 		return nil, 0, err
 	}
 	open := first.GetOpen()
 	if open == nil {
-		return nil, 0, fault.New(fault.Invalid, "the first message is not open").WithRemedy("send open first")
+		return nil, 0, fault.New(fault.Invalid, "the first message of a Subscribe stream must be an open message").
+			WithRemedy("send open first")
 	}
 	if err := checkPolicy(open.GetPolicy()); err != nil {
 		return nil, 0, err

@@ -361,8 +361,8 @@ func taken(credits uint32, n uint64) *almanacv1.SubscribeRequest {
 	}}
 }
 
-// A delivery counts as taken when the client says so. The subscription knows of a client that never
-// says so.
+// A delivery counts as taken when the client reports it as taken. The subscription is notified if
+// the client does not send such reports.
 func TestSubscribeForwardsTakenCount(t *testing.T) {
 	for _, tells := range []bool{true, false} {
 		sub := newSubscription(4)
@@ -389,8 +389,8 @@ func TestSubscribeForwardsTakenCount(t *testing.T) {
 	}
 }
 
-// The subscription remembers what it passed on until the client has taken it. If the client never
-// tells, it forgets the oldest.
+// The subscription tracks each delivery until the client has taken it. If the client never reports
+// that, the oldest deliveries are released.
 func TestSubscribeBoundsMemoryWithoutTakenReports(t *testing.T) {
 	sub := newSubscription(4)
 	s := openSubscription(t, withSubscription(sub), Limits{Credits: 3}, 1<<31)
@@ -406,8 +406,8 @@ func TestSubscribeBoundsMemoryWithoutTakenReports(t *testing.T) {
 	}
 }
 
-// A client may die at an event before it can tell that its application took it. So the first one
-// counts that it has not settled. If it leaves in order, nobody has to guess.
+// An event may crash a client before the client can report it as taken, so the first unsettled
+// delivery counts as taken after an abrupt disconnect. This does not apply after a clean shutdown.
 func TestSubscribeCountsFirstUnackedEventOnDisconnect(t *testing.T) {
 	for _, c := range []struct {
 		name        string

@@ -14,42 +14,47 @@ import (
 )
 
 const (
-	// minPollInterval is the least time between two looks at what has fallen due, and maxPollInterval the
-	// longest: a look that takes long is dear.
+	// minPollInterval and maxPollInterval bound the pause between two polls for due events. Within
+	// these bounds, the pause grows with the duration of the last poll, because a slow poll is
+	// expensive.
 	minPollInterval = 100 * time.Millisecond
 	maxPollInterval = time.Second
-	// keepaliveInterval is how long a client hears nothing while nothing falls due.
+	// keepaliveInterval is the time after which a client receives an empty response if no events
+	// fall due.
 	keepaliveInterval = 10 * time.Second
 )
 
-// tails let all clients that follow a topic at this node share the looks at it.
+// tails has one tail per followed topic, so that all clients that follow a topic on this node share
+// its polls.
 type tails struct {
 	mu      sync.Mutex
 	byTopic map[base.TopicID]*tail
 }
 
-// tail looks at a topic as long as clients follow it. It waits for none of them and keeps only the
-// last look. A client that was too slow for it looks for itself, from where it is, until it has
-// caught up.
+// tail polls a topic for due events as long as clients follow it. It never waits for a client, and
+// keeps only the result of the last poll. A client that has missed a result polls by itself, from
+// its own position, until it has caught up.
 type tail struct {
 	clients int // guarded by tails.mu
 	stop    context.CancelFunc
 	last    atomic.Pointer[pollResult]
 }
 
-// pollResult has all events of a topic that fell due between two marks.
+// pollResult has all events of a topic that fell due between the positions from and next.
 type pollResult struct {
 	from, next events.Mark
 	due        []timeline.Listed
-	bytes      int           // of the events
-	err        error         // the tail has ended
-	superseded chan struct{} // closed once there is a later look
+	bytes      int           // total size of the events in due
+	err        error         // set if the poll failed, which ends the tail
+	superseded chan struct{} // closed when a newer result is available
 }
 
-// errCountReached ends a look for a client that wants no more events.
-var errCountReached = errors.New("the client has as many events as it wants")
+// errCountReached stops following once the client has received the number of events that it
+// requested.
+var errCountReached = errors.New("the requested number of events has been sent")
 
-// follow sends what falls due until ctx ends, or with errCountReached.
+// follow streams events as they fall due, until ctx is cancelled or an error occurs. It returns
+// errCountReached once it has sent what.Count events, if that is set.
 func (s *eventsServer) follow(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	send func(*almanacv1.EventsReplayResponse) error,
@@ -61,7 +66,9 @@ func (s *eventsServer) follow(
 	}
 	pass := func(found []timeline.Listed, next events.Mark) error {
 		for i := range found {
-			behind := next // so a client that breaks off within a page gets each event once
+			// Give each event its own resume token, so that a client that disconnects in the middle
+			// of a page still receives each event exactly once.
+			behind := next
 			if i+1 < len(found) {
 				behind.Place = found[i+1].Place()
 			}
@@ -94,7 +101,8 @@ func (s *eventsServer) follow(
 		case from.Place.Compare(last.next.Place) < 0:
 			err = s.forwardPoll(last, from, &what, pass)
 		}
-		// at first, too: the client has a token before anything falls due
+		// Send a keepalive. This also fires in the first iteration, so that the client has a resume
+		// token before any event falls due.
 		if err == nil && time.Since(lastSent) >= keepaliveInterval {
 			err = sendEvents(nil, from)
 		}
@@ -109,22 +117,23 @@ func (s *eventsServer) follow(
 	}
 }
 
-// pollDue calls found with what has fallen due in a topic since a mark. It holds memory only
-// meanwhile.
+// pollDue calls found with the events of a topic that have fallen due since from. It reserves
+// memory only for the duration of the call.
 func (s *eventsServer) pollDue(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	found func([]timeline.Listed, events.Mark) error,
 ) error {
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page, as in list
 		return err
 	}
 	_, err := s.timeline.Follow(ctx, topic, from, what, found)
 	return err
 }
 
-// forwardPoll calls found with what a client wants of a look that others get too.
+// forwardPoll calls found with the events of a shared poll result that match one client's position,
+// filter and remaining count.
 func (s *eventsServer) forwardPoll(
 	l *pollResult, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error,
 ) error {
@@ -142,7 +151,7 @@ func (s *eventsServer) forwardPoll(
 		}
 		wanted = append(wanted, *e)
 	}
-	if len(wanted) > 0 { // a slow client keeps the events in memory
+	if len(wanted) > 0 { // a slow client keeps the events in memory, so account for them
 		admitted := s.memory.Begin()
 		defer admitted.Leave()
 		if err := admitted.Hold(l.bytes); err != nil {
@@ -152,14 +161,16 @@ func (s *eventsServer) forwardPoll(
 	return found(wanted, next)
 }
 
-// joinTail has a client follow a topic with others from a mark on, until it calls leave.
+// joinTail registers a client with the tail of a topic, and starts the tail at from if there is
+// none. The client must call leave when it stops following.
 func (s *eventsServer) joinTail(topic string, from events.Mark) (t *tail, leave func()) {
 	s.tails.mu.Lock()
 	defer s.tails.mu.Unlock()
 	if t = s.tails.byTopic[from.Topic]; t == nil {
 		ctx, stop := context.WithCancel(s.stopping)
 		t = &tail{stop: stop}
-		// the client waits for a position to come
+		// The client may be waiting for a future position. The tail is shared, so it must not start
+		// after the current time.
 		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 {
 			from.Place = reached
 		}
@@ -181,20 +192,21 @@ func (s *eventsServer) joinTail(topic string, from events.Mark) (t *tail, leave 
 	}
 }
 
-// remove takes a tail out, so that the next client of the topic begins a new one. t.mu is held.
+// remove unregisters a tail, so that the next client of the topic starts a new one. The caller must
+// hold t.mu.
 func (t *tails) remove(id base.TopicID, ended *tail) {
 	if t.byTopic[id] == ended {
 		delete(t.byTopic, id)
 	}
 }
 
-// runTail looks at a topic until ctx ends or a look fails.
+// runTail polls a topic and publishes each result, until ctx is cancelled or a poll fails.
 func (s *eventsServer) runTail(ctx context.Context, topic string, t *tail) {
 	publish := func(l pollResult) {
 		l.superseded = make(chan struct{})
 		close(t.last.Swap(&l).superseded)
 	}
-	kept := s.memory.Begin() // the memory of the last look
+	kept := s.memory.Begin() // memory reserved for the last poll result
 	defer func() { kept.Leave() }()
 	for from := t.last.Load().next; ; {
 		began := time.Now()

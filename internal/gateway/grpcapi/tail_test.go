@@ -89,7 +89,7 @@ func wantEvent(t *testing.T, stream almanacv1.Events_ReplayClient, id string) {
 	}
 }
 
-// However many clients follow a topic, one look finds what falls due for all of them.
+// One poll serves all clients that follow a topic.
 func TestFollowSharesPollsBetweenClients(t *testing.T) {
 	f := &ticks{steps: make(chan struct{})}
 	client := serveFuture(t, f)
@@ -117,7 +117,7 @@ func TestFollowSharesPollsBetweenClients(t *testing.T) {
 	}
 }
 
-// Each client gets what it asked for of the looks that all share.
+// Each client receives only the events of the shared polls that match its request.
 func TestFollowFiltersPerClient(t *testing.T) {
 	f := &ticks{}
 	client := serveFuture(t, f)
@@ -139,7 +139,7 @@ func TestFollowFiltersPerClient(t *testing.T) {
 	}
 }
 
-// A client that does not read for a while delays no other, and gets everything later.
+// A client that stops reading for a while does not delay the others, and later receives all events.
 func TestFollowSlowClientDelaysNoOthers(t *testing.T) {
 	f := &ticks{}
 	client := serveFuture(t, f)
@@ -155,7 +155,8 @@ func TestFollowSlowClientDelaysNoOthers(t *testing.T) {
 	}
 }
 
-// All who follow a topic hear why that has ended, and the next ones begin anew.
+// When a poll fails, all clients that follow the topic receive the error, and later clients start a
+// new tail.
 func TestFollowReportsFailureToAllClients(t *testing.T) {
 	f := &ends{ticks: ticks{steps: make(chan struct{})}}
 	client := serveFuture(t, f)

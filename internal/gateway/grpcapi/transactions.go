@@ -78,23 +78,26 @@ func (s *transactionsServer) commitTxn(
 	return resp, explainRejection(eventItems, err)
 }
 
-// errOutcomeUnknown is the error of a retried commit whose keyspace, topic or group was deleted. An
-// earlier attempt may have committed before that, so the client must neither run the transaction
-// again nor conclude that nothing was written.
+// errOutcomeUnknown returns the error for a retried commit whose keyspace, topic or group was
+// deleted. An earlier attempt may have committed before the deletion, so the client must neither
+// run the transaction again nor conclude that nothing was written.
 func errOutcomeUnknown(cause error) error {
 	return fault.Wrap(fault.UnknownOutcome, cause, "an earlier attempt of the transaction may have committed").
-		WithRemedy("read what it should have written")
+		WithRemedy("read the data to check whether the transaction took effect")
 }
 
-// updateOf converts a transaction: what it does to keys, and to events.
-func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvcc.Update, []eventItem, error) {
+// updateOf validates a commit request, and converts it to an update of keys and a list of event
+// operations.
+func (s *transactionsServer) updateOf(
+	ctx context.Context, r *almanacv1.CommitRequest,
+) (*mvcc.Update, []eventItem, error) {
 	if len(r.Items) == 0 {
-		return nil, nil, fault.New(fault.Invalid, "the transaction changes nothing").
-			WithRemedy("what was read at its snapshot needs no commit")
+		return nil, nil, fault.New(fault.Invalid, "the transaction has no items to commit").
+			WithRemedy("add an item, or skip the commit: a read-only transaction does not need one")
 	}
 	if r.Snapshot > uint64(base.MaxTimestamp) {
-		return nil, nil, fault.New(fault.Invalid, "snapshot %d is no revision",
-			r.Snapshot).WithRemedy("use the one that Begin returned")
+		return nil, nil, fault.New(fault.Invalid, "snapshot %d is not a valid revision",
+			r.Snapshot).WithRemedy("use the snapshot that Begin returned")
 	}
 	u := &mvcc.Update{Snapshot: base.Timestamp(r.Snapshot)}
 	var err error
@@ -105,7 +108,7 @@ func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRe
 	opCount := 0
 	for i, item := range r.Items {
 		if item.GetIfPending() && item.GetCancel() == nil {
-			return nil, nil, fault.New(fault.Invalid, "item %d of the transaction sets if_pending and is not a cancel",
+			return nil, nil, fault.New(fault.Invalid, "item %d of the transaction sets if_pending but is not a cancel",
 				i).
 				WithRemedy("set if_pending only together with cancel")
 		}
@@ -127,14 +130,14 @@ func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRe
 		}
 	}
 	if opCount > mvcc.MaxOps {
-		return nil, nil, fault.New(fault.TooLarge, "the transaction is about %d keys and events, and may be about %d",
+		return nil, nil, fault.New(fault.TooLarge, "the transaction changes %d keys and events, but the limit is %d",
 			opCount, mvcc.MaxOps).
-			WithRemedy("do it in several transactions")
+			WithRemedy("split it into several transactions")
 	}
 	return u, eventItems, mvcc.ValidateUpdate(u)
 }
 
-// spans returns the logical spans that requests select.
+// spans converts range requests to spans of logical keys.
 func (s *transactionsServer) spans(ctx context.Context, all []*almanacv1.RangeRequest) ([]base.Span, error) {
 	return s.readSet(ctx, all, 0)
 }
@@ -159,10 +162,10 @@ func (s *transactionsServer) readSet(
 }
 
 var errMisplaced = fault.New(fault.Invalid,
-	"a condition, a request id or the previous version is asked for in an item of a transaction").
-	WithRemedy("read the key at the snapshot, and name the transaction")
+	"a transaction item must not set a condition, a request ID or prev_kv").
+	WithRemedy("read the key at the snapshot instead, and set the request ID on the transaction itself")
 
-// write converts an item that writes a key.
+// write validates and converts a transaction item that puts or deletes a key.
 func (s *transactionsServer) write(ctx context.Context, item *almanacv1.TxnItem) (w mvcc.Write, err error) {
 	keyspace := ""
 	switch o := item.GetItem().(type) {
@@ -178,7 +181,7 @@ func (s *transactionsServer) write(ctx context.Context, item *almanacv1.TxnItem)
 	case *almanacv1.TxnItem_Delete:
 		r := o.Delete
 		if len(r.GetEnd()) > 0 || r.GetPrefix() || r.GetToEnd() {
-			return w, fault.New(fault.Invalid, "an item of a transaction deletes a span of keys").
+			return w, fault.New(fault.Invalid, "a transaction item cannot delete a span of keys").
 				WithRemedy("read the span, and delete each key")
 		}
 		if r.GetRequestId() != nil || r.GetPrevKv() {

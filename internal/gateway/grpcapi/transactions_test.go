@@ -84,7 +84,8 @@ func TestCommit(t *testing.T) {
 	}
 }
 
-// Items about events become acts, and a refusal names the item and the event as the client does.
+// Event items are converted to events.Op values, and a rejection identifies the item and the event
+// as the client specified them.
 func TestCommitOfEvents(t *testing.T) {
 	r := &routes{}
 	txns := almanacv1.NewTransactionsClient(serve(t, r, Limits{PayloadBytes: 5}))

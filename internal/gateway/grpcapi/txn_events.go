@@ -16,15 +16,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// eventItem is an item of a transaction that is about events.
+// eventItem is a transaction item that publishes, cancels, reschedules or acks events.
 type eventItem struct {
 	events.Op
-	item       int                // its number in the request
-	resultName func(uint8) string // of what the plain call answers
+	item       int                // index of the item in the request
+	resultName func(uint8) string // converts a result code to its enum name in the non-transactional call
 }
 
-// eventItemOf converts an item that is about events.
-func (s *transactionsServer) eventItemOf(ctx context.Context, number int, item *almanacv1.TxnItem) (a eventItem, err error) {
+// eventItemOf validates and converts a transaction item that operates on events. number is the
+// item's index in the request.
+func (s *transactionsServer) eventItemOf(
+	ctx context.Context, number int, item *almanacv1.TxnItem,
+) (a eventItem, err error) {
 	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(),
 		item.GetReschedule().GetRequestId()) != nil {
 		return a, errMisplaced
@@ -51,17 +54,19 @@ func (s *transactionsServer) eventItemOf(ctx context.Context, number int, item *
 		a.resultName = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }
 		a.Ack, err = acksOf(o.Ack)
 	default:
-		return a, fault.New(fault.Invalid, "an item of the transaction has nothing that this version knows")
+		return a, fault.New(fault.Invalid,
+			"a transaction item is empty or has a type that this server version does not support")
 	}
 	if err == nil && a.Len() == 0 {
-		err = fault.New(fault.Invalid, "item %d of the transaction names no event", number)
+		err = fault.New(fault.Invalid, "item %d of the transaction must specify at least one event", number)
 	}
 	return a, err
 }
 
 func changeResultName(n uint8) string { return almanacv1.EventAnswer(n).String() }
 
-// eventName returns how people call the nth event of an act.
+// eventName identifies the item's nth event in error messages: by its message ID if it has one, and
+// otherwise by its index (for a publish) or position.
 func (a *eventItem) eventName(n int) string {
 	var ref timeline.Ref
 	switch {
@@ -83,14 +88,15 @@ func (a *eventItem) eventName(n int) string {
 	return ref.Position.String()
 }
 
-// acksOf checks and converts acks.
+// acksOf validates and converts the acks of a transaction item.
 func acksOf(r *almanacv1.TxnAck) (list []events.Acked, err error) {
 	if err := catalogue.CheckName("topic", r.GetTopic()); err != nil {
 		return nil, err
 	}
 	for _, m := range r.GetAcks() {
 		if m.GetUpTo() != nil {
-			return nil, fault.New(fault.Invalid, "an ack in a transaction has up_to").WithRemedy("name the positions")
+			return nil, fault.New(fault.Invalid, "an ack in a transaction must not set up_to").
+				WithRemedy("list the positions explicitly")
 		}
 		if err := apimsg.CheckAttempts(m); err != nil {
 			return nil, err
@@ -106,8 +112,8 @@ func acksOf(r *almanacv1.TxnAck) (list []events.Acked, err error) {
 	return list, nil
 }
 
-// itemRejection is the fault of a transaction with an item that can't be done, and what clients hear
-// about that.
+// itemRejection is the error of a transaction that failed because an event operation was rejected.
+// It carries the details that the client receives about that operation.
 type itemRejection struct {
 	cause *fault.Error
 	item  *almanacv1.RefusedItem
@@ -116,11 +122,11 @@ type itemRejection struct {
 // Error implements error.
 func (r *itemRejection) Error() string { return r.cause.Error() }
 
-// Unwrap returns the fault.
+// Unwrap returns the underlying error.
 func (r *itemRejection) Unwrap() error { return r.cause }
 
-// explainRejection finds the item of the request that a transaction failed for. Other errors it returns as
-// they are.
+// explainRejection adds the request item and event that caused a transaction to be rejected to err.
+// It returns errors of other kinds unchanged.
 func explainRejection(eventItems []eventItem, err error) error {
 	var cause *fault.Error
 	if !errors.As(err, &cause) || cause.Item == nil {
@@ -142,7 +148,8 @@ func explainRejection(eventItems []eventItem, err error) error {
 			item.Reason = cause.Item.Reason.String()
 		}
 		named := *cause
-		named.Text = fmt.Sprintf("event %s of topic %s: %s", eventItems[i].eventName(n), eventItems[i].Topic, cause.Text)
+		named.Text = fmt.Sprintf("event %s of topic %s: %s",
+			eventItems[i].eventName(n), eventItems[i].Topic, cause.Text)
 		return &itemRejection{&named, item}
 	}
 	return err

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An ack with up_to is about what the stream delivered and the client has not settled, and can be
-// repeated after a failure.
+// A cumulative ack (up_to) covers the stream's unsettled deliveries, and can be retried after a
+// failure.
 func TestAckUpTo(t *testing.T) {
 	sub := newSubscription(4)
 	r := withSubscription(sub)

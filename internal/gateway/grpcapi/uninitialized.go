@@ -12,22 +12,22 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// Uninitialized serves the API on a node that belongs to no cluster yet. It can form a cluster,
-// join one, and describe the node. It refuses all other calls, and its error names the command that
-// helps. It is safe for concurrent use.
+// Uninitialized serves the API on a node that does not belong to a cluster yet. It can form a
+// cluster, join one, and report the node's status. It rejects all other calls with an error that
+// names the commands to form or join a cluster. It is safe for concurrent use.
 type Uninitialized struct {
 	// Node describes this node; it may be nil. Set it before you call Register.
 	Node Node
-	// Authorizer judges the calls that are answered. Set it before you call Register; else
-	// everybody may make them.
+	// Authorizer authorizes the calls that this server supports. Set it before you call Register;
+	// the default allows all callers.
 	Authorizer *auth.Authorizer
 
 	bootstrapper Bootstrapper
 	address      string
 }
 
-// NewUninitialized returns a server. The remedies in its errors mention address, the node's client
-// address.
+// NewUninitialized returns a server for a node without a cluster. address is the node's client
+// address, which appears in the remedies of its errors.
 func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
 	return &Uninitialized{bootstrapper: f, address: address, Authorizer: auth.New(auth.Options{})}
 }
@@ -39,7 +39,8 @@ func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	} {
 		rejecting := grpc.ServiceDesc{ServiceName: d.ServiceName, HandlerType: (*any)(nil), Metadata: d.Metadata}
 		for _, m := range d.Methods {
-			rejecting.Methods = append(rejecting.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: u.rejectUnary})
+			rejecting.Methods = append(rejecting.Methods,
+				grpc.MethodDesc{MethodName: m.MethodName, Handler: u.rejectUnary})
 		}
 		for _, st := range d.Streams {
 			rejecting.Streams = append(rejecting.Streams, grpc.StreamDesc{
@@ -76,23 +77,23 @@ func (u *Uninitialized) fault() *fault.Error {
 			u.address, u.address)
 }
 
-// Reject answers calls of services that are not registered; use it with
-// grpc.UnknownServiceHandler. Clients of other APIs, such as etcd's, show only the message, so
-// the message includes the remedy.
+// Reject rejects calls to services that are not registered; use it with grpc.UnknownServiceHandler.
+// Clients of other APIs, such as etcd's, show only the message, so the message includes the remedy.
 func (u *Uninitialized) Reject(any, grpc.ServerStream) error {
 	f := u.fault()
 	f.Text += "; " + f.Remedy
 	return (*errorEncoder)(nil).status(f)
 }
 
-// Status converts an error into the status of a call.
+// Status converts an error to a gRPC status error.
 func (u *Uninitialized) Status(_ context.Context, err error) error {
 	return (*errorEncoder)(nil).status(err)
 }
 
 func (u *Uninitialized) rejection() error { return (*errorEncoder)(nil).status(u.fault()) }
 
-// uninitializedCluster has the methods of the Cluster service that a node without a cluster answers.
+// uninitializedCluster implements the methods of the Cluster service that work on a node without a
+// cluster.
 type uninitializedCluster struct {
 	u *Uninitialized
 	almanacv1.UnimplementedClusterServer

@@ -12,31 +12,33 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// maxProposalEvents is about how many events one proposal acks.
+// maxProposalEvents is the approximate maximum number of events that one proposal acks or nacks.
 const maxProposalEvents = 20_000
 
-// acker commits the acks of a subscriber. While it proposes acks of a range, later acks for
-// that range wait, and the next proposal takes them all. The number of events whose acks are
-// not answered is limited: at the limit add waits, and so the client's stream does too.
+// acker commits a subscriber's acks and nacks, batched by range. While a proposal for a range is in
+// flight, later acks for that range queue up and form the next proposal.
+//
+// The number of events whose acks await a response is limited to Options.MaxPendingAcks. At the
+// limit, add blocks, which applies backpressure to the client's stream.
 type acker struct {
 	ctx        context.Context
 	subscriber *subscriber
 
-	work sync.WaitGroup // ranges with a proposal under way
+	work sync.WaitGroup // one goroutine per range with a proposal in flight
 
 	acks coalesce.Queue[base.RangeID, ack]
 
 	mu      sync.Mutex
-	changed sync.Cond // signals that held fell or closed was set
-	pending int       // number of events whose ack is not answered; an empty ack counts as one
-	closed  bool      // finish was called
+	changed sync.Cond // signalled when pending decreases or closed is set
+	pending int       // events whose acks await a response; an empty ack counts as one
+	closed  bool      // finish has been called
 }
 
 // ack is an ack or a nack from the client.
 type ack struct {
 	id    uint64
 	batch timeline.SettleBatch
-	upTo  bool // the client named only the last event
+	upTo  bool // the ack is cumulative: the client sent only the last position (up_to)
 }
 
 func (a ack) weight() int { return max(1, a.batch.Len()) }
@@ -53,7 +55,7 @@ func newAcker(ctx context.Context, to *subscriber) *acker {
 	return a
 }
 
-// finish waits until every ack is answered. Don't call add after it.
+// finish waits until every ack has received its response. Do not call add afterwards.
 func (a *acker) finish() {
 	a.mu.Lock()
 	a.closed = true
@@ -62,8 +64,8 @@ func (a *acker) finish() {
 	a.work.Wait()
 }
 
-// ack accepts an ack. The answer goes to the client later. It returns an error if the stream is
-// broken.
+// ack accepts an ack from the client, which receives the response asynchronously. It returns an
+// error if the stream is broken.
 func (a *acker) ack(m *almanacv1.Ack) error {
 	if err := apimsg.CheckAttempts(m); err != nil {
 		return a.reject(m.GetAckId(), err)
@@ -71,8 +73,8 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 	one := ack{id: m.GetAckId(), upTo: m.GetUpTo() != nil}
 	if one.upTo {
 		if len(m.GetPositions()) > 0 {
-			return a.reject(one.id, fault.New(fault.Invalid, "an ack has both positions and up_to").
-				WithRemedy("send two acks"))
+			return a.reject(one.id, fault.New(fault.Invalid, "an ack must not set both positions and up_to").
+				WithRemedy("send them as two separate acks"))
 		}
 		one.batch = a.subscriber.unacked.upTo(m)
 	} else {
@@ -84,7 +86,8 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 	return a.add(one, m.GetPartition())
 }
 
-// nack does the same for a nack.
+// nack accepts a nack from the client, which receives the response asynchronously. It returns an
+// error if the stream is broken.
 func (a *acker) nack(m *almanacv1.Nack) error {
 	failures, err := apimsg.Failures(m)
 	if err != nil {
@@ -95,11 +98,12 @@ func (a *acker) nack(m *almanacv1.Nack) error {
 		m.GetPartition())
 }
 
-// add accepts an ack or a nack. It sets partition and group.
+// add fills in the partition and group of an ack or nack, and queues it for its range. It blocks
+// while too many acks are pending.
 func (a *acker) add(one ack, partition uint32) error {
 	topic := a.subscriber.sub.Topic()
 	if partition >= topic.Partitions {
-		return a.reject(one.id, fault.New(fault.Invalid, "topic %q has no partition %d, only %d",
+		return a.reject(one.id, fault.New(fault.Invalid, "topic %q has no partition %d: its partition count is %d",
 			topic.Name, partition, topic.Partitions))
 	}
 	one.batch.Partition = base.PartitionID{Topic: topic.ID, Partition: base.Partition(partition)}
@@ -124,26 +128,28 @@ func (a *acker) add(one ack, partition uint32) error {
 	return nil
 }
 
-// restoreUnsettled lets the client repeat an ack with up_to that did not settle all of its events.
+// restoreUnsettled returns the events that a cumulative (up_to) ack failed to settle to the set of
+// unacked deliveries, so that the client can retry the ack.
 func (a *acker) restoreUnsettled(one *ack, outcomes []timeline.Outcome) {
 	if one.upTo {
 		a.subscriber.unacked.restore(&one.batch, outcomes)
 	}
 }
 
-// reject answers an ack with an error, without proposing it.
+// reject responds to an ack with an error, without proposing it.
 func (a *acker) reject(id uint64, err error) error {
 	return a.respond([]*almanacv1.AckResult{{AckId: id, Error: a.subscriber.Message(err)}})
 }
 
-// commit proposes the acks of a range until none wait.
+// commit proposes the queued acks of a range until its queue is empty.
 func (a *acker) commit(where base.RangeID) {
 	for batch := a.acks.Take(where); batch != nil; batch = a.acks.Take(where) {
 		results, events := a.propose(batch), 0
 		for i := range batch {
 			events += batch[i].weight()
 		}
-		// The receiver notices a broken stream. Until then the acks are still committed.
+		// A send error can be ignored: the receiving goroutine detects a broken stream, and until
+		// then acks must still be committed.
 		_ = a.respond(results)
 		a.mu.Lock()
 		a.pending -= events
@@ -152,7 +158,7 @@ func (a *acker) commit(where base.RangeID) {
 	}
 }
 
-// propose commits acks and returns the answers for the client.
+// propose commits a batch of acks and returns their results for the client.
 func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 	bodies, events := make([]timeline.SettleBatch, 0, len(batch)), 0
 	for i := range batch {
@@ -167,7 +173,7 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 		var err error
 		outcomes, err = a.subscriber.Events.Settle(a.ctx, bodies)
 		if err == nil && len(outcomes) != events {
-			err = fault.New(fault.Internal, "%d acks got %d answers", events, len(outcomes))
+			err = fault.New(fault.Internal, "settling %d events returned %d results", events, len(outcomes))
 		}
 		if err != nil {
 			failed = a.subscriber.Message(err)
@@ -191,7 +197,8 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 	return results
 }
 
-// ackOutcomes converts outcomes. If all are the same, it returns only one.
+// ackOutcomes converts outcomes to their API values. If all are equal, it returns a single value
+// that applies to every event.
 func ackOutcomes(from []timeline.Outcome) []almanacv1.AckOutcome {
 	same := true
 	for _, o := range from {
@@ -207,7 +214,7 @@ func ackOutcomes(from []timeline.Outcome) []almanacv1.AckOutcome {
 	return to
 }
 
-// respond sends answers to the client.
+// respond sends ack results to the client.
 func (a *acker) respond(results []*almanacv1.AckResult) error {
 	return a.subscriber.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
 		AckResults: &almanacv1.AckResults{Results: results},

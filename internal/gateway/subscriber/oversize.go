@@ -17,22 +17,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SizeLimit is what a subscriber's client takes. An event cannot be cut, and a client that gets one
-// above its limit ends the stream. If it has not said what it takes, the server tries with the
-// first large event. It sends nothing else meanwhile, so that no other event is lost with the
-// stream, and remembers the result for the connection.
+// SizeLimit tracks the receive limit of a subscriber's client. An event cannot be split into
+// several messages, and a gRPC client closes the stream when a message exceeds its limit.
+//
+// If the client has not declared its limit, the server probes it by sending the first large event.
+// It delivers nothing else during the probe, so that no other event is lost with the stream. If the
+// client closes the stream, the server remembers that for the whole connection.
 type SizeLimit struct {
-	bytes        int          // it takes messages of this size
-	declared     bool         // the client said so, and that it takes none above
-	rejectsLarge *atomic.Bool // the client has ended a stream at a message above that
+	bytes        int          // message size that the client is known to accept
+	declared     bool         // the client declared bytes as its limit
+	rejectsLarge *atomic.Bool // the client has closed a stream on this connection after a larger message
 }
 
 // DefaultLargeEventDelay is the default of Options.LargeEventDelay.
 const DefaultLargeEventDelay = time.Second
 
-// limitedAddr is the address of a connection that remembers something for the gateway.
+// limitedAddr is a peer address that carries a per-connection flag, which records that the client
+// has closed a stream because a message was too large.
 type limitedAddr interface{ Limited() *atomic.Bool }
 
+// SizeLimitOf returns the initial SizeLimit of the stream with context ctx. It uses the limit that
+// the client declared, or else gRPC's default.
 func SizeLimitOf(ctx context.Context) (SizeLimit, error) {
 	l := SizeLimit{rejectsLarge: new(atomic.Bool)}
 	if p, ok := peer.FromContext(ctx); ok {
@@ -47,8 +52,8 @@ func SizeLimitOf(ctx context.Context) (SizeLimit, error) {
 	return l, err
 }
 
-// sendOne sends a message with a single delivery, or refuses the delivery for a client that would
-// not take it.
+// sendOne sends a large delivery in a message of its own. It rejects the delivery instead if the
+// client is known not to accept a message of that size.
 func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	m := apimsg.Deliveries([]wire.Delivery{*d})
 	size := proto.Size(m)
@@ -69,15 +74,17 @@ func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 		case <-ctx.Done():
 		}
 	}
-	// The client broke the stream off, and has neither acked nor refused the event.
+	// The client closed the stream without acking or nacking the event, so assume that the event
+	// was too large for it.
 	if errors.Is(c.stream.Context().Err(), context.Canceled) && c.unacked.has(d) {
 		c.sizeLimit.rejectsLarge.Store(true)
-		c.nackDelivery(ctx, d, apimsg.TooLarge("the client ended its stream at an event that", size, c.sizeLimit.bytes))
+		c.nackDelivery(ctx, d, apimsg.TooLarge("the client closed its stream on an event that", size,
+			c.sizeLimit.bytes))
 	}
 	return err
 }
 
-// rejectDelivery returns a delivery to the group as failed, and tells the client why it did not get it.
+// rejectDelivery nacks a delivery on the client's behalf, and notifies the client of the reason.
 func (c *subscriber) rejectDelivery(ctx context.Context, d *wire.Delivery, cause *fault.Error) error {
 	c.nackDelivery(ctx, d, cause)
 	c.refundCredit()
@@ -86,12 +93,13 @@ func (c *subscriber) rejectDelivery(ctx context.Context, d *wire.Delivery, cause
 	})
 }
 
-// nackDelivery tells the group that a delivery has failed, as the client would with a nack. So other
-// members may get the event, and if none takes it, it is among the dead letters, with the reason.
+// nackDelivery records a failed delivery, as a nack from the client would. Other group members may
+// then receive the event. If none accepts it, it moves to the dead-letter queue, with cause as its
+// error.
 func (c *subscriber) nackDelivery(ctx context.Context, d *wire.Delivery, cause *fault.Error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()
-	// If this fails, the delivery counts as lost, and the event comes again.
+	// If the nack fails, the delivery counts as lost and the event is redelivered.
 	_, _ = c.Events.Settle(ctx, []timeline.SettleBatch{{
 		Partition: d.Partition, Group: c.sub.Group().ID, Generation: d.Generation,
 		Failures: []timeline.Failure{{

@@ -31,7 +31,8 @@ type Options struct {
 	Events Events
 	// Message converts an error for use inside a response.
 	Message func(error) *almanacv1.Error
-	// Stopping ends when the node shuts down. Its cause is the error with which streams then end.
+	// Stopping is cancelled when the node shuts down. Streams then end with its cause as their
+	// error.
 	Stopping context.Context
 	// MaxCredits limits the deliveries in flight on a stream. Further credits are held back.
 	MaxCredits int
@@ -42,8 +43,9 @@ type Options struct {
 	LargeEventDelay time.Duration
 }
 
-// Serve delivers the events of sub on a stream whose first message was open, and closes sub. It
-// returns nil if the client half-closes the stream.
+// Serve delivers the events of sub on a Subscribe stream, and closes sub before it returns. The
+// caller has already received the stream's first message, open. Serve returns nil if the client
+// half-closes the stream.
 func Serve(
 	o Options, stream almanacv1.Events_SubscribeServer, open *almanacv1.SubscribeOpen, limit SizeLimit,
 	sub Subscription,
@@ -57,55 +59,55 @@ func Serve(
 	return c.run(open.GetCredits())
 }
 
-// Subscription is a member of a group.
+// Subscription is one member of a consumer group. It is the source of a stream's deliveries.
 type Subscription interface {
 	Topic() catalogue.Topic
 	Group() catalogue.Group
 	// Grant allows Next to return n more deliveries.
 	Grant(n int)
-	// SetDemand allows Next to return n deliveries in all, and no more. It is for clients that ask
-	// anew each time, in place of Grant.
+	// SetDemand allows Next to return at most n more deliveries in total, replacing the previous
+	// allowance. Clients that poll for each batch use it instead of Grant.
 	SetDemand(n int)
-	// Next waits for at least one delivery and returns as many as the credits allow. It returns
-	// none when Pause has changed.
+	// Next waits for at least one delivery and returns as many as the credits allow. It returns an
+	// empty batch when the result of Pause has changed.
 	Next(ctx context.Context) ([]wire.Delivery, error)
-	// Pause says why the group gets nothing new of some partition.
+	// Pause returns the reason why the group receives no new events from some partition, if any.
 	Pause() wire.Pause
-	// Taken says that the client's application has taken the next n deliveries that Next
-	// returned. From then on the time to ack them runs.
+	// Taken reports that the client's application has taken the next n deliveries that Next
+	// returned. This starts their ack deadlines.
 	Taken(n int)
-	// AssumeTaken says that the client does not tell what its application takes. So the time to ack
-	// runs as soon as Next returns a delivery.
+	// AssumeTaken declares that the client does not report which deliveries its application takes.
+	// The ack deadline of a delivery then starts as soon as Next returns it.
 	AssumeTaken()
-	// Extend asks for more time to ack deliveries of a partition.
+	// Extend extends the ack deadlines of deliveries in one partition.
 	Extend(p base.Partition, positions []base.Position, by time.Duration)
-	// Close returns all unacked deliveries to the group at once. Those that the application has not
-	// taken don't count.
+	// Close immediately returns all unacked deliveries to the group. Deliveries that the
+	// application has not taken do not count as delivery attempts.
 	Close()
 }
 
-// subscriber is a Subscribe stream. The handler's goroutine delivers events, and a second one
-// receives messages. Each range with acks under way has another one. They send messages only
-// while they hold sending.
+// subscriber is the state of one Subscribe stream. The handler's goroutine delivers events, a
+// second goroutine receives messages, and each range with acks in flight has one more. All of them
+// hold the mutex sending while they send a message.
 type subscriber struct {
 	Options
 	stream    almanacv1.Events_SubscribeServer
 	sub       Subscription
 	acks      *acker
 	unacked   unackedSet
-	sizeLimit SizeLimit // only the handler's goroutine uses it
+	sizeLimit SizeLimit // used only by the handler's goroutine
 
 	sending sync.Mutex
 	ended   bool // the handler is about to return; guarded by sending
 
 	mu           sync.Mutex
-	surplus      uint64 // credits from the client above the limit for deliveries under way
-	granted      int    // credits that the subscription has
+	surplus      uint64 // credits from the client that are held back because of MaxCredits
+	granted      int    // unused credits that have been forwarded to the subscription
 	reportsTaken bool   // the client reports the deliveries that its application has taken
 	sent         uint64 // number of deliveries sent
-	taken        uint64 // number of those that the application has taken
-	// for each delivery that was refused for the client and not passed yet: how many were sent
-	// before it
+	taken        uint64 // number of sent deliveries that the application has taken
+	// skips has an entry for each rejected oversized delivery that has not yet been reported to the
+	// subscription as taken. The entry is the number of deliveries that were sent before it.
 	skips []uint64
 }
 
@@ -123,7 +125,7 @@ func (c *subscriber) run(credits uint32) error {
 			GroupId:      uint64(c.sub.Group().ID),
 		},
 	}})
-	var received error // why receiving ended; io.EOF if the client half-closed the stream
+	var received error // why the receive loop ended; io.EOF if the client half-closed the stream
 	if err == nil {
 		c.grant(credits)
 		ctx, stop := context.WithCancelCause(c.stream.Context())
@@ -153,7 +155,8 @@ func (c *subscriber) run(credits uint32) error {
 	return err
 }
 
-// receive handles credits and acks until the stream ends, and returns why it ended.
+// receive handles the client's credits, acks, nacks and deadline extensions until the stream ends,
+// and returns the reason why it ended.
 func (c *subscriber) receive() error {
 	for {
 		m, err := c.stream.Recv()
@@ -181,25 +184,27 @@ func (c *subscriber) receive() error {
 				return err
 			}
 		default:
-			return fault.New(fault.Invalid, "a message is neither credit, acks, nacks nor extend").
-				WithRemedy("send open once, at first, and nothing else that this version does not know")
+			return fault.New(fault.Invalid,
+				"a message on an open Subscribe stream must set credit, acks, nacks or extend").
+				WithRemedy("send open only as the first message, and send only message types that this server " +
+					"version supports")
 		}
 	}
 }
 
-// extend asks for more time for deliveries.
+// extend validates a request to extend ack deadlines, and forwards it to the subscription.
 func (c *subscriber) extend(m *almanacv1.SubscribeExtend) error {
 	const day = 24 * 3600 * 1000
 	if m.GetByMs() <= 0 || m.GetByMs() > day || len(m.GetPositions()) > c.MaxCredits {
-		return fault.New(fault.Invalid, "%d deadlines cannot be moved by %d ms", len(m.GetPositions()), m.GetByMs()).
-			WithRemedy("name up to %d events, and a time of up to a day", c.MaxCredits)
+		return fault.New(fault.Invalid, "cannot extend %d ack deadlines by %d ms", len(m.GetPositions()), m.GetByMs()).
+			WithRemedy("extend at most %d events at once, by 1 ms to 24 h", c.MaxCredits)
 	}
 	c.sub.Extend(base.Partition(m.GetPartition()), apimsg.Positions(m.GetPositions()),
 		time.Duration(m.GetByMs())*time.Millisecond)
 	return nil
 }
 
-// grant adds credits from the client. It passes only as many to the subscription as the limit
+// grant adds credits from the client. It forwards only as many to the subscription as MaxCredits
 // allows.
 func (c *subscriber) grant(n uint32) {
 	c.mu.Lock()
@@ -208,12 +213,13 @@ func (c *subscriber) grant(n uint32) {
 	c.forwardCredits()
 }
 
-// consumeCredits subtracts the credits of n deliveries that are about to be sent.
+// consumeCredits subtracts the credits for n deliveries that are about to be sent.
 func (c *subscriber) consumeCredits(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sent += uint64(n)
-	// else the subscription would remember all that it ever passed on
+	// The subscription tracks each delivery until it is reported as taken. If the client sends no
+	// such reports, report all but the last MaxCredits deliveries, to bound the memory use.
 	if known := uint64(c.MaxCredits); !c.reportsTaken && c.sent > known {
 		c.advanceTaken(c.sent - known)
 	}
@@ -221,7 +227,7 @@ func (c *subscriber) consumeCredits(n int) {
 	c.forwardCredits()
 }
 
-// reportTaken handles the client's report of how many deliveries its application has taken.
+// reportTaken handles the client's report that its application has taken n deliveries in total.
 func (c *subscriber) reportTaken(n uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -230,8 +236,9 @@ func (c *subscriber) reportTaken(n uint64) {
 	}
 }
 
-// advanceTaken tells the subscription how many more deliveries the application has taken. Those that were
-// refused for the client count as taken after all before them. mu is held.
+// advanceTaken raises the total number of deliveries that the application has taken, and reports
+// the increase to the subscription. A rejected oversized delivery counts as taken once all earlier
+// deliveries are. The caller must hold mu.
 func (c *subscriber) advanceTaken(taken uint64) {
 	more := 0
 	if taken > c.taken {
@@ -247,7 +254,7 @@ func (c *subscriber) advanceTaken(taken uint64) {
 	}
 }
 
-// refundCredit gives the client the credit back of a delivery that was refused for it.
+// refundCredit returns the credit of a delivery that was rejected as too large for the client.
 func (c *subscriber) refundCredit() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -258,9 +265,9 @@ func (c *subscriber) refundCredit() {
 	c.advanceTaken(c.taken)
 }
 
-// markFirstUnackedTaken says that the application has taken the first event that the client has neither acked nor
-// refused. The client died without a word, and that event may have killed it before the client
-// could tell that it was taken.
+// markFirstUnackedTaken counts the first unacked delivery as taken. It is called when the client
+// disconnects abruptly, because that event may have crashed the client before it could report the
+// event as taken.
 func (c *subscriber) markFirstUnackedTaken() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -269,7 +276,8 @@ func (c *subscriber) markFirstUnackedTaken() {
 	}
 }
 
-// forwardCredits passes credits to the subscription. mu is held.
+// forwardCredits forwards held-back credits to the subscription, up to MaxCredits. The caller must
+// hold mu.
 func (c *subscriber) forwardCredits() {
 	room := max(0, c.MaxCredits-c.granted)
 	n := int(min(c.surplus, uint64(room)))
@@ -280,7 +288,7 @@ func (c *subscriber) forwardCredits() {
 	}
 }
 
-// deliver sends deliveries until ctx ends or something fails.
+// deliver sends deliveries and pause notices until ctx is cancelled or an error occurs.
 func (c *subscriber) deliver(ctx context.Context) error {
 	for {
 		batch, err := c.sub.Next(ctx)
@@ -296,7 +304,7 @@ func (c *subscriber) deliver(ctx context.Context) error {
 		}
 		for len(batch) > 0 {
 			if ctx.Err() != nil {
-				return ctx.Err() // the client half-closed the stream, so the rest returns to the group
+				return ctx.Err() // the client half-closed the stream; the unsent events return to the group
 			}
 			n := deliveriesIn(batch)
 			if err := c.sendDeliveries(ctx, batch[:n]); err != nil {
@@ -316,20 +324,22 @@ func (c *subscriber) sendDeliveries(ctx context.Context, batch []wire.Delivery) 
 	return c.send(apimsg.Deliveries(batch))
 }
 
-// pauseNotices are the notices to clients whose group gets nothing new.
+// pauseNotices has the notice to send for each reason why a group receives no new events.
 var pauseNotices = map[wire.Pause]*fault.Error{
 	wire.Paused: fault.New(fault.Unavailable, "the group is paused").
-		WithRemedy("let it go on with `almanac group resume`"),
-	wire.WindowFull: fault.New(fault.Busy, "too many events are acked above one that is not").
+		WithRemedy("resume it with `almanac group resume`"),
+	wire.WindowFull: fault.New(fault.Busy,
+		"the group's ack window is full: too many events were acked after one that is still unacked").
 		WithRemedy("ack the oldest events, or raise the group's window"),
-	wire.RetryFull: fault.New(fault.Busy, "too many events of the group are to be tried again").
-		WithRemedy("see why they fail, or raise the group's retry limit"),
-	wire.MemoryFull: fault.New(fault.Busy, "a node has no memory for more events that are not acked").
+	wire.RetryFull: fault.New(fault.Busy,
+		"the group's retry list is full: too many failed events are waiting for redelivery").
+		WithRemedy("find out why the events fail, or raise the group's retry limit"),
+	wire.MemoryFull: fault.New(fault.Busy, "a node has reached its memory limit for unacked events").
 		WithRemedy("ack events sooner, prefetch fewer, or give the nodes more --memory"),
 }
 
-// deliveriesIn returns how many deliveries of a batch fit into one message. The batch is not
-// empty.
+// deliveriesIn returns how many leading deliveries of batch fit into one message. The batch must
+// not be empty, and the result is at least 1.
 func deliveriesIn(batch []wire.Delivery) int {
 	n, size := 0, 0
 	for n < len(batch) && n < apimsg.MaxDeliveries {
@@ -351,7 +361,8 @@ func (c *subscriber) send(m *almanacv1.SubscribeResponse) error {
 	return c.stream.Send(m)
 }
 
-// end stops the receiver from sending. The receiver lives slightly longer than the handler.
+// end prevents further sends. The receiving goroutine outlives the handler slightly, and must not
+// send after the handler has returned.
 func (c *subscriber) end() {
 	c.sending.Lock()
 	defer c.sending.Unlock()

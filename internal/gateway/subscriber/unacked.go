@@ -11,26 +11,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// unackedSet are the last deliveries of a stream that the client has neither acked nor refused. They say
-// which events an ack with up_to is about.
+// unackedSet tracks the most recent deliveries of a stream that the client has neither acked nor
+// nacked. It determines which events a cumulative ack (up_to) covers.
 type unackedSet struct {
-	limit int // number of deliveries to remember
+	limit int // maximum number of deliveries to track
 
 	mu         sync.Mutex
 	n          int
-	sent       uint64                               // number of deliveries so far
-	partitions map[base.Partition][]unackedDelivery // in the order of delivery
+	sent       uint64                               // total number of deliveries added
+	partitions map[base.Partition][]unackedDelivery // each list is in delivery order
 }
 
-// unackedDelivery is a delivery of one partition.
+// unackedDelivery identifies one unacked delivery within its partition.
 type unackedDelivery struct {
 	position   base.Position
 	generation uint64
 	attempt    uint32
-	number     uint64 // of the delivery in the stream, from 0
+	number     uint64 // index of the delivery in the stream, starting at 0
 }
 
-// first returns the number of the first delivery that the client has; ok is false if it has none.
+// first returns the stream index of the oldest unacked delivery; ok is false if there is none.
 func (h *unackedSet) first() (number uint64, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -42,8 +42,8 @@ func (h *unackedSet) first() (number uint64, ok bool) {
 	return number, ok
 }
 
-// add remembers deliveries that are about to be sent. If there are too many, it forgets earlier
-// ones of the same partitions.
+// add records deliveries that are about to be sent. When the set is full, each new delivery evicts
+// the oldest one of the same partition.
 func (h *unackedSet) add(batch []wire.Delivery) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -57,13 +57,14 @@ func (h *unackedSet) add(batch []wire.Delivery) {
 			list = list[1:]
 			h.n--
 		}
-		h.partitions[d.Partition.Partition] = append(list, unackedDelivery{d.Event.Position, d.Generation, d.Attempt, h.sent})
+		h.partitions[d.Partition.Partition] = append(list,
+			unackedDelivery{d.Event.Position, d.Generation, d.Attempt, h.sent})
 		h.n++
 		h.sent++
 	}
 }
 
-// remove forgets events that the client acked or refused.
+// remove deletes the deliveries that the client has acked or nacked.
 func (h *unackedSet) remove(partition uint32, settled []base.Position) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -72,7 +73,7 @@ func (h *unackedSet) remove(partition uint32, settled []base.Position) {
 	for _, p := range settled {
 		switch i := indexOf(list, p); i {
 		case -1:
-		case 0: // clients mostly settle events in order
+		case 0: // fast path: clients mostly ack events in order
 			list = list[1:]
 		default:
 			list = slices.Delete(list, i, i+1)
@@ -81,7 +82,7 @@ func (h *unackedSet) remove(partition uint32, settled []base.Position) {
 	h.setList(partition, list, before)
 }
 
-// has says whether the client has neither acked nor refused a delivery.
+// has reports whether the client has neither acked nor nacked a delivery.
 func (h *unackedSet) has(d *wire.Delivery) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -92,7 +93,8 @@ func indexOf(list []unackedDelivery, p base.Position) int {
 	return slices.IndexFunc(list, func(e unackedDelivery) bool { return e.position == p })
 }
 
-// setList replaces the list of a partition. h.mu is held.
+// setList replaces the list of a partition, whose previous length was before. The caller must hold
+// h.mu.
 func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before int) {
 	h.n += len(list) - before
 	if len(list) == 0 {
@@ -102,9 +104,9 @@ func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before in
 	h.partitions[base.Partition(partition)] = list
 }
 
-// upTo takes the events out that an ack with up_to is about, and returns them as the list that the
-// client did not send. If the client settled the event before, or got it from another stream, the
-// ack is about this event alone.
+// upTo removes the deliveries that a cumulative ack (up_to) covers, and returns them as an explicit
+// list of acks. If the set does not contain the up_to position, because the client has already
+// settled that event or received it on another stream, the ack covers only that event.
 func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -117,7 +119,9 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	}
 	batch := timeline.SettleBatch{Generation: list[end-1].generation}
 	for _, e := range list[:end] {
-		if e.generation == batch.Generation { // the group gets the others again, because it was reset
+		// Skip deliveries of other generations: the group was reset, so it will receive those
+		// events again.
+		if e.generation == batch.Generation {
 			batch.Acks, batch.Attempts = append(batch.Acks, e.position), append(batch.Attempts, e.attempt)
 		}
 	}
@@ -125,8 +129,8 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	return batch
 }
 
-// restore remembers the events again that an ack with up_to did not settle, so that the client can
-// repeat it. Without outcomes it settled none.
+// restore puts back the deliveries that a cumulative ack (up_to) did not settle, so that the client
+// can retry the ack. If outcomes is nil, the ack failed entirely and all of them are put back.
 func (h *unackedSet) restore(b *timeline.SettleBatch, outcomes []timeline.Outcome) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

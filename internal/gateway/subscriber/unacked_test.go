@@ -7,7 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A stream remembers only as many deliveries as it may.
+// A stream tracks no more unacked deliveries than its limit allows.
 func TestUnackedSetIsBounded(t *testing.T) {
 	h := unackedSet{limit: 3}
 	for seq := range uint64(5) {
