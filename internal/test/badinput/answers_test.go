@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// The price of a read depends on what it returns. So a node answers a read of keys alone, even
-// if their values would need more memory than one answer may use. This holds for both APIs and
+// A read is charged for the memory of what it returns. A node therefore serves a keys-only read
+// even if the values would exceed the memory limit of one response. This holds for both APIs and on
 // every node.
 func TestKeysOnlyReadIsNotChargedForValues(t *testing.T) {
 	tier.Long(t)

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// Orders that no chain can follow are refused, and change nothing.
+// Chain commands that cannot be carried out are rejected and change nothing.
 func TestInvalidChainCommandsAreRejected(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)

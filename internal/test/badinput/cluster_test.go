@@ -28,7 +28,7 @@ func awaitLog(t *testing.T, n *localcluster.Node, says string) {
 	poll.True(t, says, func() bool { return strings.Contains(n.LogTail(1<<20), says) })
 }
 
-// A node with data stays in its cluster if --join names another one, and its log says so.
+// A node that has data stays in its cluster if --join names another cluster, and logs the mismatch.
 func TestNodeIgnoresJoinOfAnotherCluster(t *testing.T) {
 	t.Parallel()
 	other, _ := single(t)
@@ -62,7 +62,7 @@ type ignored struct{}
 
 func (ignored) Receive(base.NodeID, []wire.Message) {}
 
-// A node refuses connections from a node of another cluster, and both logs say why.
+// A node rejects connections from a node of another cluster, and both nodes log the reason.
 func TestNodeRejectsPeerOfAnotherCluster(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
@@ -79,7 +79,7 @@ func TestNodeRejectsPeerOfAnotherCluster(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-// A node refuses the invalid messages of a peer one by one.
+// A node rejects each invalid message of a peer individually.
 func TestNodeRejectsInvalidPeerMessages(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
@@ -165,7 +165,7 @@ func received(t *testing.T, n *localcluster.Node) (total float64) {
 	return total
 }
 
-// Without a majority, requests to a range fail, and the error names the range.
+// Requests to a range that has no quorum fail with an error that names the range.
 func TestLostQuorumErrorNamesRange(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

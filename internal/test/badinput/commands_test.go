@@ -213,7 +213,8 @@ func TestInvalidClusterChangesAreRejected(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-// Before the cluster is formed, the error of every command names the command that forms it.
+// Before the cluster is bootstrapped, every command fails with an error that names the command that
+// bootstraps it.
 func TestCommandsSuggestInitBeforeBootstrap(t *testing.T) {
 	t.Parallel()
 	c := processes(t, 2)

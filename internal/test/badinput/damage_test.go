@@ -232,8 +232,8 @@ func TestCorruptStoreFiles(t *testing.T) {
 	}
 }
 
-// A write that a power cut interrupted is the normal end of a log. All earlier writes must be
-// there.
+// A torn write, which a power cut has interrupted, is a normal end of a log. All earlier writes
+// must be recovered.
 func TestTornLog(t *testing.T) {
 	t.Parallel()
 	dir := written(t)
@@ -291,8 +291,8 @@ func TestTornLog(t *testing.T) {
 	})
 }
 
-// Damage in the middle of a log is not an interrupted write. To ignore the rest of the log
-// would lose acknowledged writes.
+// Corruption in the middle of a log must not be treated as a torn write, because ignoring the rest
+// of the log would lose acknowledged writes.
 func TestCorruptLogIsNotMistakenForTornWrite(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")

@@ -106,8 +106,8 @@ func refusedForSpace(t *testing.T, what string, err error) {
 	}
 }
 
-// A node whose disk has only its reserve left refuses new data. Its status, metrics and errors
-// say so. It serves everything else, and accepts data again when there is space.
+// A node that has only its disk reserve left rejects new data, and reports that in its status,
+// metrics and errors. It serves all other requests, and accepts data again when space is available.
 func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 	t.Parallel()
 	c, disks, _ := onDisks(t, 1)
@@ -159,7 +159,7 @@ func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 	}
 }
 
-// A node that fills its own disk stops before the disk is full, and stays alive.
+// A node that fills its own disk stops accepting data before the disk is full, and keeps running.
 func TestNodeStopsWritingBeforeDiskIsFull(t *testing.T) {
 	t.Parallel()
 	c, _, grow := onDisks(t, 1)

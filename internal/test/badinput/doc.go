@@ -1,5 +1,5 @@
-// Package badinput gives Almanac what it must refuse: wrong command lines, requests above the
-// limits, garbage on its ports, nodes of other clusters, damaged files, a full disk. Each must
-// lead to an error that says what is wrong and what helps. No acknowledged write may be lost,
-// and no process may crash. It contains only tests.
+// Package badinput tests how Almanac handles invalid input and a hostile environment: wrong command
+// lines, requests above the limits, garbage on its ports, nodes of other clusters, corrupt files
+// and a full disk. Each case must produce an error that states the problem and a remedy. No
+// acknowledged write may be lost, and no process may crash. The package contains only tests.
 package badinput

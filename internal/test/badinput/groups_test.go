@@ -11,7 +11,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Commands about groups, dead letters and events that are gone.
+// Commands fail with a clear error if they are invalid or refer to groups, dead letters or events
+// that no longer exist.
 func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
@@ -73,7 +74,8 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-// A member names deliveries that it does not have, and its topic is deleted.
+// A group member settles deliveries that it does not hold, and its topic is deleted while it is
+// subscribed.
 func TestMisbehavingGroupMembers(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)

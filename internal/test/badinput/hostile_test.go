@@ -217,7 +217,7 @@ func (r *rawHTTP2) begin(id uint32, method string, more ...hpack.HeaderField) er
 	return nil
 }
 
-// A node refuses streams above its limit, and those for which it has no memory.
+// A node rejects streams above its stream limit, and streams for which it has no memory.
 func TestTooManyStreams(t *testing.T) {
 	t.Parallel()
 	n, s := frugal(t)
@@ -260,7 +260,7 @@ func TestTooManyStreams(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-// A node refuses headers above 64 KiB, and above 16 KiB on the HTTP port.
+// A node rejects headers above 64 KiB, or above 16 KiB on the HTTP port.
 func TestHugeHeaders(t *testing.T) {
 	t.Parallel()
 	n, s := frugal(t)
@@ -304,8 +304,8 @@ func TestHugeHeaders(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-// A node refuses a message that is larger than it can receive without reading it, and the error
-// names the limit. A smaller message can still exceed a limit that a flag sets.
+// A node rejects a message above its receive limit without reading it, and the error names the
+// limit. A smaller message can still exceed a limit that a flag sets.
 func TestMessageAboveTheLimit(t *testing.T) {
 	t.Parallel()
 	n, s := frugal(t)

@@ -284,8 +284,8 @@ func TestGarbageOnPorts(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-// On a node without a cluster, the errors of the etcd API say the same as those of Almanac's
-// own API.
+// On a node that has not joined a cluster, the etcd API returns the same error messages as the
+// native API.
 func TestEtcdErrorsBeforeBootstrap(t *testing.T) {
 	t.Parallel()
 	c := processes(t, 2)

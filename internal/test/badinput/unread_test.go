@@ -138,8 +138,8 @@ func rangesUnread(t *testing.T, conn *grpc.ClientConn) almanacv1.KV_StreamClient
 	return stream
 }
 
-// Clients that request much and read nothing use only their share of the memory and delay
-// nobody.
+// Clients that request a lot of data and never read it use only their share of the memory, and do
+// not delay other clients.
 func TestStalledReadersDoNotDelayOtherClients(t *testing.T) {
 	t.Parallel()
 	n, s := small(t)
@@ -172,7 +172,7 @@ func TestStalledReadersDoNotDelayOtherClients(t *testing.T) {
 	unharmed(t, n, s)
 }
 
-// A node ends a stream whose client reads nothing, and its log names the client.
+// A node closes a stream that its client does not read, and logs which client it was.
 func TestUnreadStreamsAreClosed(t *testing.T) {
 	t.Parallel()
 	n, l := impatient(t)
@@ -208,8 +208,8 @@ func drain[M any](s interface{ Recv() (M, error) }) error {
 	}
 }
 
-// If a client begins calls without sending the message, or does not read answers, the node
-// closes its connection. Meanwhile it serves other clients.
+// If a client starts calls without sending the request message, or does not read the responses, the
+// node closes its connection. Meanwhile, the node serves other clients.
 func TestStalledCallsCloseTheirConnection(t *testing.T) {
 	t.Parallel()
 	n, l := impatient(t)

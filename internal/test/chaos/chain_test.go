@@ -115,9 +115,9 @@ func cutFromPlacement(out, in int, lasting time.Duration) stroke {
 	}}
 }
 
-// TestChain checks invariants 1, 2 and 9 on a keyspace that replicates by a chain, under faults
-// that hit its members by their places. For each node there are a client that reads and writes and
-// one that only reads, which know only this node.
+// TestChain checks invariants 1, 2 and 9 on a chain-replicated keyspace, under faults that target
+// replicas by their position in the chain. Each node has two clients that connect only to it: one
+// reads and writes, and the other only reads.
 func TestChain(t *testing.T) {
 	c := newChaos(t, *nodes)
 	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run "+

@@ -244,11 +244,11 @@ func each(all []string) [][]string {
 	return list
 }
 
-// TestChaos checks invariants 1 to 6, 9 and 12 under all faults. The seed decides their order.
-// It ends when the time is over and each kind of fault has happened.
+// TestChaos checks invariants 1 to 6, 9 and 12 under all faults, in an order that the seed
+// determines. It ends when the duration has elapsed and each kind of fault has occurred.
 //
-// At first all nodes restart, while the events of a topic wait that has no subscribers. They fall
-// due amid the other faults, and get members only at the end.
+// First, all nodes restart while events are pending in a topic without subscribers. Those events
+// fall due during the other faults, and group members subscribe to them only at the end.
 func TestChaos(t *testing.T) {
 	c := newChaos(t, *nodes)
 	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run TestChaos "+

@@ -86,8 +86,8 @@ func killedConsumer(ctx context.Context, endpoints string) error {
 	return nil
 }
 
-// TestConsumers checks that each event has one effect, though the programs that handle the events
-// are killed all the time, and a node too.
+// TestConsumers checks that each event takes effect exactly once, although the consumer processes
+// are killed continually and a node is killed too.
 func TestConsumers(t *testing.T) {
 	c := newChaos(t, *nodes)
 	if _, err := c.Client.Events.CreateTopic(t.Context(), topic,

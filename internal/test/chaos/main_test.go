@@ -39,17 +39,18 @@ var (
 var bug = flag.String("bug", "",
 	"run a program with a planted bug: "+strings.Join(slices.Sorted(maps.Keys(bugs)), ", "))
 
-// bugs are those that TestChaos finds, and RightsStale, which TestRevokedPermissionIsEnforcedEverywhere finds.
+// bugs are those that TestChaos finds, and RightsStale, which
+// TestRevokedPermissionIsEnforcedEverywhere finds.
 var bugs = map[string]plant.Bug{
 	"KeysOvertake": plant.KeysOvertake, "CancelledHandedOut": plant.CancelledHandedOut,
 	"NackForgets": plant.NackForgets,
 	"RightsStale": plant.RightsStale,
 }
 
-// buildFlags returns the flags of go build that let silent nodes go by old rights for 10 s only,
-// and that plant the bug. Nodes know which one by the environment.
+// buildFlags returns the flags for go build. They limit the validity of cached permissions to 10 s,
+// and plant the bug. An environment variable selects the bug in the nodes.
 func buildFlags() ([]string, error) {
-	flags := []string{"-ldflags", "-X github.com/almanacdb/almanac/internal/network/wire.rightsLast=10s"}
+	flags := []string{"-ldflags", "-X github.com/almanacdb/almanac/internal/network/wire.permissionsValidity=10s"}
 	if *bug == "" {
 		return flags, nil
 	}
@@ -80,9 +81,9 @@ func needChaos(t *testing.T) {
 	}
 }
 
-// TestMain builds the binary and starts this test again in a new network namespace. Everything
-// that the test creates there has no name outside. So the kernel removes it with the last
-// process, however the run ends.
+// TestMain builds the binary and re-executes the test in a new network namespace. Nothing that the
+// test creates there has a name outside the namespace, so the kernel removes all of it when the
+// last process exits, however the run ends.
 func TestMain(m *testing.M) {
 	if endpoints := os.Getenv(consumerOf); endpoints != "" {
 		fmt.Fprintln(os.Stderr, consume(endpoints))

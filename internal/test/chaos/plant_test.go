@@ -72,8 +72,8 @@ func (s *liar) Txn(ctx context.Context, ifs, then []proctest.Pair) (bool, error)
 	return s.Store.Txn(ctx, ifs, then)
 }
 
-// TestPlantedLiesAreFound runs a cluster without faults. The checks must find each lie that a
-// client tells them, and nothing if nobody lies.
+// TestPlantedLiesAreFound runs a cluster without faults, with a client that falsifies results. The
+// checks must detect each kind of falsified result, and report nothing if the client is honest.
 func TestPlantedLiesAreFound(t *testing.T) {
 	c := newChaos(t, 3)
 	for _, tc := range []struct{ lie, says string }{
@@ -156,8 +156,8 @@ func TestPlantedLiesAreFound(t *testing.T) {
 	}
 }
 
-// TestWrongDeadLettersAreFound checks that poisonous events must be among the dead letters once,
-// and others never.
+// TestWrongDeadLettersAreFound tests the check that poison events are in the dead-letter queue
+// exactly once and that other events are never in it.
 func TestWrongDeadLettersAreFound(t *testing.T) {
 	ids := make(map[fate]string)
 	for i := 0; len(ids) < 5; i++ {
@@ -188,8 +188,9 @@ func expect(wrong []string, says string) string {
 	return fmt.Sprintf("%q was to be found, and found was %v", says, wrong)
 }
 
-// TestIneffectiveFaultIsAnError checks that faults without an effect are errors: a cut between nodes
-// that send nothing, the freeze of a process that continues, the kill of a process that lives.
+// TestIneffectiveFaultIsAnError checks that the harness reports a fault that had no effect: a
+// network cut between nodes that send nothing, a freeze after which the process keeps running, and
+// a kill that the process survives.
 func TestIneffectiveFaultIsAnError(t *testing.T) {
 	needChaos(t)
 	c := &chaos{t: t, net: newNetwork(t, 2)}
@@ -207,6 +208,7 @@ func TestIneffectiveFaultIsAnError(t *testing.T) {
 // childVar makes TestChild form a cluster and wait to be killed.
 const childVar = "ALMANAC_CHAOS_CHILD"
 
+// TestChild is the child process of TestKilledRunLeavesNothing.
 func TestChild(t *testing.T) {
 	if os.Getenv(childVar) == "" {
 		t.Skip("runs within TestKilledRunLeavesNothing")

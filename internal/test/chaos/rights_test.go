@@ -40,9 +40,10 @@ func (r *reader) work(ctx context.Context, began time.Time, kv *client.KV) {
 	}
 }
 
-// TestRevokedPermissionIsEnforcedEverywhere takes a user's right to read away while he reads at every node. One node is
-// frozen, and another one is cut off from the rest, but not from clients. Once the change is
-// acknowledged, no node allows a read that begins, also when the frozen one goes on.
+// TestRevokedPermissionIsEnforcedEverywhere revokes a user's read permission while that user reads
+// on every node. One node is frozen, and another is partitioned from the other nodes but not from
+// clients. No node may allow a read that starts after the revocation was acknowledged, not even the
+// frozen node when it resumes.
 func TestRevokedPermissionIsEnforcedEverywhere(t *testing.T) {
 	c := newChaos(t, 5)
 	ctx := poll.Context(t, time.Minute)

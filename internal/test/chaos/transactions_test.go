@@ -16,8 +16,7 @@ import (
 // tellers is how many clients do transactions at the same time.
 const tellers = 64
 
-// TestTransactions checks that transactions over several ranges are done as a whole or not at all,
-// under all faults.
+// TestTransactions checks that transactions over several ranges are atomic under all faults.
 func TestTransactions(t *testing.T) {
 	c := newChaos(t, *nodes)
 	b := bank.Open(t, c.Client, topic)

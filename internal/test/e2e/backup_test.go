@@ -19,8 +19,8 @@ import (
 
 var backupKeys = flag.Int("backup-keys", 5_000, "keys of 4 KiB that TestASecondBackupSendsLittle saves")
 
-// After one key of a hundred has changed, a second backup sends little. Without any change it sends
-// nothing.
+// Backups are incremental: after 1 % of the keys have changed, a second backup uploads little. If
+// no key has changed, it uploads nothing.
 func TestASecondBackupSendsLittle(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -81,8 +81,8 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 	}
 }
 
-// A topic that was dropped comes back, and when all nodes are lost, another cluster goes on with
-// what they had.
+// A backup restores a deleted topic. After the loss of all nodes, it also restores their data into
+// another cluster.
 func TestBackupRestoresTopicAndCluster(t *testing.T) {
 	tier.NeedProcesses(t)
 	fakes3.New(t)

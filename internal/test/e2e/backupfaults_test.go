@@ -28,9 +28,10 @@ import (
 var everyFault = flag.Bool("every-fault", false,
 	"TestBackupsFailAtEachStep has each fault at each step, and not only one")
 
-// While clients write, the command, a node or the store fails at each step of a backup, or others
-// make and prune backups there. Whatever then counts as a backup is whole: it comes back with all
-// that was answered before it began, and no half of a transaction.
+// While clients write, the test makes the command, a node or the object store fail at each step of
+// a backup, or creates and prunes other backups at the same location. Every backup that is listed
+// afterwards must be complete: it restores all writes that were acknowledged before it began, and
+// no partial transaction.
 func TestBackupsFailAtEachStep(t *testing.T) {
 	tier.Long(t)
 	tier.NeedProcesses(t)
@@ -131,9 +132,9 @@ func awayForAWhile(store *fakes3.Store) {
 	})
 }
 
-// While clients write, the command, a node or the store fails at each step of a restore. If that
-// ends the command, the same one with --resume does the rest. Then every key is as it was at the
-// moment of the backup.
+// While clients write, the test makes the command, a node or the object store fail at each step of
+// a restore. If the command fails, running it again with --resume completes the restore. Every key
+// must then have the value that it had at the backup timestamp.
 func TestRestoresFailAtEachStep(t *testing.T) {
 	tier.Long(t)
 	tier.NeedProcesses(t)

@@ -19,8 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// A backup of a range that has lost its majority ends soon, and says how to save the rest. Without
-// a majority of the system range there is no rest.
+// If a range has lost its quorum, a backup fails quickly, and the error explains how to back up the
+// remaining data. If the system range has lost its quorum, nothing can be backed up.
 func TestBackupFailsFastWithoutQuorum(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -59,8 +59,8 @@ func TestBackupFailsFastWithoutQuorum(t *testing.T) {
 	fails("range 1 has no leader with a majority") // the error is another one if its leader still had a lease
 }
 
-// Half of the default keyspace cannot be saved, and the command says so soon, and how to save the
-// rest.
+// A partly restored default keyspace cannot be backed up. The command fails quickly and explains
+// how to back up the remaining data.
 func TestBackupRejectsPartlyRestoredKeyspace(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -79,8 +79,8 @@ func TestBackupRejectsPartlyRestoredKeyspace(t *testing.T) {
 	c.ok("backup", "create", dir, "--without", "default")
 }
 
-// A cluster whose clocks are behind those of the backup's would give later writes lower revisions.
-// So it takes nothing of it, and nothing of a format that it does not know.
+// A restore rejects a backup whose timestamp is ahead of the cluster's clocks, because later writes
+// would get lower revisions than the restored ones. It also rejects an unknown backup format.
 func TestRestoreRejectsFutureTimestampOrFormat(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -134,7 +134,8 @@ func change(t *testing.T, dir string, how func(*archive.Manifest)) {
 	}
 }
 
-// A store that refuses a backup, or has no space for it, ends the command with its reason.
+// If the object store rejects a backup or has no space for it, the command fails with the store's
+// error.
 func TestBackupReportsObjectStoreErrors(t *testing.T) {
 	tier.NeedProcesses(t)
 	store := fakes3.New(t)

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestBenchChain draws each figure from real clusters. The numbers are not judged, but each must be
-// there.
+// TestBenchChain runs each chain benchmark on real clusters. It checks that every measurement is
+// present, but does not check the values.
 func TestBenchChain(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

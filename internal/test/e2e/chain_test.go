@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestChainSurvivesKillOfEachReplica kills each member of a chain in turn, and then all of them at once. The chain goes on
-// without the one, takes it back, and loses nothing. Every member answers with the newest value.
+// TestChainSurvivesKillOfEachReplica kills the replicas of a chain one at a time, and then all at
+// once. The chain continues without the killed replica, lets it rejoin, and loses no write. Every
+// replica returns the newest value.
 func TestChainSurvivesKillOfEachReplica(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
@@ -81,9 +82,9 @@ func TestChainSurvivesKillOfEachReplica(t *testing.T) {
 	}
 }
 
-// TestChainSurvivesLossOfTailAndMiddle tells how a chain of three loses its tail and then its middle: the head goes
-// on alone, and both come back to all that was written meanwhile. Two more nodes keep the majority
-// that decides on members.
+// TestChainSurvivesLossOfTailAndMiddle kills the tail and then the middle of a chain of three. The
+// head continues alone, and both replicas catch up when they return. Two additional nodes preserve
+// the quorum of the system range, which reconfigures the chain.
 func TestChainSurvivesLossOfTailAndMiddle(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

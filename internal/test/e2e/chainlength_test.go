@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestChainGrowsAndShrinksUnderLoad gives a chain one more replica, at its head, and takes it away again, while a
-// client writes.
+// TestChainGrowsAndShrinksUnderLoad adds a replica at the head of a chain and removes it again,
+// while a client writes.
 func TestChainGrowsAndShrinksUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := start(t, 4)

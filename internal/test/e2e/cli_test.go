@@ -634,7 +634,7 @@ func shellCluster(s shell) {
 	}
 }
 
-// TestDemo checks that the tour succeeds.
+// TestDemo checks that "almanac demo" succeeds.
 func TestDemo(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)

@@ -74,8 +74,8 @@ func (c *cluster) measure(lasts time.Duration, seed, clients int, do func(contex
 	return cost{tally.PerSecond(), (c.cpu() - before) / time.Duration(requests.Load())}
 }
 
-// TestCostOfEncryption measures clients of a cluster that encrypts all connections, and of one that
-// does not, in turn. It judges nothing.
+// TestCostOfEncryption alternately measures client performance on a cluster with TLS on all
+// connections and on one without TLS. It only reports the results.
 func TestCostOfEncryption(t *testing.T) {
 	lasts, err := time.ParseDuration(os.Getenv("ALMANAC_COST"))
 	if err != nil {
@@ -126,8 +126,9 @@ func TestCostOfEncryption(t *testing.T) {
 	}
 }
 
-// TestCostOfAccessControl measures what a user with 200 grants does while access is off and on, in turn.
-// It judges nothing, so it runs only if ALMANAC_COST says for how long each measurement lasts.
+// TestCostOfAccessControl measures the performance of a user with 200 grants, with access control
+// alternately disabled and enabled. It only reports the results, so it runs only if ALMANAC_COST
+// specifies the duration of each measurement.
 func TestCostOfAccessControl(t *testing.T) {
 	lasts, err := time.ParseDuration(os.Getenv("ALMANAC_COST"))
 	if err != nil {

@@ -22,10 +22,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestDamagedStoresAreRepaired kills a node under load and damages a file of its stores. It
-// does so for each kind of file, each time on another node. The node starts again with
-// everything that was acknowledged. Then another node is killed, and the repaired one must be
-// part of the majority.
+// TestDamagedStoresAreRepaired kills a node under load and corrupts a file of its stores. It does
+// so for each kind of file, each time on a different node. After its restart, the node must recover
+// all acknowledged writes. The test then kills another node, so that the repaired node is needed
+// for a quorum.
 func TestDamagedStoresAreRepaired(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestDefaultKeyspaceSplitsAutomatically fills the keyspace default through etcd's API until it splits by itself.
-// Transactions and deletes of etcd's clients go on, also over a border.
+// TestDefaultKeyspaceSplitsAutomatically fills the default keyspace through the etcd API until it
+// splits. Transactions and deletes of etcd clients must keep working, even across a range boundary.
 func TestDefaultKeyspaceSplitsAutomatically(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

@@ -1,7 +1,8 @@
-// Package e2e runs the almanac binary as its users do. It kills, stops and starts the processes
-// of clusters while clients work, and checks what the clients saw. Other tests compare Almanac
-// with etcd. It contains only tests, and they need ALMANAC_E2E=1.
+// Package e2e contains end-to-end tests, which run the almanac binary as a user would. They kill,
+// stop and restart the processes of a cluster while clients work, and check the results that the
+// clients received. Other tests compare Almanac's behaviour with etcd's. The package contains only
+// tests, and they require ALMANAC_E2E=1.
 //
-// They run side by side, because they mostly wait. Those that judge how fast nodes answer, or how
-// much they bear, run alone.
+// Most tests run in parallel, because they spend most of their time waiting. Tests that check
+// latency or capacity run alone.
 package e2e

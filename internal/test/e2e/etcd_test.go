@@ -201,8 +201,9 @@ func (s *subject) showKVs(kvs ...*mvccpb.KeyValue) string {
 	return text
 }
 
-// TestSameAnswersAsEtcd sends the same requests to etcd and to our cluster: first through each
-// node, then through all in turn, so that one node reads what another one wrote.
+// TestSameAnswersAsEtcd sends the same requests to etcd and to an Almanac cluster, and compares the
+// responses. It first sends all requests through each single node, and then round-robin, so that
+// one node reads what another node wrote.
 func TestSameAnswersAsEtcd(t *testing.T) {
 	t.Parallel()
 	etcd := newSubject(t, startEtcd(t))

@@ -266,8 +266,8 @@ func (l *eventLoad) judge(t *testing.T) {
 		len(l.published), len(l.delivered), repeated, len(l.acked), l.unsure, l.repeats)
 }
 
-// TestEventsUnderKill checks invariants 3 and 5 while each node is killed in turn. It has a leader,
-// or the head, the middle and the tail of a chain.
+// TestEventsUnderKill checks invariants 3 and 5 while it kills the nodes one at a time. The killed
+// nodes include a Raft leader, or the head, the middle and the tail of a chain.
 func TestEventsUnderKill(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []string{"raft", "chain"} {
@@ -422,8 +422,8 @@ func (l *eventLoad) settled(t *testing.T) {
 	}
 }
 
-// TestPendingEventsSurviveRestart stops all nodes while 10,000 events wait on disk. It stops
-// them normally before the events are due, or kills them while the events fire.
+// TestPendingEventsSurviveRestart restarts all nodes while 10,000 events are pending on disk. It
+// either stops the nodes gracefully before the events are due, or kills them while the events fire.
 func TestPendingEventsSurviveRestart(t *testing.T) {
 	t.Parallel()
 	const (

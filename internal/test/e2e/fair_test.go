@@ -13,9 +13,9 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// TestLongTransactionDoesNotStarve reads 2,000 keys and writes one of them, while 32 clients write
-// these keys all the time. With ALMANAC_FAIR=20 it does so 20 times, and wants each within 10 s,
-// for which it needs a quiet machine.
+// TestLongTransactionDoesNotStarve runs a transaction that reads 2,000 keys and writes one of them,
+// while 32 clients write those keys continuously. With ALMANAC_FAIR=20, it runs 20 such
+// transactions and requires each to commit within 10 s, which needs an otherwise idle machine.
 func TestLongTransactionDoesNotStarve(t *testing.T) {
 	t.Parallel()
 	const keys, writers = 2000, 32

@@ -48,8 +48,9 @@ func (c *cluster) has(key, value string, nodes ...*localcluster.Node) {
 	}
 }
 
-// TestRestartInAnyOrder checks that any two nodes serve, however they ended, and that the third
-// can start at any time. A chain may wait for the third, if no other node surely has all data.
+// TestRestartInAnyOrder checks that any two of three nodes serve requests after a restart, however
+// they were stopped, and that the third can start at any time. A chain may wait for the third node
+// if neither of the others is certain to have all data.
 func TestRestartInAnyOrder(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -96,7 +97,7 @@ func TestRestartInAnyOrder(t *testing.T) {
 	}
 }
 
-// TestSingleNode checks that one node is a cluster by itself and can restart by itself.
+// TestSingleNode checks that a single node forms a cluster and restarts without any other node.
 func TestSingleNode(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -162,8 +163,8 @@ func (c *cluster) runWithJoin(n *localcluster.Node, join string) {
 	}
 }
 
-// TestBootstrapWithConcurrentInitAndLateNodes sends init to all nodes at once, and repeatedly, while one node is missing. It
-// also starts nodes later.
+// TestBootstrapWithConcurrentInitAndLateNodes sends init to all nodes concurrently and repeatedly,
+// while one node is down. It also starts nodes after the bootstrap.
 func TestBootstrapWithConcurrentInitAndLateNodes(t *testing.T) {
 	t.Parallel()
 	c := layOut(t, 3)

@@ -32,8 +32,9 @@ func (c *cluster) replicatedOn(nodes ...uint64) {
 	c.t.Logf("all ranges are on nodes %v after %v", nodes, time.Since(began).Round(time.Millisecond))
 }
 
-// TestClusterGrowsAndReplacesLostNode starts one node. Two more join it, and then the first one is lost for good. A fourth
-// node takes its place. Nobody gives a command for any of that, and clients go on all the time.
+// TestClusterGrowsAndReplacesLostNode starts one node and lets two more join. The first node is
+// then lost permanently, and a fourth replaces it. None of this needs an operator's command, and
+// clients keep working throughout.
 func TestClusterGrowsAndReplacesLostNode(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

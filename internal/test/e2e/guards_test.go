@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestGuardsSurviveLeaderKill pays orders while reminders of them fall due, and kills the node that decides about
-// these. Exactly those reminders are skipped whose order was paid before the decision, and the
-// others are delivered.
+// TestGuardsSurviveLeaderKill pays orders while guarded reminder events for them fall due, and
+// kills the node that decides the guards. A reminder must be skipped if its order was paid before
+// the decision, and delivered otherwise.
 func TestGuardsSurviveLeaderKill(t *testing.T) {
 	t.Parallel()
 	const orders = 1000

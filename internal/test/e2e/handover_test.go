@@ -15,10 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestRollingRestartCausesNoErrors restarts nodes six times with SIGTERM, one after another, while
-// clients of both APIs read, write, publish and subscribe. Placement moves leaders back to
-// restarted nodes. No call may fail, no subscription may end, and the histories must be
-// correct.
+// TestRollingRestartCausesNoErrors performs six node restarts with SIGTERM, one at a time, while
+// clients of both APIs read, write, publish and subscribe. Placement moves leaders back to the
+// restarted nodes. No call may fail, no subscription may end, and the histories must be correct.
 func TestRollingRestartCausesNoErrors(t *testing.T) {
 	tier.Long(t)
 	const (

@@ -150,9 +150,9 @@ func (l *keyLoad) keep(ctx context.Context, s proctest.Store, key string) {
 	l.mu.Unlock()
 }
 
-// TestKeysUnderKill checks invariants 1, 2 and 9. It kills each node in turn, first the leaders
-// of the system range and the default range. It freezes leaders for a while, and kills all
-// nodes at once.
+// TestKeysUnderKill checks invariants 1, 2 and 9. It kills the nodes one at a time, starting with
+// the leaders of the system range and the default range. It also freezes leaders temporarily, and
+// kills all nodes at once.
 func TestKeysUnderKill(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)

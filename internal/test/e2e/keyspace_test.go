@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestKeyspaceSplitsAsItGrows writes to a keyspace until it has 16 ranges, which it gets by itself. Nobody
-// sees an error that it would not see otherwise, no write is lost, and every scan meanwhile is
-// exact. When the keyspace is deleted, its space is free again.
+// TestKeyspaceSplitsAsItGrows writes to a keyspace until it has split automatically into 16 ranges.
+// The splits must cause no client errors and lose no writes, and every concurrent scan must be
+// exact. Deleting the keyspace must free its disk space.
 func TestKeyspaceSplitsAsItGrows(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -156,7 +156,8 @@ func (c *cluster) borders(keyspace string, least int) {
 	}
 }
 
-// TestPolicyChangesReplicationFactor changes how many replicas the ranges of a keyspace and of a topic have, up and down.
+// TestPolicyChangesReplicationFactor raises and lowers the replication factor of a keyspace and of
+// a topic.
 func TestPolicyChangesReplicationFactor(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

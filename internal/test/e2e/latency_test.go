@@ -78,8 +78,9 @@ func (l *putLog) report(what string, during []interval) {
 		what, length.Seconds(), len(took), at(0.5), at(0.99), at(1), ms(gap))
 }
 
-// TestPutLatency has 64 clients put keys while leaders change, a range splits and replicas move. It
-// logs latencies, also of quiet times between, because those depend on the machine.
+// TestPutLatency logs the put latency of 64 clients while leaders change, a range splits and
+// replicas move. Latency depends on the machine, so it also logs the quiet periods in between as a
+// baseline.
 func TestPutLatency(t *testing.T) {
 	tier.NeedProcesses(t)
 	if *latencyMiB == 0 {

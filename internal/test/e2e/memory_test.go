@@ -31,8 +31,8 @@ import (
 // a leader of large values 43 MiB above its budget.
 const overhead = 96 << 20
 
-// Invariant 10: nodes stay within their memory budget whatever clients ask for. They refuse
-// requests without room as busy or too large, and work normally afterwards.
+// Invariant 10: nodes stay within their memory budget regardless of what clients request. They
+// reject requests that do not fit as busy or too large, and work normally afterwards.
 func TestMemoryStaysWithinBudget(t *testing.T) {
 	tier.Long(t)
 	for _, mib := range []int{128, 512} {

@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestNodesLeave drains a node under load and removes it, has another one leave, and starts the
-// data of a removed one again. Clients see no error.
+// TestNodesLeave drains and removes a node under load, lets another node leave, and then starts a
+// node on the data directory of a removed one. Clients must see no error.
 func TestNodesLeave(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

@@ -66,9 +66,9 @@ func (c *counters) took(d time.Duration) {
 	}
 }
 
-// TestProtocolSwitchUnderLoad changes a keyspace and a topic from raft to chains and back while clients
-// of both APIs and two groups use them, and once while a node dies. No request fails, no write is
-// lost, and every event comes.
+// TestProtocolSwitchUnderLoad switches a keyspace and a topic from Raft to chain replication and
+// back, while clients of both APIs and two consumer groups use them. During one switch, a node is
+// killed. No request may fail, no write may be lost, and every event must be delivered.
 func TestProtocolSwitchUnderLoad(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

@@ -15,8 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestChainRecover loses the only node that has a chain's last writes. A user has the chain go on
-// without them. The node comes back as an orphan, which serves nothing until the user discards it.
+// TestChainRecover loses the only node that has the latest writes of a chain. An operator recovers
+// the chain without those writes. When the node returns, its replica is an orphan, which serves
+// nothing until the operator discards it.
 func TestChainRecover(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

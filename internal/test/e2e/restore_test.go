@@ -16,8 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// A keyspace comes back as of any moment that its history holds, and keeps the gaps of all its
-// restores.
+// A keyspace can be restored as of any revision in its history. Each restore leaves a gap in that
+// history, and later backups and restores preserve all such gaps.
 func TestPointInTimeRestore(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -71,8 +71,8 @@ func TestPointInTimeRestore(t *testing.T) {
 	value("4", "again", "--rev", now)
 }
 
-// The keyspace that is always there comes back with its policy too, and with a history that is
-// longer than the new cluster's would be.
+// The default keyspace exists in every cluster. A restore must still bring back its policy, and its
+// history even if that is longer than the new cluster would retain.
 func TestRestoreKeepsPolicyOfDefaultKeyspace(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
@@ -100,8 +100,8 @@ func TestRestoreKeepsPolicyOfDefaultKeyspace(t *testing.T) {
 	}
 }
 
-// Keyspaces with more ranges than one request may cut come back in one go, beside many topics, and
-// are cut as they were.
+// One restore command brings back many topics, and keyspaces that have more ranges than a single
+// request may create by splitting. The range boundaries are preserved.
 func TestRestoreOfManyRanges(t *testing.T) {
 	tier.Long(t)
 	c, dir := start(t, 1), filepath.Join(t.TempDir(), "backups")
@@ -146,8 +146,8 @@ func TestRestoreOfManyRanges(t *testing.T) {
 	}
 }
 
-// A single node is enough for what three nodes had, and the restore says what it changes, also
-// beforehand.
+// A backup of three nodes can be restored into a single node. The restore reports what it changes
+// to fit, and can also report that in advance.
 func TestRestoreIntoASmallerCluster(t *testing.T) {
 	t.Parallel()
 	c, dir := start(t, 3), filepath.Join(t.TempDir(), "backups")
@@ -182,8 +182,8 @@ func TestRestoreIntoASmallerCluster(t *testing.T) {
 	}
 }
 
-// The commands in docs/operating/backup-and-restore.md bring back a topic that was dropped, and a whole cluster with its
-// users.
+// The commands in docs/operating/backup-and-restore.md restore a deleted topic, and a whole cluster
+// with its users.
 func TestBackupDrill(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -215,7 +215,7 @@ func TestBackupDrill(t *testing.T) {
 	c.ok("role", "add", "staff", "view")
 	c.ok("user", "add", "ann", "--role", "staff")
 	c.ok("backup", "create", dir)
-	drill(c, "Drop a topic and get it back")
+	drill(c, "Restore a deleted topic")
 	c.ok("event", "publish", "reminders", "new")
 	if out := c.ok("event", "subscribe", "reminders", "--group", "mail", "--count",
 		"1"); !strings.Contains(out, "new") {
@@ -224,7 +224,7 @@ func TestBackupDrill(t *testing.T) {
 	c.Kill(c.Nodes[0], "all nodes are lost")
 
 	other := start(t, 1)
-	if out := drill(other, "Lose all nodes and go on elsewhere"); !strings.Contains(out,
+	if out := drill(other, "Disaster recovery"); !strings.Contains(out,
 		"almanac group reset reminders --group mail --to latest") {
 		t.Errorf("it does not say how to skip events: %s", out)
 	}
@@ -238,7 +238,7 @@ func TestBackupDrill(t *testing.T) {
 	}
 }
 
-// Bad input gives a clear error, and nothing is there afterwards.
+// A restore with invalid input fails with a clear error and leaves nothing behind.
 func TestRestoreOfBadBackups(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -298,8 +298,8 @@ func TestRestoreOfBadBackups(t *testing.T) {
 	}
 }
 
-// Whatever a keyspace or topic may be called, it can be restored. A place is found as people write
-// it.
+// A keyspace or topic can be restored whatever its name is. The backup location is accepted in the
+// forms in which users commonly write it.
 func TestRestoreOfOddNames(t *testing.T) {
 	tier.NeedProcesses(t)
 	home := t.TempDir()
@@ -334,7 +334,7 @@ func TestRestoreOfOddNames(t *testing.T) {
 	other.ok("event", "publish", long, "hello")
 }
 
-// A restore that was interrupted shows nothing, and goes on or begins anew.
+// An interrupted restore exposes no data, and can be resumed or restarted.
 func TestInterruptedRestore(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -368,8 +368,9 @@ func TestInterruptedRestore(t *testing.T) {
 	}
 }
 
-// If everything was there again and only the names were missing, the same command says what to add,
-// and with that all is there. So it is if nobody knows whether the restore had ended.
+// A restore can be interrupted after it has loaded all data but before it has published the names.
+// Repeating the command then reports which flag to add, and that flag completes the restore. The
+// same holds if it is unknown whether the restore had finished.
 func TestRestoreResumesAfterLateInterruption(t *testing.T) {
 	tier.NeedProcesses(t)
 	store := fakes3.New(t)

@@ -22,9 +22,9 @@ var (
 	scaleMiB    = flag.Int("scale-mib", 1024, "how much data TestScale writes")
 )
 
-// TestScale fills a keyspace of many ranges on five nodes and kills one node for good. The others
-// replace its replicas, and a sixth node gets its share, without a command. Clients write all the
-// time and see no error. At last everything is killed and started again.
+// TestScale fills a keyspace of many ranges on five nodes and kills one node permanently. Without
+// an operator's command, the other nodes replace its replicas and a sixth node receives its share.
+// Clients write throughout and must see no error. Finally, all nodes are killed and restarted.
 func TestScale(t *testing.T) {
 	tier.NeedProcesses(t)
 	if *scaleRanges == 0 {

@@ -88,8 +88,8 @@ func (c *cluster) subscribeNew(topic string) (*client.Subscription, error) {
 	return c.Client.Events.Subscribe(ctx, client.SubscribeOptions{Topic: topic, Group: "g"})
 }
 
-// TestLostQuorum leaves one of three nodes running. No request may hang, errors must name the
-// range without a majority, and everything must work afterwards.
+// TestLostQuorum leaves one of three nodes running. No request may hang, errors must name the range
+// that has no quorum, and everything must work after the nodes return.
 func TestLostQuorum(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)

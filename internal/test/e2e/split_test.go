@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
-// TestSplitUnderLoad splits ranges by command while clients of both APIs read and write. Nobody
-// sees an error that it would not see otherwise, no write is lost, and the history of every key is
+// TestSplitUnderLoad splits ranges manually while clients of both APIs read and write. The splits
+// must cause no client errors and lose no writes, and the history of every key must be
 // linearizable.
 func TestSplitUnderLoad(t *testing.T) {
 	t.Parallel()

@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestTransfersSurviveCoordinatorKill moves amounts between keys of two keyspaces, from Go and from the command line, and
-// kills the node that coordinates the transactions in the middle. Both keys change or none, and
-// nobody has to wait for the dead node.
+// TestTransfersSurviveCoordinatorKill transfers amounts between keys of two keyspaces, from Go and
+// from the command line, and kills the coordinator in the middle of the transactions. Either both
+// keys change or neither does, and no client has to wait for the dead node.
 func TestTransfersSurviveCoordinatorKill(t *testing.T) {
 	t.Parallel()
 	const whole = 1000
@@ -122,7 +122,8 @@ func TestTransfersSurviveCoordinatorKill(t *testing.T) {
 	}
 }
 
-// Each shape of transactions can be measured, and the result says what got in their way.
+// The benchmark supports each transaction shape, and its result reports what delayed the
+// transactions.
 func TestBenchOfTransactions(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -142,7 +143,7 @@ func TestBenchOfTransactions(t *testing.T) {
 	}
 }
 
-// A node dies while transactions are measured, and the result is there all the same.
+// The transaction benchmark still prints its result if a node dies during the measurement.
 func TestBenchContinuesAfterNodeFailure(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestPeerTransports runs a cluster in which each node sends over another protocol. Each node in
-// turn is killed and comes back. Large values fill many frames.
+// TestPeerTransports runs a cluster in which each node sends over a different transport protocol.
+// It kills and restarts the nodes one at a time, and uses large values that span many frames.
 func TestPeerTransports(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

@@ -17,9 +17,9 @@ import (
 // release is the commit of the last release, from which every cluster can be upgraded.
 const release = "e2b8bb57"
 
-// TestUpgrade upgrades the nodes of a cluster one after the other, as docs/operating/deployment.md says, while
-// clients read, write, publish and subscribe. Old and new nodes lead in turn, and old and new ones
-// follow them. Nothing may fail, and the histories must be correct.
+// TestUpgrade performs the rolling upgrade that docs/operating/upgrades.md describes, while clients
+// read, write, publish and subscribe. Both old and new nodes act as leaders, with followers of both
+// versions. No call may fail, and the histories must be correct.
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)

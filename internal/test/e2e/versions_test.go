@@ -17,8 +17,8 @@ import (
 // first is the commit of the first release. Its nodes can't be in one cluster with later ones.
 const first = "2a9c0dc"
 
-// TestCompatibilityWithEarlierReleases uses today's program beside those of earlier releases. What can't work together
-// must say so at once.
+// TestCompatibilityWithEarlierReleases runs the current binary together with those of earlier
+// releases. An incompatible combination must fail immediately with an explanation.
 func TestCompatibilityWithEarlierReleases(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()

@@ -12,9 +12,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestPlacementAcrossZones runs four nodes in three zones, of which the first two share one. Each range comes to
-// be in all zones, also the system range; policies keep replicas and leaders in their domains, and
-// what the cluster cannot do is refused.
+// TestPlacementAcrossZones runs four nodes in three zones; the first two nodes share a zone. Every
+// range, including the system range, must end up with a replica in each zone. Policies keep
+// replicas and leaders in the required localities, and a policy that the cluster cannot satisfy is
+// rejected.
 func TestPlacementAcrossZones(t *testing.T) {
 	t.Parallel()
 	c := layOut(t, 4)

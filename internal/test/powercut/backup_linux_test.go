@@ -50,8 +50,9 @@ func withChunks(t *testing.T) *cluster {
 	return c
 }
 
-// A snapshot keeps what was deleted since. So a node gives it up when its disk runs low, and the
-// backup takes a new moment, which it gets although the disk stays full.
+// An engine snapshot pins data that was deleted after it was taken, so a node releases the snapshot
+// when its disk runs low. The backup then restarts at a new timestamp, which it must be able to get
+// although the disk stays full.
 func TestBackupRestartsWhenDiskRunsLow(t *testing.T) {
 	needPower(t, "losetup", "mkfs.ext4")
 	store, place := fakes3.New(t), "s3://"+fakes3.Bucket+"/full"
@@ -107,7 +108,7 @@ func (d *disk) leave(bytes int64) error {
 	return unix.Fallocate(int(f.Fd()), 0, 0, int64(fs.Bavail)*int64(fs.Bsize)-bytes)
 }
 
-// Once the command has ended, a backup in a directory survives a power cut of that machine.
+// Once the command has finished, a backup in a directory survives a power cut of that machine.
 func TestBackupSurvivesPowerCut(t *testing.T) {
 	t.Parallel()
 	needPower(t, "losetup", "mkfs.ext4", "mkfs.xfs")

@@ -82,9 +82,9 @@ func syncer(name string) {
 	fmt.Fprintln(os.Stderr, err)
 }
 
-// After a power cut, all data is there that the process reported as synced. Without the freeze
-// some is often missing, because on a file system that is shut down, syncs succeed that did
-// nothing.
+// If the process is frozen before the power cut, all data that it reported as synced survives.
+// Without the freeze, some data is often missing, because fsync can succeed without writing
+// anything on a file system that has been shut down.
 func TestFreezeBeforePowerCutKeepsSyncedData(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"ext4", "xfs"} {

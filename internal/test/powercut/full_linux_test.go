@@ -16,8 +16,8 @@ import (
 var patient = flag.Bool("patient", false,
 	"fill a disk with history, and wait for a quarter of an hour until it frees itself")
 
-// One key is overwritten until the disk is full. Its old versions go as soon as they are old
-// enough, and the node takes writes again without a person.
+// One key is overwritten until the disk is full. Garbage collection deletes its old versions as
+// soon as they are old enough, and the node accepts writes again without an operator's help.
 func TestGCFreesDiskFullOfOldVersions(t *testing.T) {
 	t.Parallel()
 	if !*patient {

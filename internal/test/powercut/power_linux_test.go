@@ -75,8 +75,8 @@ func TestPowerCutsOfASingleNode(t *testing.T) {
 	}
 }
 
-// All replicas of a chain but one lose their power at the same time, each pair once, and then all
-// of them. Nothing that was acknowledged is lost.
+// All replicas of a chain but one lose power at the same time, once for each pair, and then all of
+// them do. No acknowledged write is lost.
 func TestPowerCutsOfChains(t *testing.T) {
 	t.Parallel()
 	needPower(t, "losetup", "mkfs.ext4")
@@ -94,8 +94,8 @@ func TestPowerCutsOfChains(t *testing.T) {
 	}
 }
 
-// This is the control: a build that does not sync loses acknowledged data, and the checks
-// notice it.
+// This is the control experiment: a build that does not fsync loses acknowledged data, and the
+// checks must detect that.
 func TestPowerCutsDetectMissingFsync(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []string{"raft", "chain"} {

@@ -54,9 +54,8 @@ func whole(t *testing.T, cl *client.Client, keys []string) {
 	}
 }
 
-// If one sync of the log fails, the node ends, even if another attempt would succeed. It
-// acknowledges nothing more, its error names the file, and after a restart its data is complete
-// (S6).
+// If one fsync of the log fails, the node exits, even if a retry would succeed (S6). It
+// acknowledges nothing more, its error names the file, and its data is complete after a restart.
 func TestFailedSyncOfTheLog(t *testing.T) {
 	for _, nodes := range []int{1, 3} {
 		t.Run(fmt.Sprintf("%d nodes", nodes), func(t *testing.T) {

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// All nodes lose their power at once, amid transactions over several ranges, again and again.
-// Afterwards each of these was done as a whole or not at all, those that were acknowledged are
-// there, and no lock is left.
+// All nodes repeatedly lose power at once during transactions over several ranges. Afterwards, each
+// transaction has taken effect entirely or not at all, all acknowledged transactions are present,
+// and no lock remains.
 func TestPowerCutsOfTransactions(t *testing.T) {
 	t.Parallel()
 	needPower(t, "losetup", "mkfs.ext4")

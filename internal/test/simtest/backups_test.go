@@ -22,9 +22,9 @@ var (
 	saves       = flag.Bool("saves", false, "the seed given by -seed does so too")
 )
 
-// Backups show the cluster as of one moment, under all faults, on raft and on chains, while clients
-// write keys, move amounts between ranges, publish events and ack them, and while ranges split and
-// move.
+// Backups are consistent snapshots of the cluster under all faults, with Raft and with chains.
+// Meanwhile, clients write keys, transfer amounts between ranges, and publish and ack events, and
+// ranges split and move.
 func TestBackups(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
@@ -91,7 +91,7 @@ func (w *World) holds() *[]held {
 	return all
 }
 
-// A node that orders nothing may be frozen: no backup waits for it.
+// A backup does not wait for a frozen node that leads no range.
 func TestBackupDoesNotWaitForFrozenFollower(t *testing.T) {
 	w := idleCluster(t, 5)
 	i := slices.IndexFunc(w.nodes, func(n *node) bool {
@@ -111,7 +111,7 @@ func TestBackupDoesNotWaitForFrozenFollower(t *testing.T) {
 // firstTry is how long the first hold of a backup lasts.
 const firstTry = 250 * time.Millisecond
 
-// Nothing is held while a range has no orderer, and the error names the range.
+// While a range has no leader, a backup holds no range, and its error names the leaderless range.
 func TestBackupHoldsNothingWithoutQuorum(t *testing.T) {
 	w := idleCluster(t, 5)
 	w.node(3).crash(all)
@@ -134,8 +134,8 @@ func TestBackupHoldsNothingWithoutQuorum(t *testing.T) {
 	}
 }
 
-// If a range does not become still, later holds last longer, and clients have ten times as long
-// between them. The error says which range it was.
+// If a range does not become still (S7), the backup retries with longer holds, and leaves clients
+// ten times the duration of a hold between attempts. The error names the range.
 func TestBackupBacksOffWhenRangeCannotBeHeld(t *testing.T) {
 	w := idleCluster(t, 3)
 	hung := w.orderer(base.DefaultRange)
@@ -172,7 +172,7 @@ func TestBackupBacksOffWhenRangeCannotBeHeld(t *testing.T) {
 	}
 }
 
-// A node keeps its snapshot as long as somebody reads it, and a minute longer.
+// A node keeps its backup snapshot while the snapshot is being read, and for one more minute.
 func TestBackupSnapshotIsKeptWhileRead(t *testing.T) {
 	w := idleCluster(t, 3)
 	m, err := w.backup(t, w.node(1))

@@ -130,8 +130,8 @@ var (
 	}}
 )
 
-// Members of chains freeze in turn, or their disks hang, and nothing else happens. The others go on
-// each time, and none of them keeps all data alone for long.
+// The replicas of chains freeze, or their disks hang, one at a time and without other faults. The
+// remaining replicas continue each time, and none of them holds the only copy of the data for long.
 func TestChainsSurviveSuccessiveFaults(t *testing.T) {
 	tier.Long(t)
 	for _, focus := range []*focus{freezes, hungDisks} {

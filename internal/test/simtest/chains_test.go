@@ -327,8 +327,8 @@ func (s *script) changeChain(a args) (string, error) {
 	return strings.Join(members, ", "), nil
 }
 
-// Chains lose all replicas but one again and again, among all other faults, and no acknowledged
-// write.
+// Chains repeatedly lose all replicas but one, in addition to all other faults. No acknowledged
+// write is lost.
 func TestChainsSurviveLossOfAllButOneReplica(t *testing.T) {
 	tier.Long(t)
 	var sum Counts

@@ -1,96 +1,114 @@
-// Package simtest runs whole clusters in one goroutine. It simulates time, network, disks and
-// power, and checks what clients saw against the invariants of DESIGN.md. The code of store,
-// host, replica, dispatch, oracle, raft and state machine is the product's. The simulator
-// provides clocks, transport, engines and clients. The same seed gives the same run, to the
-// bit. It contains only tests.
+// Package simtest contains the deterministic simulation tests. They run whole clusters in one
+// goroutine, with simulated time, network, disks and power, and check the results that clients
+// received against the invariants of docs/internals/design.md. The store, scheduler, replicas,
+// dispatcher, oracle, Raft and the state machine are the product's code. The simulator provides the
+// clocks, transport, storage engines and clients. Two runs with the same seed are bit-for-bit
+// identical. The package contains only tests.
 //
 // # Running
 //
-//	go test ./internal/test/simtest                         everything, with a dozen seeds
-//	go test ./internal/test/simtest -v -search 5m -procs 2  new seeds for 5 minutes, in several processes
-//	go test ./internal/test/simtest -seed 17                one seed; with -v its whole trace
-//	go test ./internal/test/simtest -run Seeds -seeds 2000  2000 seeds, one after the other
-//	go test ./internal/test/simtest -protocol chain -seed 1 the keys are in chains
+//	go test ./internal/test/simtest                         four seeds and the scripts
+//	go test ./internal/test/simtest -v -search 5m -procs 2  new seeds for 5 minutes, in two processes
+//	go test ./internal/test/simtest -seed 17                one seed; -v prints its whole trace
+//	go test ./internal/test/simtest -run Seeds -seeds 2000  2000 seeds in sequence
+//	go test ./internal/test/simtest -protocol chain -seed 1 one seed with chain replication
 //
-// -simtime 5m makes the faults last longer, and -first chooses the first seed. The report of a
-// violation has the seed, the command that replays it, and the last lines of the trace.
-// README.md says more.
+// With ALMANAC_FULL=1, the first command runs all tests, with a dozen seeds. -simtime 5m extends
+// the period in which faults are injected, and -first selects the first seed. The report of a
+// violation contains the seed, the command that replays it, and the last lines of the trace. See
+// README.md for more commands.
 //
 // # What happens in a run
 //
-// One, three or five nodes have the system range, the range of the default keyspace and two ranges
-// of a topic. In every third run, two chains have the keys. Those of keys and of events split now
-// and then. Clients get, put, compare-and-swap and delete a few keys through any node: most ask the
-// replicas themselves, one a node's router. They read snapshots at timestamps, read them again at
-// other nodes, and raise the horizon of history. With -moves, others change several ranges in one
-// transaction: accounts, lists and marks, and they publish, cancel, move and ack events with that.
-// Some events have guards, which look at the lists, or at a keyspace that is deleted under way.
-// Some also write keyspaces and topics that are deleted under way. Publishers publish events that
-// are due now or later, another client cancels and moves some, and members of two groups ack most
-// of them. They refuse some, and give a few up. A client cancels some of these, and later has the
-// group try them again. In every other run, a third group is reset now and then, and gets events
-// again that it is done with.
+// A cluster of one, three or five nodes holds the system range, the range of the default keyspace
+// and two ranges of a topic. In every third run, the keys are stored in two chains. Key ranges and
+// event ranges split occasionally. The workload has these parts:
 //
-// Meanwhile nodes are killed or lose power, at any moment, in the middle of a turn or while they
-// start, lose data that was not synced, and restart. A node may lose its disks, and placement has
-// its replicas replaced. In every sixth run the cluster grows: ranges split more often, replicas
-// move between nodes, and nodes join and leave. All nodes lose power together. A disk fails once,
-// in a write, a sync or a flush, or is slow. Nodes pause. The network is cut in one or both
-// directions, and it delays, loses, repeats and reorders messages. One wall clock at a time jumps.
-// Leaders are told to hand over. The seed decides the size of queues, caches and messages, which
-// are all small. At the end all faults stop, and the cluster gets time to recover. A test that ran
-// a dozen seeds fails if some kind of fault never happened.
+//   - Key clients get, put, compare-and-swap and delete a few keys through any node. Most of them
+//     call the replicas directly, and one calls a node's router. They also read snapshots at a
+//     timestamp, repeat those reads on other nodes, and raise the GC threshold.
+//   - With -moves, transaction clients update accounts, lists and marker keys in several ranges at
+//     once, and publish, cancel, reschedule and ack events in the same transactions. Some of these
+//     events have guards, which read the lists or a keyspace that is deleted during the run. Some
+//     transactions also write to keyspaces and topics that are deleted during the run.
+//   - Publishers publish events that are due immediately or later, and another client cancels or
+//     reschedules some of them.
+//   - The members of two consumer groups ack most events, nack some, and dead-letter a few. A
+//     client cancels some of the dead-lettered events, and later redrives them. In every second
+//     run, a third group is reset occasionally, and then receives events that it has already
+//     settled.
+//
+// Meanwhile, the simulator injects faults:
+//
+//   - Nodes are killed or lose power, lose their unsynced data, and restart. This can happen at any
+//     time, even in the middle of a worker iteration or during startup. All nodes can lose power
+//     together.
+//   - A node loses its disks, and placement replaces its replicas.
+//   - In every sixth run, the cluster grows: ranges split more often, replicas move between nodes,
+//     and nodes join and leave.
+//   - A disk is slow, or fails a single write, fsync or flush.
+//   - Nodes pause, and one wall clock at a time jumps.
+//   - The network is cut in one or both directions, and delays, drops, duplicates and reorders
+//     messages.
+//   - Leaders are instructed to transfer their leadership.
+//
+// The seed also determines the sizes of queues, caches and messages, which are all small. At the
+// end, all faults stop and the cluster gets time to recover. A test that has run at least a dozen
+// seeds fails if some kind of fault never occurred.
 //
 // # What is checked
 //
-// The numbers are those of DESIGN.md's invariants.
+// The numbers refer to the invariants and rules in docs/internals/design.md.
 //
-//   - 1: Every acknowledged write is in the history of every replica, at its stamp. Chains may lose
-//     all replicas but one.
-//   - 2, 9: The operations on each key are linearizable (package lincheck). Timestamps agree
-//     with real time: that of an operation is above all that were known when it began.
-//   - 3: Each group gets all acknowledged events, and none before its due time. The judge is
-//     true time less the largest offset of an honest clock.
-//   - 4: Nobody gets an event whose cancel was answered "cancelled" or "withdrawn".
-//   - 5: A group's cursor never falls as the applied index rises.
-//   - 6: When a member of a group in ordered mode gets an event for the first time, the group is
-//     done with all earlier ones of the same key, as acks of their latest deliveries say.
-//   - 7: Replicas apply the same entries at the same indexes, a term has at most one leader,
-//     and at the end all replicas have the same state to the byte.
-//   - S6: A node whose disk failed stops.
-//   - K3, E2: The last stamp and the clock of a range never fall.
-//   - K11: One order explains what all transactions, single writes and snapshots found and wrote,
-//     and it agrees with real time. What the accounts have together, between which some
-//     transactions move amounts, is the same at every revision. An event whose ack is in the
-//     transaction that writes its effect has one effect. Replicas count their locks right, and in
-//     the end none is left.
-//   - E9: A guard is decided once, and not before its event is due. Groups get the event if the
-//     guard held at the revision that decided, and else nobody does.
-//   - S7: A backup has all that was done before it began, nothing that began after it ended, and
-//     nothing without what was done before that. Its keys are those that the cluster had at its
-//     moment. So it is in a fresh cluster that the backup was restored into.
-//   - K7: A read that may be old, or lack some writes, is never older than it allowed, and never
-//     lacks more.
-//   - K8: Nobody reads below an acknowledged horizon.
-//   - 8: No two replicas of a node own the same key, and of all that could serve, no two anywhere.
-//   - R1: The ranges in the catalogue cover every key exactly once after each change, and in the
-//     end the catalogue has every range as it is.
-//   - R6: At rest every range has the replicas that it should have, no node has any other, and
-//     placement has nothing left to do.
-//   - 10: No slice and no map that a node's store reaches has more elements than its limits
-//     allow, and logs are truncated.
-//   - 12: Each event that a group gave up is in its dead letters once.
-//   - 13: A message id that is taken makes no second event.
-//   - What partitions and groups count, and how far groups are behind, equals a scan.
-//   - 11: Snapshots at a timestamp read the same at any replica later.
-//   - The cluster recovers after the faults, no replica reports itself as broken, and none
-//     keeps the others busy forever.
+//   - 1: Every acknowledged write is in the history of every replica, at its timestamp. This also
+//     holds if a chain loses all replicas but one.
+//   - 2, 9: The operations on each key are linearizable (package lincheck). Timestamps agree with
+//     real time: the timestamp of an operation is above all that were known when it began.
+//   - 3: Each group receives all acknowledged events, and none before its due time. The check uses
+//     true time, and allows for the largest offset of a clock that is not faulty.
+//   - 4: No group receives an event whose cancellation returned "cancelled" or "withdrawn".
+//   - 5: A group's cursor never decreases as the applied index increases.
+//   - 6: When a group in ordered mode first receives an event, it has finished all earlier events
+//     with the same ordering key, as shown by the acks of their latest deliveries.
+//   - 7: Replicas apply the same entries at the same indexes, a term has at most one leader, and at
+//     the end all replicas have byte-for-byte the same state.
+//   - S6: A node stops if its disk fails.
+//   - K3, E2: The last timestamp and the clock of a range never decrease.
+//   - K11, K13: Transactions, single writes and snapshot reads are strictly serializable: one
+//     serial order explains all their reads and writes, and it agrees with real time. Some
+//     transactions transfer amounts between accounts, and the total is the same at every revision.
+//     An event takes effect exactly once if one transaction both acks it and writes its effect. The
+//     lock counts of replicas are correct, and no lock remains at the end.
+//   - E9: A guard is decided exactly once, and not before its event is due. Groups receive the
+//     event if and only if the guard held at the revision of the decision.
+//   - S7: A backup contains every operation that finished before the backup began, and none that
+//     began after the backup ended. If it contains an operation, it also contains all that finished
+//     before that one. Its keys equal those of the cluster at the backup timestamp. The same holds
+//     for a new cluster into which the backup is restored.
+//   - K7: A read with bounded staleness is never older, and never misses more writes, than its
+//     bound allows.
+//   - K8: No read succeeds below an acknowledged GC threshold.
+//   - 8: No two replicas on a node own the same key. Across the cluster, no two ranges that could
+//     serve requests own the same key.
+//   - R1: After each change, the ranges in the catalogue cover every key exactly once. At the end,
+//     the catalogue matches the actual state of every range.
+//   - R6: Once the cluster has converged, every range has the replicas that it should have, no node
+//     has any other replica, and placement has no work left.
+//   - 10: No slice or map that is reachable from a node's store has more elements than the node's
+//     limits allow, and logs are truncated.
+//   - 12: Each dead-lettered event is in its group's dead-letter queue exactly once.
+//   - 13: Publishing with a message ID that is still reserved does not create a second event.
+//   - The counters of partitions and groups, and the lag of groups, match the result of a scan.
+//   - 11: A snapshot read at a timestamp returns the same result on any replica at any later time.
+//   - The cluster recovers after the faults, no replica reports itself as broken, and no replica
+//     keeps the others busy indefinitely.
 //
-// # Scripts and single deaths
+// # Scripts and crash points
 //
-// TestScenarios plays the scripts in testdata. TestEveryPoint kills a node at each of its points in
-// a small workload, one after the other. TestEveryPointOfAChange does so while keys change their
-// protocol.
+// TestScenarios runs the scripts in testdata. TestEveryPoint runs a small workload many times, and
+// crashes a node at a different crash point each time. A crash point is a disk operation or a
+// message of that node. TestEveryPointOfAChange does the same while a keyspace switches its
+// replication protocol.
 //
 // # Planted bugs
 //

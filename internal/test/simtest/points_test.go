@@ -157,8 +157,8 @@ func (w *World) doom(d death, passed *[]string) {
 	back()
 }
 
-// A node dies at each of its points in turn, by power loss and by a kill, and starts again. All
-// invariants hold.
+// A node crashes at each of its crash points, once by power loss and once by a kill, and restarts.
+// All invariants must hold.
 func TestEveryPoint(t *testing.T) {
 	tier.Long(t)
 	if *onePoint != "" {
@@ -215,9 +215,9 @@ func TestEveryPoint(t *testing.T) {
 	t.Logf("%d deaths tried", tried)
 }
 
-// Transactions change several ranges, and a node that coordinates some of them and orders some of
-// their ranges dies at each of its points. Each takes effect whole or not at all, and leaves no
-// lock.
+// Transactions write several ranges, while a node that coordinates some of them and leads some of
+// their ranges crashes at each of its crash points. Each transaction must take effect entirely or
+// not at all, and leave no lock.
 func TestEveryPointOfATransaction(t *testing.T) {
 	tier.Long(t)
 	if *onePoint != "" {

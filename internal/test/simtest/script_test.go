@@ -29,10 +29,10 @@ var (
 		"let the orderer of events die before every n-th command of a script; 1: before each")
 )
 
-// TestScenarios plays the scripts in testdata. A script has blocks of commands, one on each
-// line, followed by their output. -rewrite replaces the output. A script that is played twice
-// must do the same to the bit. With another seed everything takes another time, but the output
-// must be the same.
+// TestScenarios runs the scripts in testdata. A script consists of blocks of commands, one per
+// line, each block followed by its expected output. -rewrite replaces that output. Two runs of a
+// script must be bit-for-bit identical. A different seed changes the timing, but must not change
+// the output.
 func TestScenarios(t *testing.T) {
 	paths, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(paths) == 0 {
@@ -54,9 +54,9 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// TestOrdererDiesBetweenSteps plays each script about events several times. Each time the orderer
-// of the events dies before another command. The output may differ then, but no invariant may be
-// broken.
+// TestOrdererDiesBetweenSteps runs each script about events several times, and kills the leader of
+// the event range before a different command each time. The output may then differ, but all
+// invariants must hold.
 func TestOrdererDiesBetweenSteps(t *testing.T) {
 	tier.Long(t)
 	paths, err := filepath.Glob("testdata/*.txt")

@@ -134,7 +134,7 @@ func TestSeeds(t *testing.T) {
 	sum.enough(t)
 }
 
-// The same seed gives the same run, to the bit.
+// Two runs with the same seed are bit-for-bit identical.
 func TestDeterministic(t *testing.T) {
 	for _, seed := range [...]uint64{501, 503} { // the second has chains
 		cfg := Config{Seed: seed, Faults: 15 * time.Second}

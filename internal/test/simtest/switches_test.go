@@ -43,7 +43,8 @@ func (m *nemesis) switchLater() {
 	})
 }
 
-// Ranges change from chains to raft and back under load, among all other faults.
+// Ranges switch from chain replication to Raft and back under load, in addition to all other
+// faults.
 func TestSwitches(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
@@ -87,8 +88,8 @@ func (w *World) goOnBy(p base.Protocol) {
 	}
 }
 
-// Keys change to raft and back, and a node dies at each of its points meanwhile: before each write
-// to its disks and before each message. Every other death is a power loss.
+// A keyspace switches to Raft and back, while a node crashes at each of its crash points: before
+// each disk write and before each message. Every second crash is a power loss.
 func TestEveryPointOfAChange(t *testing.T) {
 	tier.Long(t)
 	if *onePoint != "" {

@@ -239,9 +239,9 @@ func (w *World) leftLocks() (left string) {
 	return left
 }
 
-// Transfers between ranges take effect whole and once, under all faults, on raft and on chains.
-// What all accounts have together is the same at every revision, and in the end no lock and no
-// record is left.
+// Transfers between ranges take effect atomically and exactly once under all faults, with Raft and
+// with chains. The total of all accounts is the same at every revision, and no lock or transaction
+// record remains at the end.
 func TestTransfers(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
