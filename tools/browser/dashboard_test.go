@@ -1,4 +1,4 @@
-// Package browser tests the dashboard in a real browser, on real nodes.
+// Package browser tests the dashboard in a real browser, against real node processes.
 package browser
 
 import (
@@ -26,10 +26,11 @@ import (
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
-// browsers are programs that can run the tests; the first one that is installed does.
+// browsers lists the supported browser binaries. The tests use the first one that is installed.
 var browsers = []string{"chromium-headless-shell", "headless-shell", "chromium", "chromium-browser", "google-chrome"}
 
-// hostile names and texts try to become markup, or to change how others look.
+// These names and texts attempt HTML injection, or contain control characters that would change how
+// other text is displayed.
 const (
 	hostileName  = `<img src=x onerror=alert(1)> & "q" ?name=x#%41`
 	hostileGroup = "<i>mailer"
@@ -37,17 +38,17 @@ const (
 	shownText    = `<script>alert(1)</script> \u001b[31m \u202e drawkcab`
 )
 
-// answered is true once no question is open.
-const answered = `document.querySelector("dialog") === null`
+// dialogClosed is a JavaScript expression that is true when no dialog is open.
+const dialogClosed = `document.querySelector("dialog") === null`
 
-// window is a tab of the browser, at a node.
+// window is a browser tab that shows the dashboard of one node.
 type window struct {
 	t    *testing.T
 	ctx  context.Context
 	node *localcluster.Node
 
 	mu     sync.Mutex
-	faults []string // that the browser reported
+	faults []string // errors that the browser has reported
 }
 
 // installed returns the path of a browser. It skips the test if there is none.
@@ -58,8 +59,8 @@ func installed(t *testing.T) string {
 			return path
 		}
 	}
-	t.Skipf("there is no browser, neither %s; on Debian: apt-get install chromium-headless-shell",
-		strings.Join(browsers, " nor "))
+	t.Skipf("no browser is installed (tried %s); on Debian, run apt-get install chromium-headless-shell",
+		strings.Join(browsers, ", "))
 	return ""
 }
 
@@ -85,7 +86,7 @@ func open(t *testing.T, path string, n *localcluster.Node) *window {
 				w.faults = append(w.faults, fmt.Sprintf("%s: %s %s", e.Type, a.Value, a.Description))
 			}
 		case *log.EventEntryAdded:
-			if e.Entry.Source != log.EntrySourceNetwork { // a node may refuse a request while leaders change
+			if e.Entry.Source != log.EntrySourceNetwork { // nodes may reject requests during elections
 				w.faults = append(w.faults, e.Entry.Text+" "+e.Entry.URL)
 			}
 		}
@@ -94,7 +95,7 @@ func open(t *testing.T, path string, n *localcluster.Node) *window {
 	return w
 }
 
-// do works in the page like a person.
+// do runs browser actions, and fails the test if one of them fails.
 func (w *window) do(what string, actions ...chromedp.Action[chromedp.Void]) {
 	w.t.Helper()
 	if err := chromedp.Do(w.ctx, actions...); err != nil {
@@ -102,15 +103,15 @@ func (w *window) do(what string, actions ...chromedp.Action[chromedp.Void]) {
 	}
 }
 
-// press uses a link or a button by keyboard. A mouse could miss it, because the page changes
-// meanwhile.
+// press activates a link or button with the keyboard. A mouse click could miss it, because the
+// layout can shift when the page refreshes.
 func (w *window) press(selector string) {
 	w.t.Helper()
 	w.do(selector, chromedp.Focus(selector), chromedp.KeyEvent(kb.Enter))
 }
 
-// choose sets a radio button. It looks whether that has worked, because the page may just have put
-// another one in its place.
+// choose selects a radio button. It retries until the button is checked, because a refresh may have
+// just replaced the element.
 func (w *window) choose(selector string) {
 	w.t.Helper()
 	w.until(fmt.Sprintf(`(e => { if (!e.checked) e.click(); return e.checked; })(document.querySelector(%q))`,
@@ -127,7 +128,7 @@ func (w *window) goTo(path string) {
 func (w *window) until(expression string) {
 	w.t.Helper()
 	poll.Until(w.t, 20*time.Second, expression, func(context.Context) string {
-		// While another page opens, there may be none.
+		// Evaluation can fail during a navigation, so an error only causes a retry.
 		if ok, err := chromedp.Run(w.ctx, chromedp.Evaluate[bool](expression)); err != nil {
 			return err.Error()
 		} else if !ok {
@@ -137,23 +138,23 @@ func (w *window) until(expression string) {
 	})
 }
 
-// text returns what the page shows.
+// text returns the page's text and the browser's errors, for use in failure messages.
 func (w *window) text() string {
-	// before the lock, which events need
+	// Evaluate before taking the lock, because the event listener also needs it.
 	text, err := chromedp.Run(w.ctx, chromedp.Evaluate[string](`document.body.innerText`))
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return fmt.Sprintf("the page shows %q %v, and the browser says %q", text, err, w.faults)
+	return fmt.Sprintf("the page shows %q %v, and the browser reports %q", text, err, w.faults)
 }
 
-// shows waits until an element has a text.
+// shows waits until an element that matches selector contains text.
 func (w *window) shows(selector, text string) {
 	w.t.Helper()
 	w.until(fmt.Sprintf(`[...document.querySelectorAll(%q)].some(e => (e.innerText ?? e.textContent).includes(%q))`,
 		selector, text))
 }
 
-// picture keeps what the page looks like, if ALMANAC_PICTURES names a directory.
+// picture saves a screenshot if ALMANAC_PICTURES names a directory.
 func (w *window) picture(name string) {
 	w.t.Helper()
 	dir := os.Getenv("ALMANAC_PICTURES")
@@ -173,13 +174,14 @@ func (w *window) picture(name string) {
 	}
 }
 
-// flawless fails the test if the browser reported an error, a refused script for example.
-func (w *window) flawless() {
+// checkNoBrowserErrors fails the test if the browser has reported an error, such as a blocked
+// script.
+func (w *window) checkNoBrowserErrors() {
 	w.t.Helper()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, f := range w.faults {
-		w.t.Error("the browser says: " + f)
+		w.t.Error("the browser reports: " + f)
 	}
 	w.faults = nil
 }
@@ -193,7 +195,7 @@ func groupPath(topic, name string) string {
 // keyPath is the page of a key whose name and value are hostile.
 var keyPath = "/ui/keys?key=" + url.QueryEscape("folder/"+hostileName)
 
-// keys looks for a key and at its past.
+// keys tests the key browser and the history of a key.
 func (w *window) keys(api *client.Client) {
 	w.t.Helper()
 	ctx := poll.Context(w.t, time.Minute)
@@ -222,7 +224,7 @@ func (w *window) keys(api *client.Client) {
 	if _, err := api.KV.Delete(ctx, client.Key([]byte("\xff\x00"))); err != nil {
 		w.t.Fatal(err)
 	}
-	w.goTo("/ui/keys?key=%C3%BF%00") // each byte of a key is a character there
+	w.goTo("/ui/keys?key=%C3%BF%00") // in the URL, each byte of a key is one character
 	w.shows("#about", "Deleted")
 	w.shows("#versions", "created")
 	w.goTo(fmt.Sprintf("%s&at=%d", keyPath, revisions[0]))
@@ -233,7 +235,7 @@ func (w *window) keys(api *client.Client) {
 	w.shows("#about", "Written 2 times")
 	w.until(`document.querySelectorAll('main img, main script').length === 0`)
 
-	// A long key without a space, with a value that is no text, fits a phone.
+	// A long key without spaces and a binary value fit on a phone's screen.
 	long := strings.Repeat("k", 4000)
 	if _, err := api.KV.Put(ctx, []byte(long), append([]byte{0xff, 0xfe}, strings.Repeat("v", 4000)...)); err != nil {
 		w.t.Fatal(err)
@@ -244,16 +246,16 @@ func (w *window) keys(api *client.Client) {
 	w.until(`document.documentElement.scrollWidth <= innerWidth`)
 	w.picture("key-long")
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
-	w.flawless()
+	w.checkNoBrowserErrors()
 }
 
-// group uses the page of the hostile group, for which one event waits.
+// group tests the page of hostileGroup, which must have one event in its backlog.
 func (w *window) group(api *client.Client) {
 	w.t.Helper()
 	w.shows("#name", hostileGroup)
-	w.shows("#problems", "Nobody subscribes. 1 event waits.")
+	w.shows("#problems", "No subscribers. 1 event is waiting.")
 
-	// Events that a member gives up are there with their errors.
+	// Events that a member dead-letters are listed with their errors.
 	ctx := poll.Context(w.t, time.Minute)
 	if _, err := api.Events.Publish(ctx, hostileName,
 		client.NewEvent{Payload: []byte(hostileText), MessageID: "<b>second"}); err != nil {
@@ -282,38 +284,38 @@ func (w *window) group(api *client.Client) {
 	w.until(`document.querySelectorAll('main img, main script, main b:not(#problems b)').length === 0`)
 	w.picture("letters")
 
-	// A change works on all that is selected, and first says on how many.
+	// Redrive and purge apply to all selected dead letters, and show their number first.
 	w.choose(`#errors input[value="no route"]`)
 	w.shows("#choice", "the events with this error")
 	w.press("#redrive")
 	w.shows("dialog h2", "Redrive 1 dead letter?")
 	w.picture("question-redrive")
 	w.press("dialog .main")
-	w.until(answered)
-	w.shows("#parts", "Nobody subscribes")
+	w.until(dialogClosed)
+	w.shows("#parts", "No subscribers")
 	w.choose(`#errors input[data-all]`)
 	w.shows("#choice", "all events")
 	w.press("#purge")
 	w.shows("dialog h2", "Purge 1 dead letter?")
-	w.until(`document.activeElement.textContent === "Leave it"`)
+	w.until(`document.activeElement.textContent === "Go back"`)
 	w.press("dialog .danger")
-	w.until(answered)
-	w.shows("#given-up", "has given up no event")
+	w.until(dialogClosed)
+	w.shows("#given-up", "has no dead letters")
 
-	// Resetting says what it does before it does it.
+	// A reset shows a preview before it takes effect.
 	w.press("#reset")
 	w.press("dialog .main")
-	w.shows("dialog h2", "Begin at ")
+	w.shows("dialog h2", "Reset to ")
 	w.press("dialog .main")
-	w.until(answered)
+	w.until(dialogClosed)
 	w.press("#pause")
 	w.shows("dialog h2", "Pause "+hostileGroup+"?")
 	w.press("dialog .main")
-	w.until(answered)
+	w.until(dialogClosed)
 	w.shows("#problems", "The group is paused.")
 }
 
-// again has a group get an event a second time that it has handled.
+// again tests replaying an event to a group that has already acked it.
 func (w *window) again(api *client.Client) {
 	w.t.Helper()
 	ctx := poll.Context(w.t, time.Minute)
@@ -324,7 +326,7 @@ func (w *window) again(api *client.Client) {
 	if _, err := api.Events.Publish(ctx, hostileName, client.NewEvent{MessageID: "<b>again"}); err != nil {
 		w.t.Fatal(err)
 	}
-	// next acks the deliveries up to that of the event.
+	// next acks deliveries until it receives the test event, which it returns.
 	next := func() *client.Event {
 		for {
 			e, err := member.Next(ctx)
@@ -340,25 +342,25 @@ func (w *window) again(api *client.Client) {
 		}
 	}
 	if next().Replayed {
-		w.t.Error("the first delivery says that it is not the first")
+		w.t.Error("the first delivery is marked as replayed")
 	}
 	w.goTo(topicPath(hostileName))
 	w.do("the id", chromedp.SetValue("#find", "<b>again"), chromedp.Focus("#find"), chromedp.KeyEvent(kb.Enter))
-	w.shows("#event", "has handled it")
+	w.shows("#event", "acked")
 	w.press("#again")
 	w.do("the group", chromedp.SetValue("dialog select", "once more"))
 	w.picture("question-again")
 	w.press("dialog .main")
-	w.until(answered)
+	w.until(dialogClosed)
 	if !next().Replayed {
-		w.t.Error("the second delivery does not say that it is one")
+		w.t.Error("the second delivery is not marked as replayed")
 	}
 	if err := member.Close(ctx); err != nil {
 		w.t.Fatal(err)
 	}
 }
 
-// cluster runs three nodes with a topic of hostile names, and one group without members.
+// cluster builds Almanac and starts an empty cluster of three nodes.
 func cluster(t *testing.T) *proctest.Cluster {
 	t.Helper()
 	dir := t.TempDir()
@@ -378,11 +380,11 @@ func TestDashboard(t *testing.T) {
 	w := open(t, browser, c.Nodes[0])
 	ctx := poll.Context(t, time.Minute)
 
-	// An empty cluster says how to begin.
+	// An empty cluster shows instructions for getting started.
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	w.goTo("/")
-	w.shows("#state", "it is empty")
-	w.shows("#up", "all 3 are up")
+	w.shows("#state", "has no data yet")
+	w.shows("#up", "3 of 3 up")
 	w.picture("now-empty")
 
 	api := c.NewClient(client.Options{})
@@ -403,15 +405,15 @@ func TestDashboard(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The page that is open shows the topic without being asked, and its link leads to the topic.
+	// The open page shows the new topic without a reload, and links to the topic's page.
 	w.shows("#topics", hostileName)
 	w.shows("#topics", "42")
 	w.press("#topics a")
 	w.shows("#name", hostileName)
-	w.shows("#about", "42 events to come")
-	w.shows("svg[role=slider]", "42 to come")
+	w.shows("#about", "42 pending events")
+	w.shows("svg[role=slider]", "42 pending")
 
-	// Users' text stays text, and is all there.
+	// User data is shown in full, and is never interpreted as HTML.
 	w.press("#due tbody button")
 	w.shows("#event", "<b>first")
 	w.shows("#event pre", shownText)
@@ -419,21 +421,21 @@ func TestDashboard(t *testing.T) {
 	w.until(`document.querySelectorAll('main img, main script, main b').length === 0`)
 	w.picture("event")
 
-	// A change asks first, happens once, and shows at once.
+	// A change asks for confirmation, is applied once, and is visible immediately.
 	w.press("#publish")
 	w.until(`document.activeElement === document.querySelector("dialog input")`)
 	w.do("a test event", chromedp.SetValue(`dialog input[name="Due in"]`, "3h"), chromedp.KeyEvent(kb.Enter))
-	w.until(answered)
-	w.shows("#about", "43 events to come")
+	w.until(dialogClosed)
+	w.shows("#about", "43 pending events")
 	w.press("#take")
 	w.shows("dialog h2", "Cancel <b>first?")
-	w.until(`document.activeElement.textContent === "Leave it"`)
+	w.until(`document.activeElement.textContent === "Go back"`)
 	w.picture("question")
 	w.press("dialog .danger")
-	w.until(answered)
-	w.shows("#about", "42 events to come")
+	w.until(dialogClosed)
+	w.shows("#about", "42 pending events")
 
-	// An event is found by its id, and by its key too if it has one.
+	// An event can be found by its message ID, together with its ordering key if it has one.
 	if _, err := api.Events.Publish(ctx, hostileName, client.NewEvent{
 		Payload: []byte("keyed"), MessageID: "m 1", OrderingKey: []byte("customer 17"), Delay: 4 * time.Hour,
 	}); err != nil {
@@ -449,24 +451,24 @@ func TestDashboard(t *testing.T) {
 	w.press("#take")
 	w.shows("dialog h2", "Cancel m 1?")
 	w.press("dialog .danger")
-	w.until(answered)
-	w.shows("#event", "The event is gone")
+	w.until(dialogClosed)
+	w.shows("#event", "The event no longer exists")
 
-	// All that the mouse does, keys do.
+	// Everything that works with the mouse also works with the keyboard.
 	w.do("the search", chromedp.KeyEvent("/"))
 	w.until(`document.activeElement.id === "jump"`)
 	w.do("the chart", chromedp.Focus("svg[role=slider]"), chromedp.KeyEvent(kb.ArrowRight))
 	w.shows("#when", "Due ")
 	w.do("zooming out", chromedp.KeyEvent("-"))
-	w.shows("#when", "To come next")
+	w.shows("#when", "Next pending events")
 	w.do("zooming in", chromedp.KeyEvent("++++++++"))
 	w.shows("svg[role=slider] text", " per second")
 	w.do("now", chromedp.KeyEvent(kb.Home))
-	w.flawless()
+	w.checkNoBrowserErrors()
 
-	// Whoever watches sees what falls due.
+	// The live view shows events as they fall due.
 	w.press("#watch")
-	w.shows("#live", "Nothing has fallen due")
+	w.shows("#live", "No events have fallen due")
 	if _, err := api.Events.Publish(ctx, hostileName, client.NewEvent{MessageID: "<b>due"}); err != nil {
 		t.Fatal(err)
 	}
@@ -475,32 +477,32 @@ func TestDashboard(t *testing.T) {
 	w.press("#watch")
 	w.until(`document.querySelector("#live").hidden`)
 
-	// The page says what helps, and does it.
+	// The overview reports a paused group, and has a button that resumes it.
 	if _, err := api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
 		Topic: hostileName, Group: hostileGroup, Policy: &almanacv1.GroupPolicy{Paused: new(true)},
 	}); err != nil {
 		t.Fatal(err)
 	}
 	w.goTo("/")
-	w.shows("#problems", "Group "+hostileGroup+" of "+hostileName+" is paused. 1 event waits for it")
-	w.shows("#still", "go on as usual")
+	w.shows("#problems", "Group "+hostileGroup+" of topic "+hostileName+" is paused. 1 event is waiting")
+	w.shows("#still", "continue normally")
 	w.press("#problems button")
 	w.press("dialog .main")
-	w.until(answered)
+	w.until(dialogClosed)
 	w.shows("#problems", "has no subscriber")
 	w.press("#problems a")
 	w.group(api)
 	w.again(api)
-	w.flawless()
+	w.checkNoBrowserErrors()
 
-	// Who has a key, and why?
+	// The nodes page finds the range that holds a key, and explains its placement.
 	w.goTo("/ui/nodes")
 	w.shows("#up", "All 3 nodes are up")
 	w.do("the key", chromedp.SetValue("#key", "users/ada"), chromedp.Focus("#key"), chromedp.KeyEvent(kb.Enter))
-	w.shows("#owner", "has it, with all keys")
+	w.shows("#owner", "which holds all keys")
 	w.shows("#owner li", "")
 	w.picture("owner")
-	w.flawless()
+	w.checkNoBrowserErrors()
 
 	w.keys(api)
 
@@ -521,18 +523,18 @@ func TestDashboard(t *testing.T) {
 			}
 		}
 	}
-	w.flawless()
+	w.checkNoBrowserErrors()
 
-	// When a node dies, the page says so, and goes on at another one.
+	// When another node dies, the page reports it and keeps updating.
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	w.goTo("/")
-	w.shows("#up", "all 3 are up")
+	w.shows("#up", "3 of 3 up")
 	c.Kill(c.Nodes[2], "the page is open")
-	w.shows("#up", "2 of 3 are up")
+	w.shows("#up", "2 of 3 up")
 	w.shows("#state", "need")
-	w.shows("#problems b", "has not been heard from lately")
+	w.shows("#problems b", "is unreachable (no recent heartbeat)")
 	w.shows(`#problems a[href^="/ui/nodes#node-"]`, "")
 	w.picture("now-down")
 	c.Restart(c.Nodes[2])
-	w.shows("#up", "all 3 are up")
+	w.shows("#up", "3 of 3 up")
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// Once access is on, the dashboard shows nothing before somebody has logged in.
+// With access control enabled, the dashboard shows no data until the user has logged in.
 func TestLogin(t *testing.T) {
 	browser := installed(t)
 	c := cluster(t)
@@ -31,12 +31,12 @@ func TestLogin(t *testing.T) {
 		chromedp.SendKeys("dialog input[name=password]", "guess\r"))
 	w.shows("dialog .fail", "with this password")
 	w.picture("login")
-	// The next try must wait, and the dialog says so until then.
+	// Logins are rate-limited after a failure, so resubmit the form until the dialog closes.
 	w.until(`(box => {
 		if (!box) return true;
 		box.querySelector("input[name=password]").value = "secret";
 		box.querySelector("form").requestSubmit();
 		return false;
 	})(document.querySelector("dialog"))`)
-	w.shows("#up", "all 3 are up")
+	w.shows("#up", "3 of 3 up")
 }

@@ -23,9 +23,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-var work = flag.Duration("work", 0, "how long the cluster of TestPictures works before the pictures are made")
+var work = flag.Duration("work", 0, "how long TestPictures runs its workload before it takes screenshots")
 
-// kinds are the events of a shop. Each topic has some a minute, more by day than by night.
+// kinds describes the topics of an imaginary shop. rate is the approximate number of events per
+// minute, which is scaled up during the day and down at night.
 var kinds = []struct {
 	topic, id, payload string
 	rate               float64
@@ -37,10 +38,10 @@ var kinds = []struct {
 	{"cart-reminders", "cart", `{"cart":%d}`, 2},
 }
 
-// pictureHeight is how many pixels of a page a picture shows at most.
+// pictureHeight is the maximum height of a screenshot, in pixels.
 const pictureHeight = 960
 
-// small returns the upper part of a picture, with 256 colours.
+// small crops a screenshot to pictureHeight and reduces it to 256 colours.
 func small(t *testing.T, whole []byte) []byte {
 	t.Helper()
 	from, err := png.Decode(bytes.NewReader(whole))
@@ -65,8 +66,8 @@ func small(t *testing.T, whole []byte) []byte {
 	return b.Bytes()
 }
 
-// TestPictures makes pictures of a cluster that has worked for a while, for people who read about
-// it. It runs only if a flag says for how long; ALMANAC_PICTURES says where they go.
+// TestPictures takes screenshots for the documentation, after running a workload for the duration
+// given by -work. It is skipped without that flag. ALMANAC_PICTURES names the output directory.
 func TestPictures(t *testing.T) {
 	if *work == 0 {
 		t.Skip("the flag -work is not set")
@@ -156,7 +157,7 @@ func TestPictures(t *testing.T) {
 				if page.zoom != "" {
 					w.do(page.zoom, chromedp.Click(page.zoom))
 					w.press("#due tbody button")
-					w.shows("#event", "In its groups")
+					w.shows("#event", "State in each group")
 				}
 				w.until(
 					`document.querySelectorAll("main svg path, main svg .bar-future").length > 2 || location.pathname === "/ui/nodes"`)

@@ -21,14 +21,14 @@ import (
 )
 
 var (
-	pending = flag.Int("pending", 0, "how many events are to come in the largest topic of TestSize")
-	topics  = flag.Int("topics", 100, "how many topics it has")
-	ranges  = flag.Int("ranges", 0, "how many ranges it has in keyspaces, a thousand in each. They replicate by "+
-		"chains, which cost little while they are idle")
+	pending = flag.Int("pending", 0, "number of pending events in the largest topic of TestSize")
+	topics  = flag.Int("topics", 100, "number of topics in TestSize")
+	ranges  = flag.Int("ranges", 0, "number of keyspace ranges in TestSize, 1,000 per keyspace; they use "+
+		"chain replication, which is cheap while idle")
 )
 
-// TestSize looks at the pages of a cluster with very many events and topics, and reports how long
-// they take, and what viewers cost. It runs only if a flag says how many events.
+// TestSize reports page load times, and the CPU cost of viewers, in a cluster with very many events
+// and topics. It is skipped unless -pending is set.
 func TestSize(t *testing.T) {
 	if *pending == 0 {
 		t.Skip("the flag -pending is not set")
@@ -57,7 +57,7 @@ func TestSize(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	t.Logf("%d topics and %d ranges of keyspaces are there", *topics, *ranges)
+	t.Logf("created %d topics and %d keyspace ranges", *topics, *ranges)
 	if _, err := api.Events.CreateTopic(ctx, "large", client.TopicOptions{Partitions: 8}); err != nil {
 		t.Fatal(err)
 	}
@@ -94,15 +94,15 @@ func TestSize(t *testing.T) {
 		return done.Load() / 5
 	}
 	alone := writes()
-	// busy returns how much of a processor all nodes take while watch runs, in percent.
+	// busy returns the CPU use of all nodes while watch runs, as a percentage of one core.
 	busy := func(watch func(context.Context)) float64 {
-		before := processors(t, c)
+		before := cpuSeconds(t, c)
 		watching, stop := context.WithTimeout(ctx, 20*time.Second)
 		defer stop()
 		watch(watching)
 		<-watching.Done()
 		all.Wait()
-		return (processors(t, c) - before) * 100 / 20
+		return (cpuSeconds(t, c) - before) * 100 / 20
 	}
 	for _, viewers := range []int{0, 1, 10} {
 		cost := busy(func(watching context.Context) {
@@ -116,12 +116,12 @@ func TestSize(t *testing.T) {
 				})
 			}
 		})
-		t.Logf("%d viewers: nodes take %.1f %% of a processor", viewers, cost)
+		t.Logf("%d viewers: nodes use %.1f %% of a core", viewers, cost)
 	}
 	w := open(t, browser, c.Nodes[0])
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	for _, page := range []struct{ path, selector, text string }{
-		{"/ui/topic?name=large", "svg[role=slider]", "to come"}, {"/ui/topic?name=large", "#about", "events to come"},
+		{"/ui/topic?name=large", "svg[role=slider]", "pending"}, {"/ui/topic?name=large", "#about", "pending events"},
 		{"/", "#topics", "large"},
 		{"/ui/topics", "#topics", "topic-0001"}, {"/ui/nodes", "#ranges", "large"}, {"/ui/keys", "#keys", "k1"},
 	} {
@@ -146,13 +146,13 @@ func TestSize(t *testing.T) {
 	}
 	w.goTo("/ui/topics")
 	w.shows("#topics", "topic-0001")
-	t.Logf("%d tabs are open: nodes take %.1f %% of a processor", len(tabs)+1, busy(func(context.Context) {}))
+	t.Logf("%d tabs are open: nodes use %.1f %% of a core", len(tabs)+1, busy(func(context.Context) {}))
 	t.Logf("%d writes a second, and %d before", writes(), alone)
 	w.flawless()
 }
 
-// processors returns how long all nodes have worked, in seconds.
-func processors(t *testing.T, c *proctest.Cluster) (sum float64) {
+// cpuSeconds returns the total CPU time of all nodes, in seconds.
+func cpuSeconds(t *testing.T, c *proctest.Cluster) (sum float64) {
 	for _, n := range c.Nodes {
 		r, err := http.Get("http://" + n.HTTP + "/metrics")
 		if err != nil {

@@ -1,6 +1,6 @@
-// Package dashboard serves the pages that show a cluster to people. They are files and know nothing
-// of the cluster: a page is a client of almanac.v1 like any other, and asks for its data over HTTP.
-// So whoever may not use the API learns nothing here.
+// Package dashboard serves the web dashboard. The pages are static files that contain no cluster
+// data. Each page is an ordinary client of the almanac.v1 API and fetches its data over HTTP, so
+// the API's access control also protects everything that the dashboard shows.
 package dashboard
 
 import (
@@ -14,23 +14,25 @@ import (
 	"time"
 )
 
-// files has for each page its content and its script, and what all pages share.
+// files holds the HTML template and the script of each page, and the assets that the pages share.
 //
 //go:embed ui
 var files embed.FS
 
-// contentSecurityPolicy allows a page what its own node serves and nothing else. Scripts can't make markup of
-// text, so names, keys and payloads stay text.
-const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
-	"form-action 'self'; " +
-	"base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+// contentSecurityPolicy allows a page to load resources only from the node that served it. It also
+// requires Trusted Types and permits no policy for them, so scripts cannot turn strings into HTML.
+// Names, keys and payloads therefore cannot inject markup.
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; " +
+	"connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'; " +
+	"require-trusted-types-for 'script'; trusted-types 'none'"
 
-// mediaTypes are the media types of the files, by extension.
+// mediaTypes maps the extensions of the files that may be served to their media types.
 var mediaTypes = map[string]string{
 	".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml",
 }
 
-// New returns the handler of the pages: of the first one at /, and of all else below /ui/.
+// New returns the handler that serves the overview page at /, and all other pages and assets under
+// /ui/.
 func New() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /{$}", page("now"))
@@ -43,7 +45,7 @@ func New() http.Handler {
 	return mux
 }
 
-// page serves a page in the frame that all pages share.
+// page returns a handler that renders the named page inside the shared layout, frame.html.
 func page(name string) http.HandlerFunc {
 	t := template.Must(template.ParseFS(files, "ui/frame.html", "ui/"+name+".html"))
 	return func(w http.ResponseWriter, r *http.Request) {
@@ -60,7 +62,7 @@ func page(name string) http.HandlerFunc {
 	}
 }
 
-// file serves a file as it is.
+// file serves a script, style sheet or image. It does not serve the HTML templates.
 func file(w http.ResponseWriter, r *http.Request) {
 	name := r.PathValue("file")
 	b, err := files.ReadFile("ui/" + name)
@@ -72,14 +74,14 @@ func file(w http.ResponseWriter, r *http.Request) {
 	send(w, r, t, b)
 }
 
-// send answers with content that a browser may keep, but not use without asking whether it is still
-// the same: after an upgrade all parts of a page are new at once.
+// send writes a response that a browser may cache, but must revalidate by its ETag before each use.
+// After an upgrade, a page therefore does not load stale files.
 func send(w http.ResponseWriter, r *http.Request, contentType string, b []byte) {
 	h := w.Header()
 	h.Set("Content-Type", contentType)
 	h.Set("Content-Security-Policy", contentSecurityPolicy)
 	h.Set("X-Content-Type-Options", "nosniff")
-	h.Set("Referrer-Policy", "no-referrer") // a page's address has names
+	h.Set("Referrer-Policy", "no-referrer") // page URLs contain keys and topic names
 	h.Set("Cache-Control", "no-cache")
 	h.Set("Vary", "Accept")
 	h.Set("ETag", fmt.Sprintf(`"%x"`, sha256.Sum256(b)))

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// get asks for a path; headers are like "Name: value".
+// get requests a path. Each header has the form "Name: value".
 func get(t *testing.T, path string, headers ...string) (*http.Response, string) {
 	t.Helper()
 	r := httptest.NewRequest("GET", path, nil)
@@ -21,8 +21,8 @@ func get(t *testing.T, path string, headers ...string) (*http.Response, string) 
 	return w.Result(), w.Body.String()
 }
 
-// Each page has a policy that lets it load only what the node serves, and all that it names is
-// there.
+// Each page has a content security policy that restricts it to resources from its node, and every
+// resource that it references exists.
 func TestPagesHaveSecurityHeadersAndValidLinks(t *testing.T) {
 	names := regexp.MustCompile(`(?:src|href|action)="(/[^"?]*)|from '\./([^']*)`)
 	seen := map[string]bool{}
@@ -58,7 +58,8 @@ func TestPagesHaveSecurityHeadersAndValidLinks(t *testing.T) {
 	}
 }
 
-// What a policy forbids would not work: markup from text, and scripts or styles within a page.
+// No file uses a feature that the content security policy blocks: building HTML from strings, or
+// inline scripts and styles.
 func TestPagesUseNoInlineCodeOrHTMLInjection(t *testing.T) {
 	list, err := files.ReadDir("ui")
 	if err != nil {
@@ -77,7 +78,7 @@ func TestPagesUseNoInlineCodeOrHTMLInjection(t *testing.T) {
 	}
 }
 
-// No page asks for a list without an end.
+// Every list request that a page makes is bounded.
 func TestPagesLimitListRequests(t *testing.T) {
 	lists := regexp.MustCompile(
 		`call\('(Events/ListTopics|(?:Groups|Keyspaces)/List|Cluster/(?:Nodes|Operators|Ranges))'[^\n]*`)
@@ -118,7 +119,7 @@ func TestTheme(t *testing.T) {
 	}
 }
 
-// A browser that has a page gets it again only if it has changed.
+// A browser that has cached a file receives it again only if it has changed.
 func TestUnchangedFileIsNotResent(t *testing.T) {
 	a, _ := get(t, "/ui/now.js")
 	if again, body := get(t, "/ui/now.js", "If-None-Match: "+a.Header.Get("ETag")); again.StatusCode != 304 ||

@@ -1,12 +1,17 @@
-// The API almanac.v1 over HTTP, as any program sees it: see docs/developing/http-api.md.
+// Client for the almanac.v1 API over HTTP, and the polling loop that all pages use. The dashboard
+// calls the same public API as any other program; see docs/developing/http-api.md.
 import { login } from './login.js';
 import { $, pageURL, formatClock, el, render, now, setNow, sentence, toBase64 } from './words.js';
 
-// Failure is an error that a node answered, or that no node did. Its message is for people, and says what to do.
+// Failure is an error to show to the user: a node returned an error or did not respond, or the
+// user's input is invalid. Its message describes the problem, followed by the remedy if there is
+// one.
 export class Failure extends Error {
   constructor(message, remedy = '', reason = 'unavailable') { super([message, remedy].map(sentence).join(' ').trim()); this.reason = reason; }
 }
 
+// post sends a request and returns the response body as text. timeout is in milliseconds, and null
+// disables it. If the node requires authentication, post also opens the login dialog.
 async function post(method, request, accept, timeout = 15_000) {
   let response, body;
   try {
@@ -15,21 +20,21 @@ async function post(method, request, accept, timeout = 15_000) {
     });
     body = await response.text();
   } catch (e) {
-    throw new Failure(e.name === 'TimeoutError' ? `this node does not answer within ${timeout / 1000} s` : 'this node does not answer', 'open the page at another node');
+    throw new Failure(e.name === 'TimeoutError' ? `this node did not respond within ${timeout / 1000} s` : 'this node is not responding', 'open the dashboard on another node');
   }
   if (response.ok) return body;
   let errorBody = {};
-  try { errorBody = JSON.parse(body); } catch { /* what came is from no node */ }
+  try { errorBody = JSON.parse(body); } catch { /* not JSON, so the response did not come from a node */ }
   const { remedy, reason } = errorBody.details?.[0]?.debug ?? {};
   if (reason === 'unauthenticated') login();
-  throw new Failure(errorBody.message || 'this node answers with the status ' + response.status, remedy, reason || errorBody.code);
+  throw new Failure(errorBody.message || 'this node responded with HTTP status ' + response.status, remedy, reason || errorBody.code);
 }
 
-// call makes a unary call.
+// call makes a unary call and returns the parsed response.
 export const call = async (method, request = {}) => JSON.parse(await post(method, request, 'application/json'));
 
-// overview returns what needs a person and how busy the cluster is. Every page asks for it, to set its clock and to show the number of
-// problems.
+// overview fetches the cluster's problems and load statistics. Every page polls it, because it also
+// sets the page's clock and the problem count in the navigation bar.
 export async function overview() {
   const o = await call('Cluster/Overview');
   if (+o.madeMs) setNow(+o.madeMs);
@@ -39,8 +44,8 @@ export async function overview() {
   return o;
 }
 
-// all makes a call that answers with a stream, and returns its messages once it has ended. That may take as long as patience, in ms; null
-// means any time, for changes of many things.
+// callStream makes a server-streaming call and returns all messages after the stream has ended.
+// timeout is in milliseconds. Bulk changes pass null, which disables the timeout.
 export async function callStream(method, request, timeout) {
   const lines = (await post(method, request, 'application/x-ndjson', timeout)).split('\n').filter(Boolean).map(l => JSON.parse(l));
   const last = lines.at(-1);
@@ -48,16 +53,21 @@ export async function callStream(method, request, timeout) {
   return lines;
 }
 
-const failedPolls = new Map(); // parts of the page whose last round failed, with the reason
+// failedPolls maps each polling function whose latest run failed to its error and to the time of
+// its last successful run.
+const failedPolls = new Map();
 
+// showPollFailure shows the first of these errors in a banner, or hides the banner if there is
+// none.
 function showPollFailure() {
   const box = $('#silence'), [first] = failedPolls.values();
   box.hidden = !first;
-  if (first) box.textContent = first.failure.message + (first.since ? ` What this page shows is from ${formatClock(first.since, true)} UTC.` : '');
+  if (first) box.textContent = first.failure.message + (first.since ? ` This page was last updated at ${formatClock(first.since, true)} UTC.` : '');
 }
 
-// every does work now, and then every 2 s, but never in a hidden tab. Work that takes long comes less often, so that a page keeps
-// no node busy. It returns a function that does the work at once, for when somebody asks for something else.
+// poll runs work immediately and then every 2 s, except while the tab is hidden. After a slow run
+// it waits 30 times the duration of that run, so that an open page cannot keep a node busy. It
+// returns a function that triggers an immediate run, for use after the user changes a selection.
 export function poll(work) {
   let timer, busy = false, rerun = false, lastSuccess = 0;
   const run = async () => {
@@ -74,7 +84,7 @@ export function poll(work) {
         failedPolls.delete(work);
       } catch (e) {
         if (!(e instanceof Failure)) console.error(e);
-        failedPolls.set(work, { failure: e instanceof Failure ? e : new Failure('this page has a fault: ' + e.message), since: lastSuccess });
+        failedPolls.set(work, { failure: e instanceof Failure ? e : new Failure('internal dashboard error: ' + e.message), since: lastSuccess });
       }
       showPollFailure();
     } while (rerun);
@@ -86,7 +96,8 @@ export function poll(work) {
   return run;
 }
 
-// present returns work for a page about one thing. If that does not exist, the page says so, and shows nothing else.
+// requireFound wraps the polling function of a page that shows one topic or group. If that topic or
+// group does not exist, the page shows the error and hides the rest of its content.
 export const requireFound = work => async () => {
   let missing = null;
   try { await work(); } catch (e) {
@@ -97,7 +108,8 @@ export const requireFound = work => async () => {
   if (missing) render($('#about'), missing.message);
 };
 
-// The search leads to a topic or, if none has that name, to a key of the keyspace default.
+// The search box opens the topic with the given name. If there is no such topic, it opens the key
+// with that name in the default keyspace.
 $('form.jump').addEventListener('submit', async e => {
   e.preventDefault();
   const name = $('#jump').value.trim(), found = await call('Events/DescribeTopic', { name }).catch(f => !['not_found', 'invalid_argument'].includes(f.reason));

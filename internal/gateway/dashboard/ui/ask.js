@@ -1,12 +1,15 @@
-// Questions before changes.
+// Confirmation dialogs for changes, and the toast that reports their results.
 import { Failure } from './api.js';
 import { $, el, render, printable } from './words.js';
 
-// ask says what a change will do, and does it if the person agrees. fields are what the person can set, by name, with their first
-// values, or with a list to choose from. work does the change, once, and returns what to say then, or a function that asks the next question.
+// confirmAction opens a dialog that describes a change, and makes the change if the user confirms.
+//
+// fields maps the label of each input to its initial value, or to an array of choices. work
+// receives the entered values and makes the change. It returns either a message to show as a toast,
+// or a function that opens a follow-up dialog.
 export function confirmAction({ title, text, fields = {}, verb, danger = false, work }) {
   const previousFocus = document.activeElement, errorText = el('p', { class: 'fail', role: 'alert' });
-  const dismissButton = el('button', { type: 'button' }, 'Leave it'), confirmButton = el('button', { class: 'main' + (danger ? ' danger' : '') }, verb);
+  const dismissButton = el('button', { type: 'button' }, 'Go back'), confirmButton = el('button', { class: 'main' + (danger ? ' danger' : '') }, verb);
   const form = el('form', { method: 'dialog' }, el('h2', { id: 'asked' }, title), el('p', {}, text),
     ...Object.entries(fields).map(([name, value]) => el('label', {}, name, Array.isArray(value)
       ? el('select', { name }, ...value.map(v => el('option', { value: v }, printable(v)))) : el('input', { name, value, autocomplete: 'off' }))), errorText, el('div', { class: 'row' }, dismissButton, confirmButton));
@@ -28,13 +31,14 @@ export function confirmAction({ title, text, fields = {}, verb, danger = false, 
   dialog.addEventListener('close', () => { dialog.remove(); if (!$('dialog')) previousFocus.focus(); });
   document.body.append(dialog);
   dialog.showModal();
-  // What destroys is not one key away.
+  // In a destructive dialog, the confirm button does not get the focus, so that a stray Enter
+  // cannot trigger it.
   ($('input, select', form) ?? (danger ? dismissButton : confirmButton)).focus();
 }
 
 let toastTimer;
 
-// say shows a sentence for a moment.
+// toast shows a message for five seconds.
 export function toast(text) {
   clearTimeout(toastTimer);
   render($('#said'), text);

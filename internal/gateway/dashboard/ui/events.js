@@ -1,11 +1,13 @@
-// What the pages ask about the events and the groups of a topic.
+// Queries and formatting for the events and consumer groups of a topic, shared by several pages.
 import { call } from './api.js';
 import { now, printable, DAY } from './words.js';
 
-// bar returns a count as the charts have it.
+// toBar converts an EventCount of the API to the form that Timeline uses. kind is 'due' or
+// 'pending'.
 export const toBar = (c, kind) => ({ start: +c.startMs, [kind]: +c.count, unsettled: +(c.waiting ?? 0), dead: +(c.dead ?? 0), estimated: c.estimated });
 
-// counted returns how many events fell due, or will, in each step of [from, to), and what became of them.
+// countEvents returns the numbers of due and pending events in each step of [from, to). The counts
+// of due events also specify how many are unsettled or dead-lettered.
 export async function countEvents(topic, from, to, step) {
   const count = states => call('Events/Count', { topic, filter: { states, fromMs: Math.max(1, from), toMs: to }, stepMs: Math.min(step, DAY), outcomes: true });
   const [due, pending] = await Promise.all([
@@ -16,21 +18,23 @@ export async function countEvents(topic, from, to, step) {
   return [...list(due, 'due'), ...list(pending, 'pending')];
 }
 
-// states are those of a group in a partition, the worst first: in words, whether the group gets no further, and then in one word, and
-// what helps.
+// states describes the states that a group can have in a partition, ordered from worst to best.
+// Each entry is [description, whether delivery is blocked, one-word label, remedy].
 export const states = {
-  GROUP_STATE_PAUSED: ['Paused', true, 'Paused', 'Resume the group, and its members get them.'],
-  GROUP_STATE_RETRY_FULL: ['Full: too many events wait to be tried again', true, 'Failing', 'See what the members\' logs say, or the errors of the dead letters below.'],
-  GROUP_STATE_WINDOW_FULL: ['Full: one event holds up too many that are done', true, 'Full', 'A member has had the oldest event for long. See what it does with it.'],
-  GROUP_STATE_MEMORY: ['Full: members have too many events', true, 'Full', 'Members take more than they ack. Start more of them, or have them take less at once.'],
-  GROUP_STATE_NO_MEMBERS: ['Nobody subscribes', true, 'Unread', 'Start a subscriber, and it gets them.'],
+  GROUP_STATE_PAUSED: ['Paused', true, 'Paused', 'Resume the group to continue delivery.'],
+  GROUP_STATE_RETRY_FULL: ['The retry list is full', true, 'Failing', 'Check the logs of the group members, or the errors of the dead letters below.'],
+  GROUP_STATE_WINDOW_FULL: ['The ack window is full', true, 'Full', 'Too many events were acked after one that is still unacked. Check the member that holds the oldest event.'],
+  GROUP_STATE_MEMORY: ['Too many events are unacked', true, 'Full', 'Members receive events faster than they ack them. Start more members, or reduce their prefetch.'],
+  GROUP_STATE_NO_MEMBERS: ['No subscribers', true, 'Stalled', 'Start a subscriber to continue delivery.'],
   GROUP_STATE_RUNNING: ['Running', false],
 };
 
-// named returns how people call an event: by its message id or, if it has none, by its place.
+// eventName returns the display name of an event: its message ID or, if it has none, its partition
+// and position.
 export const eventName = e => e.messageId ? printable(e.messageId) : `${e.partition ?? 0}/${e.position.dueMs}-${e.position.sequence ?? 0}`;
 
-// pretty returns JSON with a line for each field. Other text stays as it is, also JSON with numbers that a browser would round.
+// prettyJSON indents compact JSON. It returns the text unchanged if it is not JSON or would not
+// survive a round trip, for example because JavaScript would round one of its numbers.
 export function prettyJSON(text) {
   try {
     const v = JSON.parse(text);
@@ -40,7 +44,8 @@ export function prettyJSON(text) {
   }
 }
 
-// groupsOf returns how far some groups of a topic are, by name.
+// groupsOf returns the progress of up to limit groups of a topic, summed over all partitions. The
+// groups are sorted by name, starting after the name in the parameter after.
 export async function groupsOf(topic, after, limit) {
   const { groups = [] } = await call('Groups/List', { topic, after, limit });
   return Promise.all(groups.map(async ({ name }) => {

@@ -1,21 +1,26 @@
-// What is the value, and what was it? The keys beside it are listed like files in folders.
+// The keys page. It shows the value and version history of a key, next to a key browser that treats
+// "/" as a folder separator.
 import { call, poll, overview } from './api.js';
 import { prettyJSON } from './events.js';
 import { listKeyspaces } from './pages.js';
 import { $, el, svg, render, int, plural, formatBytes, formatDate, parseTime, formatExact, decodeBytes, toBase64, printable, now, pageURL, DAY } from './words.js';
 
-// Keys are bytes. Here and in the page's address, each character of a key is one byte.
+// Keys are byte strings. In this file and in the page's URL, each character of a key represents one
+// byte.
 const parameters = new URLSearchParams(location.search), keyspace = parameters.get('keyspace') || 'default';
 const key = parameters.get('key') ?? '', folder = parameters.get('in') ?? key.slice(0, key.lastIndexOf('/') + 1);
 const text = bytes => decodeBytes(btoa(bytes));
 
-// The page shows keys as they are, or as they were at a time or a revision. A revision is a time, and a counter in its lower 18 bits.
+// The page shows the current keys or, with the parameter "at", the keys at a past time or revision.
+// A revision is a timestamp: milliseconds in the high bits and a logical counter in the low 18
+// bits.
 const logicalBits = 18n, atParam = (parameters.get('at') ?? '').trim(), isRevision = /^\d{15,19}$/.test(atParam);
 const asOfMs = isRevision ? Number(BigInt(atParam) >> logicalBits) : parseTime(atParam), historical = asOfMs < now();
 const revision = !historical ? undefined : isRevision ? atParam : String((BigInt(asOfMs) + 1n << logicalBits) - 1n);
 const keysURL = more => pageURL('/ui/keys', { keyspace, ...(historical && { at: atParam }), ...more });
 
-// rows is how many entries the page lists, and versions how many versions of a key it compares.
+// pageSize is the number of entries in the key browser, and maxVersions the number of versions of a
+// key that the page fetches.
 const pageSize = 40, maxVersions = 20, maxValueBytes = 64 << 10;
 
 const parts = folder.split('/').slice(0, -1);
@@ -27,10 +32,10 @@ poll(overview);
 
 listKeyspaces($('#keyspace'), keyspace);
 $('#at').value = atParam;
-if (atParam && !historical && Number.isNaN(asOfMs)) $('#at').setCustomValidity('Write a time like 2026-12-24 18:00, or a revision');
+if (atParam && !historical && Number.isNaN(asOfMs)) $('#at').setCustomValidity('Enter a time in the format 2026-12-24 18:00, or a revision');
 $('#at').reportValidity();
 $('#at').addEventListener('input', e => e.target.setCustomValidity(''));
-$('#open').addEventListener('submit', e => { // whoever looks at another time wants to see the same key
+$('#open').addEventListener('submit', e => { // changing only the time keeps the same key open
   e.preventDefault();
   const to = $('#keyspace').value, same = to === keyspace && { ...(parameters.has('in') && { in: folder }), ...(key && { key }) };
   location.href = pageURL('/ui/keys', { keyspace: to, ...($('#at').value.trim() && { at: $('#at').value.trim() }), ...same });
@@ -39,13 +44,16 @@ $('#open').addEventListener('submit', e => { // whoever looks at another time wa
 const written = kv => Number(BigInt(kv.modRevision) >> logicalBits);
 const formatTimestamp = ms => (Math.floor(ms / DAY) === Math.floor(now() / DAY) ? '' : formatDate(ms) + ' ') + formatExact(ms);
 
-// behind returns the first bytes behind all that begin with these; empty if there are none.
+// prefixEnd returns the smallest key that sorts after all keys with the given prefix, or an empty
+// string if there is no such key.
 function prefixEnd(prefix) {
   const full = prefix.replace(/\xff+$/, '');
   return full && full.slice(0, -1) + String.fromCharCode(full.charCodeAt(full.length - 1) + 1);
 }
 
-// entries returns keys and folders in the folder, from a key on. It skips what is in folders, so it takes a few requests however much that is.
+// entries returns one page of the keys and subfolders in the current folder, starting at the key
+// from. It seeks past the contents of each subfolder, so their size does not matter, and it makes
+// at most 10 requests.
 async function entries(from) {
   const list = [], end = btoa(prefixEnd(folder));
   for (let requests = 0; requests < 10; requests++) {
@@ -72,7 +80,7 @@ const loadKeys = poll(async () => {
   render($('#keys'), ...found.list.map(e => el('tr', { 'data-id': e.name, 'aria-current': e.name === key && 'true' },
     el('td', {}, el('a', { href: keysURL(e.isFolder ? { in: e.name } : { key: e.name }) }, el('bdi', {}, text(e.name.slice(folder.length)) || text(e.name)))),
     el('td', { class: 'n' + (e.isFolder ? ' quiet' : '') }, e.isFolder ? 'folder' : formatTimestamp(written(e.kv))))));
-  if (!found.list.length) render($('#keys'), el('tr', {}, el('td', { colspan: 2, class: 'quiet' }, 'There is none. Write one: almanac kv put users/ada 100')));
+  if (!found.list.length) render($('#keys'), el('tr', {}, el('td', { colspan: 2, class: 'quiet' }, 'There are no keys. Write one: almanac kv put users/ada 100')));
   $('#next').hidden = !next && start === folder;
   render($('#next'), next ? `Next ${pageSize}` : 'First');
 });
@@ -83,7 +91,7 @@ $('#go').addEventListener('submit', e => {
   if (to) location.href = keysURL(to.endsWith('/') ? { in: to } : { key: to });
 });
 
-// ---- The past of a key -----------------------------------------------------------------------------------------------
+// ---- Key history -----------------------------------------------------------------------------------------------------
 
 let versions = [], older = 1, newer = 0, truncationNote = '';
 
@@ -93,11 +101,12 @@ if (key) poll(async () => {
   $('#hint').hidden = !!list.length;
   if (!list.length) { render($('#hint'), 'There is no such key.'); versions = []; return; }
   if (list[0].revision === versions[0]?.revision) return;
-  truncationNote = more ? `The last ${int(maxVersions)} versions are shown.` : +completeSince && +list.at(-1).kv?.version !== 1 ? 'Older versions are not kept.' : '';
+  truncationNote = more ? `The last ${int(maxVersions)} versions are shown.` : +completeSince && +list.at(-1).kv?.version !== 1 ? 'Older versions are no longer retained.' : '';
   [versions, older, newer] = [list, Math.min(1, list.length - 1), 0];
   show();
 });
 
+// show renders the version table and the diff between the two selected versions.
 function show() {
   const a = versions[Math.max(older, newer)], b = versions[Math.min(older, newer)], lines = v => v.deleted ? [] : prettyJSON(decodeBytes(v.kv.value, maxValueBytes)).split('\n').slice(0, 500);
   const latest = versions[0], when = v => formatTimestamp(+v.writtenMs);
@@ -120,7 +129,8 @@ $('#versions').addEventListener('change', e => {
   $(`#versions input[name=${name}][value="${value}"]`).focus();
 });
 
-// line draws when the key was written, up to now. The two versions that are compared have a frame.
+// drawHistory draws the key's writes on a time axis that ends at the time being viewed. It outlines
+// the two versions that are being compared.
 function drawHistory() {
   const target = $('#line'), W = target.clientWidth, from = +versions.at(-1).writtenMs, to = historical ? asOfMs : now(), x = ms => 4 + (ms - from) / Math.max(to - from, 1) * (W - 8);
   target.hidden = versions.length < 2;
@@ -132,19 +142,19 @@ function drawHistory() {
 }
 new ResizeObserver(() => versions.length && drawHistory()).observe($('#found'));
 
-// change says in a few words what a version did to the one before it.
+// summarizeChange describes in a few words how a version differs from the previous one.
 function summarizeChange(v, before) {
   if (v.deleted) return 'deleted';
   if (+v.kv.version === 1) return 'created';
   if (!before) return '';
   const [a, b] = [before, v].map(u => fields(u.kv.value)), word = x => x === undefined ? 'none' : short(typeof x === 'string' ? x : JSON.stringify(x));
-  if (!a || !b) return v.kv.value === before.kv.value ? 'the same again' : `${formatBytes(bytes(before))} → ${formatBytes(bytes(v))}`;
+  if (!a || !b) return v.kv.value === before.kv.value ? 'unchanged' : `${formatBytes(bytes(before))} → ${formatBytes(bytes(v))}`;
   const names = [...new Set([...Object.keys(a), ...Object.keys(b)])].filter(n => JSON.stringify(a[n]) !== JSON.stringify(b[n]));
-  return names.slice(0, 3).map(n => `${short(n)} ${word(a[n])} → ${word(b[n])}`).join(', ') + (names.length > 3 ? `, and ${names.length - 3} more` : '') || 'the same again';
+  return names.slice(0, 3).map(n => `${short(n)} ${word(a[n])} → ${word(b[n])}`).join(', ') + (names.length > 3 ? `, and ${names.length - 3} more` : '') || 'unchanged';
 }
 const bytes = v => atob(v.kv.value ?? '').length, short = text => printable(text.length > 24 ? text.slice(0, 23) + '…' : text);
 
-// fields returns the fields of a JSON object; undefined if a value is none.
+// fields parses a value as a JSON object. It returns undefined if the value is not one.
 function fields(value) {
   try {
     const v = JSON.parse(decodeBytes(value, maxValueBytes));
@@ -152,7 +162,9 @@ function fields(value) {
   } catch { return undefined; }
 }
 
-// diff returns the lines of two texts, each with a sign: in both, only in the first, or only in the second one.
+// diff compares two arrays of lines by their longest common subsequence. It returns [sign, line]
+// pairs, where the sign is ' ' for a common line, '−' for a line only in p and '+' for one only in
+// q.
 function diff(p, q) {
   const lcs = Array.from({ length: p.length + 1 }, () => new Uint16Array(q.length + 1)), out = [];
   for (let i = p.length - 1; i >= 0; i--) for (let j = q.length - 1; j >= 0; j--) lcs[i][j] = p[i] === q[j] ? lcs[i + 1][j + 1] + 1 : Math.max(lcs[i + 1][j], lcs[i][j + 1]);

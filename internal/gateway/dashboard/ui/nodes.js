@@ -1,25 +1,27 @@
-// Is a copy of anything missing? Then who has a key and why, what moves, and the largest ranges.
+// The nodes page. It shows the state of each node, whether any range is under-replicated, which
+// range holds a given key and why it is placed where it is, the placement operators in progress,
+// and the largest ranges.
 import { call, poll, overview, Failure } from './api.js';
 import { splitPage, listKeyspaces, pager, pageSize } from './pages.js';
 import { meter } from './timeline.js';
 import { $, el, render, int, plural, formatBytes, decodeBytes, toBase64, printable, sentence, topicLink } from './words.js';
 
-// few is how many large ranges the page shows, and moves.
+// topN is the number of largest ranges, and of placement operators, that the page lists.
 const topN = 10;
 
-const downStates = { suspect: 'Silent', down: 'Down: others take over its replicas' };
+const downStates = { suspect: 'Unresponsive', down: 'Down: its replicas move to other nodes' };
 
 poll(async () => {
   const { status: s, nodes = [] } = await overview();
-  if (!nodes.length) { render($('#up'), 'The nodes are not known now'); return; }
+  if (!nodes.length) { render($('#up'), 'Node information is unavailable'); return; }
   const up = s.nodesAlive ?? 0, all = s.nodesTotal, versions = [...new Set(nodes.map(n => n.node.version))];
   oracleNodeID = s.oracleNodeId;
-  render($('#up'), up === all ? (up === 1 ? 'The node is up' : `All ${int(up)} nodes are up`) : `${int(up)} of ${int(all)} nodes are up`);
-  render($('#about'), `${plural(s.ranges ?? 0, 'range')}, ${s.rangesBelowTarget ? `of which ${int(s.rangesBelowTarget)} lack replicas` : 'each with all its replicas'}. `
-    + (versions.length === 1 ? `All nodes run ${versions[0]}.` : `The nodes run ${versions.join(' and ')}.`));
+  render($('#up'), up === all ? (up === 1 ? 'The node is up' : `All ${int(up)} nodes are up`) : `${int(up)} of ${plural(+all, 'node')} ${up === 1 ? 'is' : 'are'} up`);
+  render($('#about'), `${plural(s.ranges ?? 0, 'range')}, ${s.rangesBelowTarget ? `of which ${int(s.rangesBelowTarget)} ${+s.rangesBelowTarget === 1 ? 'is' : 'are'} under-replicated` : 'fully replicated'}. `
+    + (versions.length === 1 ? `Version: ${versions[0]}.` : `Mixed versions: ${versions.join(' and ')}.`));
 });
 
-let oracleNodeID; // the node that has it
+let oracleNodeID; // the node that runs the timestamp oracle
 
 const nodePager = pager($('#more-nodes'), () => loadNodes());
 const loadNodes = poll(async () => {
@@ -29,7 +31,7 @@ const loadNodes = poll(async () => {
     const used = Math.round(100 * (1 - n.freeBytes / n.diskBytes));
     return el('tr', { 'data-id': n.nodeId, id: 'node-' + n.nodeId },
       el('td', {}, el('b', {}, n.nodeId), n.locality ? el('span', { class: 'quiet' }, ' ' + n.locality) : ''), el('td', { class: 'wide mono' }, n.address),
-      el('td', { class: n.alive ? '' : 'fail' }, downStates[n.state] ?? sentence(n.state).slice(0, -1), n.nodeId === oracleNodeID ? ', has the oracle' : ''),
+      el('td', { class: n.alive ? '' : 'fail' }, downStates[n.state] ?? sentence(n.state).slice(0, -1), n.nodeId === oracleNodeID ? ', runs the timestamp oracle' : ''),
       el('td', { class: 'n' }, n.alive ? int(n.leaders ?? 0) : '–'), el('td', { class: 'n wide' }, int(n.ranges ?? 0)), el('td', { class: 'n wide' }, formatBytes(n.bytes)),
       el('td', { class: 'n', title: formatBytes(n.freeBytes) + ' free' }, ...(n.alive && +n.diskBytes ? [meter(used), used + ' %'] : ['–'])));
   }));
@@ -41,10 +43,10 @@ poll(async () => {
   render($('#moves'), operators.length
     ? el('table', {}, el('tbody', {}, ...operators.map(o => el('tr', { 'data-id': o.id }, el('td', {}, 'Range ' + o.rangeId), el('td', {}, o.steps?.[o.step - 1] ?? o.kind, el('br'), el('span', { class: 'quiet' }, o.reason)),
       el('td', { class: 'n' + (o.state === 'stuck' ? ' late' : '') }, o.state === 'stuck' ? 'stuck' : o.progress ? o.progress + ' %' : '')))))
-    : el('p', { class: 'quiet' }, 'Nothing now. To empty a node before you work on it: ', el('code', {}, 'almanac cluster drain NODE')));
+    : el('p', { class: 'quiet' }, 'None in progress. To move all replicas off a node before maintenance, run ', el('code', {}, 'almanac cluster drain NODE')));
 });
 
-// holds says which keys or partitions a range has.
+// describeSpan describes the keys or partitions that a range holds.
 function describeSpan(r) {
   const start = decodeBytes(r.start, 200), end = decodeBytes(r.end, 200);
   if (!r.topic) return start || end ? `${start || 'the first key'} – ${end || 'the last key'}` : 'all keys';
@@ -53,16 +55,17 @@ function describeSpan(r) {
 }
 const owner = r => r.topic ? el('span', {}, 'topic ', topicLink(r.topic)) : 'keyspace ' + printable(r.keyspace ?? '');
 
-const states = { up: 'Up', no_leader: 'No leader', below_target: 'Lacks replicas' };
-const ids = new URLSearchParams(location.search).getAll('range'); // that a problem names
+const states = { up: 'Up', no_leader: 'No leader', below_target: 'Under-replicated' };
+const ids = new URLSearchParams(location.search).getAll('range'); // set by links in problem descriptions
 
-// The ranges that a problem names; else the largest ones, or all in the order of their keys.
+// The table lists the ranges given in the URL, if there are any. Otherwise it lists the largest
+// ranges or, if byKey is set, all ranges in key order.
 let byKey = false;
 
 const rangePager = pager($('#more'), () => loadRanges());
 const loadRanges = poll(async () => {
   const { ranges = [], next } = await call('Cluster/Ranges', ids.length ? { rangeIds: ids } : byKey ? { page: rangePager.from, limit: pageSize } : { largest: topN });
-  render($('#which'), ids.length ? 'that the problem names' : byKey ? 'by their keys' : 'the largest first');
+  render($('#which'), ids.length ? 'affected by the problem' : byKey ? 'in key order' : 'largest first');
   render($('#ranges tbody'), ...ranges.slice(0, pageSize).map(r => el('tr', { 'data-id': r.rangeId },
     el('td', {}, r.rangeId), el('td', {}, owner(r)), el('td', { class: 'wide mono' }, el('bdi', {}, describeSpan(r))), el('td', { class: r.state === 'up' ? '' : 'fail' }, states[r.state] ?? r.state),
     el('td', { class: 'n' }, formatBytes(r.bytes)), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
@@ -79,7 +82,7 @@ $('#who').addEventListener('submit', async e => {
   const target = $('#owner');
   try {
     const { ranges: [r] } = await call('Cluster/Ranges', { keyspace: $('#keyspace').value, key: toBase64($('#key').value) });
-    render(target, el('p', {}, 'Range ', el('b', {}, r.rangeId), ' has it, with ', el('bdi', { class: 'mono' }, describeSpan(r)), +r.leader ? `. Node ${r.leader} leads it.` : '. It has no leader.'),
+    render(target, el('p', {}, 'The key is in range ', el('b', {}, r.rangeId), ', which holds ', el('bdi', { class: 'mono' }, describeSpan(r)), +r.leader ? `. Its leader is node ${r.leader}.` : '. It has no leader.'),
       el('ul', {}, ...(r.why ?? []).map(w => el('li', {}, sentence(w)))));
   } catch (e) {
     if (!(e instanceof Failure)) throw e;

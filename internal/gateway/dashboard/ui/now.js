@@ -1,13 +1,15 @@
-// Does anything need a person? Then an hour back and ahead, topics, and nodes. All of it is in one answer, which viewers share.
+// The overview page. It shows the cluster's problems, the events of the past and the next hour, the
+// topics and the nodes. This data comes from a single Overview response, which the node caches for
+// all viewers.
 import { call, poll, overview } from './api.js';
 import { confirmAction } from './ask.js';
 import { toBar } from './events.js';
 import { Timeline, sparkline, lineChart, meter } from './timeline.js';
 import { $, $$, el, render, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, groupLink } from './words.js';
 
-let latest = {}; // the last overview
+let latest = {}; // the latest Overview response
 
-// keyless says whether nobody has written a key yet.
+// hasNoKeys reports whether the default keyspace is empty.
 const hasNoKeys = () => fetch('/v1/kv/default/?limit=1').then(async a => a.ok && await a.text() === '', () => false);
 
 const chart = new Timeline($('.timeline'), {
@@ -19,40 +21,44 @@ const load = poll(async () => {
   latest = await overview();
   const { problems = [], nodes = [], topics = [], missing = [] } = latest, up = nodes.filter(n => n.node.alive).length;
   const empty = !problems.length && nodes.length > 0 && !latest.topicsTotal && await hasNoKeys();
-  render($('#state'), problems.length ? `${plural(problems.length, 'thing')} ${problems.length === 1 ? 'needs' : 'need'} a person` : empty ? 'The cluster runs, and it is empty' : 'All is well');
-  render($('#still'), problems.length ? reassurance(latest) : empty ? `${nodes.length === 1 ? 'One node is' : plural(nodes.length, 'node') + ' are'} up. Write a first key, or have something happen in ten seconds.` : 'Nothing needs a person.');
+  render($('#state'), problems.length ? `${plural(problems.length, 'problem')} ${problems.length === 1 ? 'needs' : 'need'} attention` : empty ? 'The cluster is running and has no data yet' : 'The cluster is healthy');
+  render($('#still'), problems.length ? reassurance(latest) : empty ? `${nodes.length === 1 ? 'One node is' : plural(nodes.length, 'node') + ' are'} up. Write your first key, or schedule an event that is due in ten seconds.` : 'No problems need attention.');
   document.title = problems.length ? plural(problems.length, 'problem') + ' · Almanac' : 'Almanac';
   $('#empty').hidden = !empty;
   $('#problems').hidden = !problems.length;
   render($('#problems'), ...problems.map(problemRow));
-  if (!nodes.length) return; // nobody knows them now, so those of before stay
+  if (!nodes.length) return; // the node list is unavailable, so keep showing the previous data
   $('#now').hidden = empty;
   $('#details').hidden = false;
   $('#events').hidden = $('#topics').hidden = !latest.topicsTotal;
   for (const f of $$('.figure')) renderMetric(f, latest.series?.find(s => s.metric === f.dataset.metric)?.points ?? []);
   if (latest.topicsTotal) await chart.load();
 
-  render($('#which'), (latest.topicsTotal > topics.length ? `${topics.length} of ${int(latest.topicsTotal)}, ` : '') + 'those in trouble first, then the largest');
+  render($('#which'), (latest.topicsTotal > topics.length ? `${topics.length} of ${int(latest.topicsTotal)}, ` : '') + 'topics with problems first, then by size');
   render($('#topics tbody'), ...topics.map(topicRow));
   $('#all').href = pageURL('/ui/topics');
-  render($('#all'), latest.topicsTotal === 1 ? 'More about the topic' : `All ${int(latest.topicsTotal ?? 0)} topics`);
-  render($('#up'), up === nodes.length ? `all ${up} are up` : `${up} of ${nodes.length} are up`);
+  render($('#all'), latest.topicsTotal === 1 ? 'Topic list' : `All ${int(latest.topicsTotal ?? 0)} topics`);
+  render($('#up'), `${up} of ${nodes.length} up`);
   render($('#nodes tbody'), ...nodes.toSorted((a, b) => !!a.node.alive - !!b.node.alive).map(nodeRow));
   render($('#missing'), missing.map(sentence).join(' '));
 });
 
 const involvesDownNode = p => p.nodeIds?.some(id => latest.nodes?.some(n => n.node.nodeId === id && !n.node.alive));
 
-// works says what still does. It says nothing if that is in doubt.
+// reassurance returns a sentence stating that the rest of the cluster works normally. It returns an
+// empty string unless the oracle is ready, every range has a leader, and each problem concerns only
+// a consumer group or a node that is down.
 const reassurance = ({ status, problems }) => status.oracle === 'ORACLE_STATE_READY' && !status.rangesWithoutLeader && problems.every(p => p.group || involvesDownNode(p) && !p.rangeIds)
-  ? 'Writes, reads and all other events go on as usual.' : '';
+  ? 'Reads, writes and all other event deliveries continue normally.' : '';
 
+// states maps each blocked state of a group to a one-word label and a CSS colour class.
 const states = {
-  GROUP_STATE_PAUSED: ['Paused', 'late'], GROUP_STATE_NO_MEMBERS: ['Unread', 'late'], GROUP_STATE_RETRY_FULL: ['Failing', 'fail'],
+  GROUP_STATE_PAUSED: ['Paused', 'late'], GROUP_STATE_NO_MEMBERS: ['Stalled', 'late'], GROUP_STATE_RETRY_FULL: ['Failing', 'fail'],
   GROUP_STATE_WINDOW_FULL: ['Full', 'late'], GROUP_STATE_MEMORY: ['Full', 'late'],
 };
 
-// problem returns the line of a problem: a word for its kind, the sentence, and the one action that helps.
+// problemRow returns the list item for a problem: a one-word category, the description and, for a
+// paused group, a button that resumes it.
 function problemRow(p) {
   const line = (id, kind, colour, content, ...actions) => el('li', { 'data-id': id }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, ...content), ...actions);
   const g = p.group && latest.groups?.find(g => g.topic === p.topic && g.group === p.group);
@@ -63,11 +69,12 @@ function problemRow(p) {
   }
   const [kind, colour] = states[g.state], reason = p.text.slice(`group ${g.group} of topic ${g.topic}`.length);
   return line(g.topic + '/' + g.group, kind, colour,
-    [el('b', {}, 'Group ', groupLink(g.topic, g.group), ' of ', topicLink(g.topic), sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'waits' : 'wait'} for it, the oldest for ${formatDuration(now() - g.oldestMs)}.`],
+    [el('b', {}, 'Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic), sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting, the oldest for ${formatDuration(now() - g.oldestMs)}.`],
     ...(kind === 'Paused' ? [el('button', { type: 'button', 'data-topic': g.topic, 'data-group': g.group }, 'Resume…')] : []));
 }
 
-// linked returns a sentence in which the numbers of nodes and ranges lead to them.
+// withLinks splits a sentence into DOM children, and turns the IDs of the problem's nodes and
+// ranges into links.
 function withLinks(text, p) {
   let kind;
   return text.split(/(\b(?:node|range)s?\b|\d+)/i).map((part, i) => {
@@ -84,7 +91,7 @@ function renderMetric(f, points) {
   const name = $('.quiet', f).textContent, seconds = f.dataset.metric.endsWith('_seconds'), last = points.at(-1);
   const [value, unit] = last === undefined ? ['–', ''] : seconds ? formatDuration(last * 1000).split(/ (.*)/) : [rate(last), '/s'];
   render($('.value', f), value, ' ', el('small', {}, unit));
-  lineChart($('svg', f), points, { seconds, label: `${name} in the last hour: ${value} ${unit} now, ${seconds ? formatDuration(Math.max(...points, 0) * 1000) : rate(Math.max(...points, 0)) + ' /s'} at most` });
+  lineChart($('svg', f), points, { seconds, label: `${name} in the last hour: ${value} ${unit} now, peak ${seconds ? formatDuration(Math.max(...points, 0) * 1000) : rate(Math.max(...points, 0)) + ' /s'}` });
 }
 
 function topicRow(t) {
@@ -96,7 +103,7 @@ function topicRow(t) {
     el('td', { class: 'n wide' + (+t.dead ? '' : ' quiet') }, int(t.dead ?? 0)));
 }
 
-const downStates = { suspect: 'silent', down: 'down' };
+const downStates = { suspect: 'unresponsive', down: 'down' };
 
 function nodeRow({ node: n }) {
   const used = Math.round(100 * (1 - n.freeBytes / n.diskBytes));
@@ -110,11 +117,11 @@ $('#problems').addEventListener('click', e => {
   const { topic, group } = e.target.closest('button')?.dataset ?? {};
   if (!group) return;
   confirmAction({
-    title: `Resume group ${group}?`, text: `Its members get the events of ${topic} that waited, as fast as they handle them.`, verb: 'Resume',
+    title: `Resume group ${group}?`, text: `Its members will receive the backlog of ${topic} as fast as they can process it.`, verb: 'Resume',
     async work() {
       await call('Groups/Alter', { topic, group, policy: { paused: false } });
       load();
-      return `Group ${group} goes on.`;
+      return `Resumed group ${group}.`;
     },
   });
 });

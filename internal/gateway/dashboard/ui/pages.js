@@ -1,19 +1,20 @@
-// Lists of which the server sends a part at a time.
+// Pagination for lists that the server returns one page at a time.
 import { call } from './api.js';
 import { el, render } from './words.js';
 
-// rows is how many lines a part has.
+// pageSize is the number of rows on a page.
 export const pageSize = 200;
 
-// pages lets people go through a list. from is where the part begins that they want to see. show says where the next one begins, if there
-// is one; changed is called when they want another part.
+// pager adds Back and Next buttons to container, and calls onChange when the user presses one. In
+// the returned object, from is the cursor of the current page, and restart returns to the first
+// page. The caller passes the cursor of the next page to show, or undefined on the last page.
 export function pager(container, onChange) {
   const starts = [];
   let next;
   const navigate = update => () => { update(); onChange(); };
   const button = (label, update) => { const b = el('button', { type: 'button' }, label); b.addEventListener('click', navigate(update)); return b; };
   const back = button('Back', () => starts.pop()), forward = button('Next', () => starts.push(next));
-  render(container); // what comes later is the same two buttons
+  render(container); // clear the container; the two buttons are created once and reused
   container.append(back, forward);
   return {
     get from() { return starts.at(-1); },
@@ -27,10 +28,12 @@ export function pager(container, onChange) {
   };
 }
 
-// cut returns the lines of a part, of which the server sent one more if there is a next part, and where that begins.
+// splitPage returns the rows of a page and the cursor of the next page, if there is one. The caller
+// requests limit + 1 rows, so an extra row means that there is a next page.
 export const splitPage = (list, cursorOf, limit = pageSize) => [list.slice(0, limit), list.length > limit ? cursorOf(list[limit - 1]) : undefined];
 
-// offer has a choice offer the first keyspaces, and the one that is chosen. Until they are known, it offers the default one.
+// listKeyspaces fills a select element with the first page of keyspaces and the chosen keyspace.
+// Until the list has loaded, the element keeps the options from the page's HTML.
 export async function listKeyspaces(select, chosen) {
   const { keyspaces = [] } = await call('Keyspaces/List', { limit: pageSize }).catch(() => ({})), names = new Set([chosen, ...keyspaces.map(k => k.name)]);
   render(select, ...[...names].toSorted().map(name => el('option', { selected: name === chosen && '' }, name)));

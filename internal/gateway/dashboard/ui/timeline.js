@@ -1,15 +1,18 @@
-// The chart of a topic's time: what fell due, now, and what is to come.
+// SVG charts: the timeline of events by due time, and the small charts in tables and side panels.
 import { $, $$, svg, int, formatClock, formatDate, year, months, formatInterval, now, render, SECOND, MINUTE, HOUR, DAY } from './words.js';
 
+// steps are the possible durations of a bar, ticks the possible intervals between axis labels, and
+// spans the zoom levels. All are in milliseconds.
 const steps = [SECOND, 5 * SECOND, 15 * SECOND, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 2 * HOUR, 6 * HOUR, DAY, 7 * DAY];
 const ticks = [5 * SECOND, 10 * SECOND, 15 * SECOND, 30 * SECOND, MINUTE, 5 * MINUTE, 10 * MINUTE, 15 * MINUTE, 30 * MINUTE, HOUR, 2 * HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY, 2 * DAY, 7 * DAY];
 const spans = { hours: 2 * HOUR, hour: HOUR, day: DAY, week: 7 * DAY, month: 30 * DAY, year: 365 * DAY };
 const minSpan = MINUTE;
 const stepName = step => ({ [SECOND]: 'second', [MINUTE]: 'minute', [HOUR]: 'hour', [DAY]: 'day', [7 * DAY]: 'week' })[step] || (step < MINUTE ? step / SECOND + ' s' : step < HOUR ? step / MINUTE + ' min' : step / HOUR + ' hours');
+// Weekly bars start on Mondays. The first Monday of Unix time was 4 days after the epoch.
 const MONDAY = 4 * DAY;
 const floor = (t, step) => step === 7 * DAY ? Math.floor((t - MONDAY) / step) * step + MONDAY : Math.floor(t / step) * step;
 
-// nice returns a round number that is no smaller.
+// niceCeiling rounds v up to a round number, at least 4, for use as the maximum of an axis.
 export function niceCeiling(v) {
   const p = 10 ** Math.floor(Math.log10(Math.max(v, 1)));
   return Math.max(4, [1, 1.2, 1.6, 2, 2.4, 3, 4, 5, 6, 8, 10].map(k => k * p).find(k => k >= v));
@@ -20,12 +23,15 @@ function monthStarts(a, b) {
   for (let y = d.getUTCFullYear(), m = d.getUTCMonth() + 1; ; m++) { const t = Date.UTC(y, m, 1); if (t >= b) return out; out.push(t); }
 }
 
+// Timeline is a bar chart of events by due time, with due events to the left of the current time
+// and pending events to the right. It is interactive unless its box has the class "still".
 export class Timeline {
-  // count returns the events of each step, as events.js does. changed is called when the chart needs other ones.
+  // count(from, to, step) returns the event counts of each step, like countEvents in events.js. The
+  // chart calls changed when it needs new data, and picked when the user selects a bar.
   constructor(box, { count, changed = () => {}, picked = () => {} }) {
     Object.assign(this, { box, count, changed, picked, passive: box.classList.contains('still'), span: spans[box.dataset.span], follow: true });
     this.past = this.passive ? 0.5 : 0.25;
-    this.svg = svg('svg', this.passive ? { role: 'img' } : { role: 'slider', tabindex: 0, 'aria-label': 'Events by due time. Arrow keys choose a bar, plus and minus zoom.' });
+    this.svg = svg('svg', this.passive ? { role: 'img' } : { role: 'slider', tabindex: 0, 'aria-label': 'Events by due time. Arrow keys select a bar; plus and minus zoom.' });
     $('.plot', box).append(this.svg);
     if (!this.passive) this.listen();
     new ResizeObserver(() => this.changed()).observe(this.svg.parentNode);
@@ -33,10 +39,10 @@ export class Timeline {
 
   get width() { return this.svg.parentNode.clientWidth; }
 
-  // load counts the events that the chart is to show, and shows them.
+  // load fetches the event counts for the visible interval and redraws the chart.
   async load() {
     if (this.follow) this.from = now() - this.span * this.past;
-    if (!this.width) return; // it is hidden, and comes back here once it is not
+    if (!this.width) return; // hidden; the resize observer triggers a load once the chart is visible
     const a = this.from, b = a + this.span, narrow = this.width < 700;
     const step = steps.find(s => s / this.span * this.width >= (narrow || s >= 2 * HOUR ? 2.9 : 6)) || 7 * DAY;
     const first = floor(a, step), bars = [];
@@ -96,7 +102,7 @@ export class Timeline {
     $$('[data-move]', this.box).forEach(b => b.addEventListener('click', () => +b.dataset.move ? this.move(+b.dataset.move) : this.zoom(this.span)));
   }
 
-  // lateness are the worst ones of the last hour, by minute.
+  // lateness sets the maximum delivery lateness of each minute in the last hour.
   set lateness(list) { this.late = list; this.draw(); }
 
   draw() {
@@ -112,13 +118,14 @@ export class Timeline {
     for (const v of [max / 2, max]) put('line', { class: 'grid', x1: 0, x2: W, y1: y(v), y2: y(v) });
     this.axis(put, x, base, scale, narrow);
     const barWidth = x(a + step), gap = barWidth > 12 ? 2 : barWidth > 5 ? 1 : 0.6;
-    // A part that stands on others has a gap below, which tells them apart without colour.
+    // A stacked segment has a gap below it, so that segments are distinguishable without colour.
     const bar = (kind, s, e, from, n) => {
       const x0 = Math.max(x(s), 0) + gap / 2, x1 = Math.min(x(e), W) - gap / 2, high = Math.max(y(from) - y(from + n), 1);
       if (n > 0 && x1 > x0) put('rect', { class: 'bar-' + kind, x: x0, width: x1 - x0, y: y(from) - high, height: from ? Math.max(high - 1.5, 1) : high });
     };
     for (const { s, due, pending, unsettled, dead } of bars) {
-      // Now cuts its bar in two of the same height.
+      // The bar that contains the current time is split into a due and a pending part. Both parts
+      // are drawn at the height of the bar's total.
       const spansNow = due && pending, stretch = spansNow ? (due + pending) / due : 1, done = due - unsettled - dead, end = Math.min(t, s + step);
       bar('past', s, end, 0, done * stretch);
       bar('late', s, end, done * stretch, unsettled * stretch);
@@ -129,7 +136,7 @@ export class Timeline {
     put('line', { class: 'grid', x1: 0, x2: W, y1: base, y2: base });
     const right = narrow && nowX > 0 && nowX < 140;
     put('text', { x: right ? W : 0, y: top - 5, 'text-anchor': right ? 'end' : 'start' }, int(max) + ' per ' + stepName(step));
-    const sum = k => bars.reduce((n, v) => n + v[k], 0), about = bars.some(v => v.estimated) ? 'about ' : '', pending = about + int(sum('pending')) + ' to come', due = about + int(sum('due')) + ' fell due';
+    const sum = k => bars.reduce((n, v) => n + v[k], 0), about = bars.some(v => v.estimated) ? 'about ' : '', pending = about + int(sum('pending')) + ' pending', due = about + int(sum('due')) + ' fell due';
     if (nowVisible) {
       put('line', { class: 'now', x1: nowX, x2: nowX, y1: 20 * scale, y2: strip ? full : base });
       put('text', { class: 'nowlabel', x: nowX, y: 14 * scale, 'text-anchor': 'middle' }, narrow ? 'now' : 'now ' + formatClock(t, true));
@@ -145,12 +152,13 @@ export class Timeline {
     else this.updateReadout();
   }
 
-  // strip draws how late deliveries were. That ranges over decades, so it is marks on a logarithmic scale.
+  // drawLateness draws the delivery lateness of each minute below the bars. Lateness spans several
+  // orders of magnitude, so the scale is logarithmic.
   drawLateness(put, x, late, nowX, bottom, height, scale) {
     const y = ms => bottom - Math.log10(Math.max(ms, 1)) / 6 * height, narrow = nowX < 110;
     for (const ms of [1, 1000]) put('line', { class: 'grid', x1: 0, x2: nowX, y1: y(ms), y2: y(ms) });
     put('text', { x: 0, y: y(1000) - 4 }, narrow ? '1 s late' : '1 s');
-    if (!narrow) put('text', { x: 0, y: bottom - height - 4 * scale }, 'Lateness, worst');
+    if (!narrow) put('text', { x: 0, y: bottom - height - 4 * scale }, 'Max lateness');
     for (const m of late) put('rect', { class: m.ms > 1000 ? 'bar-late' : 'bar-past', x: x(m.start), width: Math.max(x(m.start + MINUTE) - x(m.start), 1.5), y: y(m.ms) - 1.5, height: 3 });
   }
 
@@ -171,13 +179,14 @@ export class Timeline {
     }
   }
 
-  // say writes what the pointer or the keys are on, always in the same place.
+  // updateReadout describes the hovered or selected bar in the line below the chart. It also
+  // updates the zoom buttons and the slider's ARIA attributes.
   updateReadout() {
     const { a, b, step, bars } = this.shown;
-    const describe = v => [formatInterval(v.s, v.s + step), v.due && int(v.due) + ' fell due', v.unsettled && int(v.unsettled) + ' not done', v.dead && int(v.dead) + ' given up', (v.pending || !v.due) && int(v.pending) + ' to come', v.estimated && 'estimated'].filter(Boolean).join(' · ');
+    const describe = v => [formatInterval(v.s, v.s + step), v.due && int(v.due) + ' fell due', v.unsettled && int(v.unsettled) + ' unacked', v.dead && int(v.dead) + ' dead-lettered', (v.pending || !v.due) && int(v.pending) + ' pending', v.estimated && 'estimated'].filter(Boolean).join(' · ');
     const barAt = t => bars.find(v => v.s === floor(t, step)), active = this.hover && barAt(this.hover) || this.chosen && barAt(this.chosen[0]);
     render($('.readout', this.box), this.drag ? 'Zoom to ' + formatInterval(...this.drag) : active ? describe(active)
-      : this.svg.matches(':focus-visible') ? 'Arrow keys choose a bar, + and − zoom, Home is now' : 'Click a bar to list its events, drag to zoom');
+      : this.svg.matches(':focus-visible') ? 'Arrow keys select a bar, + and − zoom, Home jumps to now' : 'Click a bar to list its events, drag to zoom');
     render($('[data-range]', this.box), formatInterval(a, b));
     $$('[data-zoom]', this.box).forEach(z => z.setAttribute('aria-pressed', this.follow && spans[z.dataset.zoom] === this.span));
     const v = this.chosen && barAt(this.chosen[0]) || barAt(now()) || bars[0];
@@ -186,7 +195,7 @@ export class Timeline {
   }
 }
 
-// spark draws the next day of a topic, an hour a bar.
+// sparkline draws a topic's pending events for the next 24 hours, one bar per hour.
 export function sparkline(hours) {
   const max = Math.max(...hours, 1);
   return svg('svg', { class: 'spark', viewBox: '0 0 240 20', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
@@ -194,7 +203,8 @@ export function sparkline(hours) {
     ...hours.map((n, i) => svg('rect', { class: 'bar-future', x: i * 10, width: 9, y: 19 - n / max * 18, height: n / max * 18 })));
 }
 
-// trace draws the last hour of a figure, with the latest point at the right. Times range over decades, so their scale is logarithmic.
+// lineChart draws the last hour of a metric, with the latest point on the right. Durations (the
+// option seconds) span several orders of magnitude, so their scale is logarithmic.
 export function lineChart(target, points, { seconds, label, steps = 360 }) {
   const W = target.clientWidth, h = target.clientHeight, last = points.length - 1, log = v => Math.log10(Math.max(v * 1000, 1)) / 4;
   const top = seconds ? 1 : niceCeiling(Math.max(...points, 0)), y = v => h - 1 - (seconds ? Math.min(log(v), 1) : v / top) * (h - 16), x = i => W - 4 - (last - i) * (W - 4) / (steps - 1);
@@ -207,6 +217,6 @@ export function lineChart(target, points, { seconds, label, steps = 360 }) {
     svg('text', { x: 0, y: y(top) - 4 }, seconds ? '1 s' : int(top)));
 }
 
-// meter draws a part of a whole, in percent.
+// meter draws a horizontal bar that is filled to the given percentage.
 export const meter = percent => svg('svg', { class: 'meter', viewBox: '0 0 100 10', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
   svg('rect', { class: 'whole', width: 100, height: 10 }), svg('rect', { class: 'bar-past', width: percent, height: 10 }));

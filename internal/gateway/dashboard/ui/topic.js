@@ -1,4 +1,5 @@
-// What is to come in a topic, and when? Then what is due in a bar, what became of an event, and the topic's groups.
+// The page of a topic. It shows a chart of events by due time, the events in the selected bar, the
+// state of the selected event in each consumer group, and the topic's groups.
 import { call, callStream, poll, overview, requireFound, Failure } from './api.js';
 import { countEvents, groupsOf, eventName, prettyJSON } from './events.js';
 import { confirmAction, toast } from './ask.js';
@@ -15,7 +16,8 @@ $('#name').textContent = printable(topic);
 poll(overview);
 live(topic);
 
-// rows is how many events the page lists, payload how many of their bytes it shows, and few how many groups it looks at.
+// The page lists up to maxRows events, and shows up to maxPayloadBytes of the selected event's
+// payload.
 const maxRows = 12, maxPayloadBytes = 64 << 10, groupsPerPage = 20;
 
 const chart = new Timeline($('.timeline'), {
@@ -23,12 +25,12 @@ const chart = new Timeline($('.timeline'), {
   changed: () => loadChart(),
   picked: r => { range = r; loadEvents(); },
 });
-let range = null; // of the events in the list: null for those that come next
+let range = null; // due-time interval of the listed events; null lists the next pending events
 
 poll(requireFound(async () => {
   const [{ topic: t }, { counts = [] }] = await Promise.all([call('Events/DescribeTopic', { name: topic }), call('Events/Count', { topic })]);
   const n = +(counts[0]?.count ?? 0);
-  render($('#about'), `${counts[0]?.estimated ? 'About ' : ''}${plural(n, 'event')} to come. ${+t.retentionMs ? `Events are kept for ${formatDuration(+t.retentionMs)} after they fell due.` : 'Events are kept for ever.'}`);
+  render($('#about'), `${counts[0]?.estimated ? 'About ' : ''}${plural(n, 'pending event')}. ${+t.retentionMs ? `Events are retained for ${formatDuration(+t.retentionMs)} after they fall due.` : 'Events are retained indefinitely.'}`);
 }));
 
 const loadChart = poll(requireFound(() => chart.load()));
@@ -38,16 +40,16 @@ poll(async () => {
   chart.lateness = minutes.map(m => ({ start: +m.startMs, ms: +(m.latenessMs ?? 0) }));
 });
 
-let chosen = null; // the event at the right
-let listed = new Map(); // the events in the list
+let chosen = null; // the event in the detail panel
+let listed = new Map(); // the listed events, by ID
 
 const id = e => `${e.partition ?? 0}/${e.handle.dueMs}-${e.handle.sequence ?? 0}`;
 
 const loadEvents = poll(requireFound(async () => {
   const requested = range, filter = requested ? { states: 'EVENT_STATES_ALL', fromMs: Math.max(1, requested[0]), toMs: requested[1] } : { states: 'EVENT_STATES_PENDING' };
-  const events = (await callStream('Events/List', { topic, filter, limit: maxRows })).flatMap(groupPager => groupPager.events ?? []);
+  const events = (await callStream('Events/List', { topic, filter, limit: maxRows })).flatMap(part => part.events ?? []);
   if (requested !== range) return;
-  render($('#when'), requested ? 'Due ' + formatInterval(...requested) : 'To come next');
+  render($('#when'), requested ? 'Due ' + formatInterval(...requested) : 'Next pending events');
   $('#cancel').hidden = !requested || !events.some(e => e.state === 'EVENT_STATE_PENDING') && requested[1] < now();
   render($('#many'), events.length === maxRows ? `the first ${maxRows}` : '');
   listed = new Map(events.map(e => [id(e), e]));
@@ -55,7 +57,7 @@ const loadEvents = poll(requireFound(async () => {
     el('td', {}, (Math.floor(e.position.dueMs / DAY) === Math.floor(now() / DAY) ? '' : formatDate(+e.position.dueMs) + ' ') + formatExact(+e.position.dueMs)),
     el('td', {}, el('button', { class: 'plain mono', type: 'button' }, el('bdi', {}, eventName(e)))),
     el('td', { class: 'wide mono' }, el('bdi', {}, decodeBytes(e.orderingKey, 200))), el('td', { class: 'wide mono quiet' }, el('bdi', {}, decodeBytes(e.payload, 200))))));
-  if (!events.length) render($('#due tbody'), el('tr', {}, el('td', { colspan: 4, class: 'quiet' }, requested ? 'Nothing is due then.' : 'Nothing is to come. Publish an event: almanac event publish TOPIC PAYLOAD --in 10s')));
+  if (!events.length) render($('#due tbody'), el('tr', {}, el('td', { colspan: 4, class: 'quiet' }, requested ? 'No events are due in this interval.' : 'There are no pending events. Publish one: almanac event publish TOPIC PAYLOAD --in 10s')));
 }));
 
 $('#due tbody').addEventListener('click', click => {
@@ -68,17 +70,18 @@ function choose(event, id) {
   chosen = { event, id };
   loadEvents();
   loadEvent();
-  if (matchMedia('(max-width: 1020px)').matches) $('#event').scrollIntoView(); // it is below the list there
+  if (matchMedia('(max-width: 1020px)').matches) $('#event').scrollIntoView(); // in a narrow window, the panel is below the list
 }
 
-// People name an event by its message id, with its ordering key if it has one, or by its place, such as 3/1797834319439-0.
+// The user identifies an event either by its message ID, followed by "key:" and its ordering key if
+// it has one, or by its partition and handle, such as 3/1797834319439-0.
 $('#look').addEventListener('submit', e => {
   e.preventDefault();
   const text = $('#find').value.trim(), [, partition, dueMs, sequence] = text.match(/^(\d+)\/(\d+)-(\d+)$/) ?? [], [messageId, key] = text.split(/\s+key:/);
   choose(dueMs ? { partition: +partition, handle: { dueMs, sequence } } : { messageId, orderingKey: key && toBase64(key) });
 });
 
-const standings = { UNSETTLED: 'waits for it', ACKED: 'has handled it', RETRYING: 'failed, and gets it again', DEAD: 'gave it up: a dead letter', IN_FLIGHT: 'a member has it' };
+const standings = { UNSETTLED: 'waiting for delivery', ACKED: 'acked', RETRYING: 'will be retried', DEAD: 'dead-lettered', IN_FLIGHT: 'in flight' };
 
 const loadEvent = poll(async () => {
   if (!chosen) return;
@@ -89,7 +92,7 @@ const loadEvent = poll(async () => {
   } catch (e) {
     if (!(e instanceof Failure) || e.reason !== 'not_found') throw e;
     $('#change').hidden = $('#repeat').hidden = true;
-    render(side, el('p', { class: 'quiet' }, requested.name ? 'The event is gone: it was cancelled, or is no longer kept.' : e.message));
+    render(side, el('p', { class: 'quiet' }, requested.name ? 'The event no longer exists: it was cancelled or deleted by retention.' : e.message));
     return;
   }
   if (requested !== chosen) return;
@@ -100,23 +103,23 @@ const loadEvent = poll(async () => {
   const fact = (name, ...value) => [el('dt', {}, name), el('dd', {}, ...value)], bytes = text => el('bdi', { class: 'mono' }, text);
   const outcome = g => {
     const standing = g.standing.replace('EVENT_STANDING_', '');
-    if (pending) return e.onlyIf ? 'may get it' : 'will get it';
-    if (e.state === 'EVENT_STATE_SKIPPED') return 'does not get it';
+    if (pending) return e.onlyIf ? 'will be delivered if its guard holds' : 'will be delivered';
+    if (e.state === 'EVENT_STATE_SKIPPED') return 'not delivered';
     return standings[standing] + (g.failures ? ` (failed ${plural(g.failures, 'time')})` : '') + (+g.nextMs > now() ? ` in ${formatDuration(g.nextMs - now())}` : '');
   };
   render(side,
     el('h2', {}, el('bdi', {}, eventName(e))),
     el('p', {}, `${formatDate(due)} ${year(due)} ${formatExact(due)} UTC`, el('br'), el('span', { class: 'quiet' }, e.state === 'EVENT_STATE_CANCELLED' ? 'cancelled' : e.state === 'EVENT_STATE_SKIPPED' ? 'skipped' : pending ? 'in ' + formatDuration(due - now()) : formatDuration(now() - due) + ' ago')),
-    e.orderingKey || e.headers?.length || e.onlyIf ? el('dl', { class: 'facts' }, ...(e.orderingKey ? fact('Key', bytes(decodeBytes(e.orderingKey, maxPayloadBytes))) : []),
-      ...(e.onlyIf ? fact('Only if', e.onlyIf.compares ? bytes(e.onlyIf.compares.map(condition).join(' and ')) : 'a condition on keys that you may not read') : []),
+    e.orderingKey || e.headers?.length || e.onlyIf ? el('dl', { class: 'facts' }, ...(e.orderingKey ? fact('Ordering key', bytes(decodeBytes(e.orderingKey, maxPayloadBytes))) : []),
+      ...(e.onlyIf ? fact('Only if', e.onlyIf.compares ? bytes(e.onlyIf.compares.map(condition).join(' and ')) : 'a condition on keys that you do not have permission to read') : []),
       ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, printable(h.name)), bytes(decodeBytes(h.value, maxPayloadBytes))))) : '',
     el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Payload' }, prettyJSON(decodeBytes(e.payload, maxPayloadBytes)) || 'no payload'),
-    el('div', {}, el('h3', {}, 'In its groups'), groups.length
+    el('div', {}, el('h3', {}, 'State in each group'), groups.length
       ? el('dl', { class: 'facts' }, ...groups.flatMap(g => fact(el('bdi', {}, g.group), outcome(g))))
       : el('p', { class: 'quiet' }, 'The topic has no groups.')));
 });
 
-// condition returns a compare of a guard in words.
+// condition formats one comparison of an event guard, such as "users/ada version = 0".
 const signs = { RELATION_GREATER: '>', RELATION_LESS: '<', RELATION_NOT_EQUAL: '≠' };
 const condition = c => `${decodeBytes(c.key)} ${(c.target ?? 'VERSION').replace('TARGET_', '').replace('_REVISION', '').toLowerCase()} ${signs[c.relation] ?? '='} ${c.target === 'TARGET_VALUE' ? decodeBytes(c.value) : c.number ?? 0}`;
 
@@ -124,7 +127,7 @@ const groupPager = pager($('#more'), () => loadGroups());
 const loadGroups = poll(requireFound(async () => {
   const [groups, next] = splitPage(await groupsOf(topic, groupPager.from, groupsPerPage + 1), g => g.name, groupsPerPage);
   groupPager.show(next);
-  render($('#whom'), groups.length ? 'who gets these events' : 'Nobody gets these events yet. Subscribe: almanac event subscribe TOPIC --group me');
+  render($('#whom'), groups.length ? 'consumer groups that receive these events' : 'No group receives these events yet. Subscribe: almanac event subscribe TOPIC --group me');
   $('#groups').hidden = !groups.length;
   render($('#groups tbody'), ...groups.map(g => {
     const colour = g.stalled ? ' late' : g.lag ? '' : ' quiet', n = (v, more = '') => el('td', { class: 'n' + more }, int(v));
@@ -135,35 +138,35 @@ const loadGroups = poll(requireFound(async () => {
 
 // ---- Changes ---------------------------------------------------------------------------------------------------------
 
-// again shows what a change has done.
+// refresh reloads the page's data, so that a change is visible immediately.
 const refresh = () => { loadChart(); loadEvents(); loadEvent(); };
 
 const resultMessages = {
-  CANCELLED: 'Cancelled. Nobody gets it.', WITHDRAWN: 'Cancelled just in time. Nobody gets it.', HANDED_OUT: 'It was due already, and a subscriber may have got it.',
-  ALREADY_CANCELLED: 'It was cancelled before.', NOT_FOUND: 'There is no such event any more.', MOVED: 'Moved.', ALREADY_DUE: 'It is due already, so it was not moved.',
+  CANCELLED: 'Cancelled. It will not be delivered.', WITHDRAWN: 'Cancelled after it fell due, but before any delivery.', HANDED_OUT: 'The event was already due, and a subscriber may have received it.',
+  ALREADY_CANCELLED: 'The event was already cancelled.', NOT_FOUND: 'The event no longer exists.', MOVED: 'Rescheduled.', ALREADY_DUE: 'The event is already due, so it was not rescheduled.',
 };
 const reportResult = change => { refresh(); return resultMessages[change.answer.replace('EVENT_ANSWER_', '')]; };
 
 $('#publish').addEventListener('click', () => confirmAction({
-  title: 'Publish a test event', text: 'All groups of the topic get it when it falls due.', verb: 'Publish',
-  fields: { Payload: '{"kind":"test"}', 'Due in': '10s', 'Message id': 'test-' + Math.floor(now() / 1000) },
+  title: 'Publish a test event', text: 'All groups of the topic will receive it when it falls due.', verb: 'Publish',
+  fields: { Payload: '{"kind":"test"}', 'Due in': '10s', 'Message ID': 'test-' + Math.floor(now() / 1000) },
   async work(f) {
     const delayMs = parseDuration(f['Due in']);
-    if (!(delayMs >= 0)) throw new Failure('write the time like 10s, 5m, 2h or 3d');
-    const { results: [r] } = await call('Events/Publish', { topic, events: [{ payload: toBase64(f.Payload), messageId: f['Message id'], delayMs }] });
+    if (!(delayMs >= 0)) throw new Failure('enter a duration such as 10s, 5m, 2h or 3d');
+    const { results: [r] } = await call('Events/Publish', { topic, events: [{ payload: toBase64(f.Payload), messageId: f['Message ID'], delayMs }] });
     if (r.error) throw new Failure(r.error.message, r.error.remedy);
     refresh();
-    return r.duplicate ? 'Nothing was published: the message id is taken.' : `Published, due at ${formatExact(+r.position.dueMs)} UTC.`;
+    return r.duplicate ? 'Nothing was published: the message ID is already in use.' : `Published, due at ${formatExact(+r.position.dueMs)} UTC.`;
   },
 }));
 
 $('#move').addEventListener('click', () => {
   const { event, name, due } = chosen;
   confirmAction({
-    title: `Move ${name}?`, text: 'It keeps its id and its payload.', verb: 'Move', fields: { 'New time, UTC': new Date(due).toISOString().slice(0, 19).replace('T', ' ') },
+    title: `Reschedule ${name}?`, text: 'The event keeps its ID and its payload.', verb: 'Reschedule', fields: { 'New due time (UTC)': new Date(due).toISOString().slice(0, 19).replace('T', ' ') },
     async work(f) {
-      const dueMs = parseTime(f['New time, UTC']);
-      if (!(dueMs > 0)) throw new Failure('write the time like 2026-12-24 18:00:00');
+      const dueMs = parseTime(f['New due time (UTC)']);
+      if (!(dueMs > 0)) throw new Failure('enter a time in the format 2026-12-24 18:00:00');
       return reportResult((await call('Events/Reschedule', { topic, event, dueMs })).result);
     },
   });
@@ -172,7 +175,7 @@ $('#move').addEventListener('click', () => {
 $('#take').addEventListener('click', () => {
   const { event, name } = chosen;
   confirmAction({
-    title: `Cancel ${name}?`, text: 'No group will get it. This cannot be undone.', verb: 'Cancel 1 event', danger: true,
+    title: `Cancel ${name}?`, text: 'No group will receive it. This cannot be undone.', verb: 'Cancel 1 event', danger: true,
     work: async () => reportResult((await call('Events/Cancel', { topic, events: [event] })).results[0]),
   });
 });
@@ -180,19 +183,19 @@ $('#take').addEventListener('click', () => {
 $('#again').addEventListener('click', () => {
   const { name, due, groups, stored: { partition = 0, position, messageId } } = chosen;
   confirmAction({
-    title: `Deliver ${name} again?`, text: 'One group gets it once more, marked as replayed. The others do not notice.', verb: 'Deliver again', fields: { Group: groups },
+    title: `Deliver ${name} again?`, text: 'The selected group will receive the event again, marked as replayed. Other groups are not affected.', verb: 'Deliver again', fields: { Group: groups },
     async work({ Group: group }) {
       const only = { partition, position, count: 1, filter: { fromMs: due, toMs: due + 1, idPrefix: messageId } };
-      if (!+(await callStream('Events/Replay', { topic, group, ...only })).at(-1)?.done) throw new Failure('the event is gone', 'it was cancelled, or is no longer kept');
+      if (!+(await callStream('Events/Replay', { topic, group, ...only })).at(-1)?.done) throw new Failure('the event no longer exists', 'it was cancelled or deleted by retention');
       refresh();
-      return `${printable(group)} gets it again.`;
+      return `${printable(group)} will receive the event again.`;
     },
   });
 });
 
 $('#cancel').addEventListener('click', async () => {
   const [fromMs, toMs] = range, filter = { fromMs, toMs };
-  const cancel = async dryRun => (await callStream('Events/CancelWhere', { topic, filter, dryRun }, null)).reduce((n, groupPager) => n + +(groupPager.cancelled ?? 0), 0);
+  const cancel = async dryRun => (await callStream('Events/CancelWhere', { topic, filter, dryRun }, null)).reduce((n, part) => n + +(part.cancelled ?? 0), 0);
   let events;
   try {
     events = plural(await cancel(true), 'event');
@@ -201,7 +204,7 @@ $('#cancel').addEventListener('click', async () => {
     throw e;
   }
   confirmAction({
-    title: `Cancel ${events}?`, text: `They are due ${formatInterval(fromMs, toMs)} in ${printable(topic)}. No group will get them. This cannot be undone.`, verb: 'Cancel ' + events, danger: true,
+    title: `Cancel ${events}?`, text: `This cancels all pending events of ${printable(topic)} that are due ${formatInterval(fromMs, toMs)}. No group will receive them. This cannot be undone.`, verb: 'Cancel ' + events, danger: true,
     async work() { const n = await cancel(false); refresh(); return `Cancelled ${plural(n, 'event')}.`; },
   });
 });

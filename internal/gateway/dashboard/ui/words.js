@@ -1,4 +1,6 @@
-// How the pages write numbers, times and what comes from users. Everything is set as text, never as markup.
+// DOM helpers, and the formatting of numbers, times and user data. All content is inserted as text,
+// never as HTML.
+// Durations in milliseconds.
 export const SECOND = 1000, MINUTE = 60 * SECOND, HOUR = 60 * MINUTE, DAY = 24 * HOUR;
 export const $ = (q, root = document) => root.querySelector(q), $$ = (q, root = document) => [...root.querySelectorAll(q)];
 
@@ -11,8 +13,9 @@ function createElement(namespace, name, attrs, children) {
 export const svg = (name, attrs, ...children) => createElement('http://www.w3.org/2000/svg', name, attrs, children);
 export const el = (name, attrs, ...children) => createElement('http://www.w3.org/1999/xhtml', name, attrs, children);
 
-// fill makes a place show these things. It changes only what differs, and knows things with a data-id again: so what has the focus, or
-// is marked, stays as it is when the page asks anew.
+// render makes children the content of target. It patches only the DOM nodes that differ, and
+// matches elements by their data-id attribute, so the focus and the text selection survive a
+// refresh.
 export function render(target, ...children) {
   const next = [...el('div', {}, ...children).childNodes], id = n => n.dataset?.id, ids = new Set(next.map(id));
   let old = target.firstChild;
@@ -25,14 +28,17 @@ export function render(target, ...children) {
   while (old) old = remove(old);
 }
 function remove(n) { const next = n.nextSibling; n.remove(); return next; }
+// patchElement updates the attributes and children of the element old to match those of n.
 function patchElement(old, n) {
   for (const { name } of [...old.attributes]) if (!n.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of n.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   render(old, ...n.childNodes);
 }
 
-// The time of the cluster, which may differ from that of this machine. What a node says of it may be a second old, so the newest
-// counts.
+// Pages use the cluster's clock, which may differ from the browser's. clockOffset is the difference
+// in milliseconds. The time in a response may be up to a second old, which makes the offset too
+// low. So setNow raises the offset immediately, but lowers it by at most 10 ms per call, unless the
+// offset has changed by 5 s or more.
 let clockOffset = 0, offsetKnown = false;
 export const now = () => Date.now() + clockOffset;
 export const setNow = ms => {
@@ -49,6 +55,8 @@ export const formatDate = t => { const d = new Date(t); return days[d.getUTCDay(
 export const year = t => new Date(t).getUTCFullYear();
 export const formatExact = t => formatClock(t, true) + '.' + String(t % SECOND).padStart(3, '0');
 
+// int formats a number as an integer with thousands separators. plural adds a noun in the matching
+// form, as in "1 event" and "2 events".
 export const int = n => Math.round(n).toLocaleString('en');
 export const plural = (n, one, many = one + 's') => int(n) + ' ' + (n === 1 ? one : many);
 
@@ -60,18 +68,21 @@ export function formatDuration(ms) {
   return plural(Math.floor(ms / DAY), 'day');
 }
 
-// length reads a time such as 10s, 5m, 2h or 3d, in ms; NaN if it is none.
+// parseDuration converts a duration such as 10s, 5m, 2h or 3d to milliseconds. It returns NaN for
+// invalid input.
 export function parseDuration(text) {
   const [, n, unit] = text.trim().match(/^(\d+(?:\.\d+)?) ?(ms|s|m|min|h|d)$/) ?? [];
   return Math.round(n * { ms: 1, s: SECOND, m: MINUTE, min: MINUTE, h: HOUR, d: DAY }[unit]);
 }
 
-// time reads a time in UTC such as 2026-12-20 14:00, in ms; NaN if it is none.
+// parseTime converts a UTC time such as 2026-12-20 14:00 to milliseconds since 1970. It returns NaN
+// for invalid input.
 export function parseTime(text) {
   const [, day, clock = '00:00'] = text.trim().match(/^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))? ?(?:Z|UTC)?$/i) ?? [];
   return Date.parse(`${day}T${clock}Z`);
 }
 
+// formatInterval formats the time interval [a, b) in UTC, with a precision that suits its length.
 export function formatInterval(a, b) {
   if (b - a === DAY && a % DAY === 0) return formatDate(a) + ' ' + year(a);
   if (b - a > 8 * DAY || a % DAY === 0 && b % DAY === 0) return formatDate(a) + (year(a) === year(b) ? '' : ' ' + year(a)) + ' – ' + formatDate(b - 1) + ' ' + year(b - 1);
@@ -86,16 +97,18 @@ export function formatBytes(bytes) {
   return (unit && n < 10 ? n.toFixed(1) : int(n)) + ' ' + ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][unit];
 }
 
-// sentence returns words of a node, which begin small and have no full stop.
+// sentence capitalizes a message and adds a full stop. Messages from nodes have neither.
 export const sentence = text => text && text[0].toUpperCase() + text.slice(1) + (/[.:!?]$/.test(text) ? '' : '.');
 
-// visible returns text in which characters that show nothing, or change how others are shown, can be seen.
+// printable replaces control characters with \u escapes, because they are invisible or change the
+// direction of the surrounding text. It keeps newlines and tabs.
 export const printable = text => text.replace(/[\p{Bidi_Control}\u2028\u2029]|(?![\n\t])\p{Cc}/gu, c => '\\u' + c.codePointAt(0).toString(16).padStart(4, '0'));
 
-// write returns text as bytes, in base64.
+// toBase64 returns the UTF-8 bytes of text in base64, which is how the API encodes bytes in JSON.
 export const toBase64 = text => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 
-// read returns bytes of users as text, from base64. Bytes that are not UTF-8 are in hexadecimal.
+// decodeBytes converts up to maxBytes of base64-encoded user data to printable text. Data that is
+// not valid UTF-8 is shown in hexadecimal.
 export function decodeBytes(base64 = '', maxBytes = Infinity) {
   const raw = atob(base64), part = Uint8Array.from(raw.slice(0, maxBytes), c => c.charCodeAt(0)), more = raw.length > part.length;
   try {
@@ -105,7 +118,8 @@ export function decodeBytes(base64 = '', maxBytes = Infinity) {
   }
 }
 
-// at returns the address of a page. The chosen colours stay.
+// pageURL returns the URL of a page with the given query parameters. It preserves the current
+// theme.
 export function pageURL(page, parameters = {}) {
   const theme = new URLSearchParams(location.search).get('theme'), q = new URLSearchParams(theme ? { ...parameters, theme } : parameters);
   return page + (q.size ? '?' + q : '');
@@ -113,7 +127,7 @@ export function pageURL(page, parameters = {}) {
 export const topicLink = name => el('a', { href: pageURL('/ui/topic', { name }), title: name }, el('bdi', {}, name));
 export const groupLink = (topic, name) => el('a', { href: pageURL('/ui/group', { topic, name }), title: name }, el('bdi', {}, name));
 
-// What all pages have: the clock, and a key that goes to the search.
+// Every page has a clock in its top bar, and the "/" key moves the focus to the search box.
 const tick = () => { const t = formatClock(now(), true); if ($('#clock').textContent !== t) $('#clock').textContent = t; };
 tick();
 setInterval(() => document.hidden || tick(), SECOND / 4);
