@@ -11,10 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// pauseMeasure has 64 writers put keys beside so many idle ranges, while one backup after another
-// finds its moment. Nobody reads what these backups have.
+// pauseMeasure measures how long writes are paused while a backup takes its consistent snapshot. 64
+// clients put keys into a cluster with the given number of idle ranges, while backups are started
+// in a loop. The backups end without reading any data.
 func pauseMeasure(ranges int) measure {
-	return measure{system: almanac, name: fmt.Sprintf("moments of backups, %d ranges", ranges),
+	return measure{system: almanac, name: fmt.Sprintf("backup snapshots, %d ranges", ranges),
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 			if err := c.idleRanges(ctx, ranges, "raft"); err != nil {
 				return nil, err
@@ -37,7 +38,7 @@ func pauseMeasure(ranges int) measure {
 			case failed != nil:
 				return nil, failed
 			case len(pauses) == 0:
-				return nil, fmt.Errorf("no backup found its moment in %v", b.duration)
+				return nil, fmt.Errorf("no backup obtained a consistent snapshot within %v", b.duration)
 			}
 			return figures{
 				"p50":     pauses.percentile(50),
@@ -48,19 +49,19 @@ func pauseMeasure(ranges int) measure {
 		}}
 }
 
-// backupLoop finds the moment of one backup after another.
+// backupLoop repeatedly takes a backup snapshot and releases it.
 type backupLoop struct {
 	client *client.Client
 	cancel context.CancelFunc
 	done   chan struct{}
-	pauses sample // in seconds
+	pauses sample // write pause of each backup, in seconds
 	err    error
 }
 
-// backupInterval is the pause between two of them.
+// backupInterval is the delay between two backups of a backupLoop.
 const backupInterval = 50 * time.Millisecond
 
-// startBackupLoop begins to look for moments.
+// startBackupLoop starts a backupLoop in the background.
 func (c *cluster) startBackupLoop(ctx context.Context) (*backupLoop, error) {
 	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
 	if err != nil {
@@ -81,7 +82,7 @@ func (c *cluster) startBackupLoop(ctx context.Context) (*backupLoop, error) {
 	return s, nil
 }
 
-// stop ends the backups. It returns for how long writes waited for each.
+// stop ends the loop, and returns how long each backup paused writes.
 func (s *backupLoop) stop() (sample, error) {
 	s.cancel()
 	<-s.done

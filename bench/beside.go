@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// putsBesideBackups measures what backups cost 64 clients that put keys.
+// putsBesideBackups measures how much concurrent backups slow down 64 clients that put keys.
 func putsBesideBackups() measure {
-	return measure{system: almanac, name: "puts beside backups",
+	return measure{system: almanac, name: "puts during backups",
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 			keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
 			if err != nil {
@@ -32,9 +32,10 @@ func putsBesideBackups() measure {
 		}}
 }
 
-// publishesBesideBackups measures what they cost 64 clients that publish one event at a time.
+// publishesBesideBackups measures how much concurrent backups slow down 64 clients that publish one
+// event at a time.
 func publishesBesideBackups() measure {
-	return measure{system: almanac, name: "publishes beside backups",
+	return measure{system: almanac, name: "publishes during backups",
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 			events, done, err := c.topic(ctx, "beside-backups", client.TopicOptions{})
 			if err != nil {
@@ -46,18 +47,18 @@ func publishesBesideBackups() measure {
 }
 
 const (
-	// backupWindow is how long a load runs with backups, and then without. Each kind of window gets
-	// four times -duration in all, because the rate of a shared machine varies more from second to
-	// second than backups change it.
+	// backupWindow is the length of the alternating windows in which a load runs with and without
+	// backups. Each kind of window runs for four times -duration in total, because on a shared
+	// machine the throughput varies more from second to second than backups change it.
 	backupWindow = 4 * time.Second
-	// backupKeys are so many keys of 1 KiB that every node has something to read throughout a
-	// window.
+	// backupKeys is the number of 1 KiB keys to back up. It is large enough to keep every node
+	// reading for a whole window.
 	backupKeys = 150_000
 )
 
-// besideBackups runs one load, with "almanac backup create" beside it in every other window. So
-// both rates come from the same data and the same machine. The command runs here too, and writes to
-// the disk of the nodes.
+// besideBackups runs one continuous load, and runs "almanac backup create" during every other
+// window. Both throughput figures therefore come from the same data and the same machine. The
+// backup command also runs on this machine, and writes to the same disk as the nodes.
 func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int) workload.Request) (figures, error) {
 	if err := c.fillEachNode(ctx); err != nil {
 		return nil, err
@@ -75,7 +76,7 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	defer stop()
 	tally := make(chan workload.Tally, 1)
 	go func() {
-		t, _ := l.Run(running, io.Discard) // its error is that it was stopped
+		t, _ := l.Run(running, io.Discard) // the only error is the cancellation that ends the load
 		tally <- t
 	}()
 	rate := func(during func()) float64 {
@@ -88,7 +89,8 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	var err error
 	to, pairs := filepath.Join(c.dir, "backups"), float64(max(1, 4*b.duration/backupWindow))
 	for n := 0.0; n < pairs && err == nil; n++ {
-		// on both sides, in case the load becomes slower as its data grows
+		// Measure the baseline both before and after the backup, in case the load slows down as the
+		// data grows.
 		alone += rate(func() { pause(ctx, backupWindow/2) }) / 2
 		during += rate(func() { err = b.backUp(ctx, c, to) })
 		alone += rate(func() { pause(ctx, backupWindow/2) }) / 2
@@ -100,13 +102,15 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	case err != nil:
 		return nil, err
 	case t.Errors+t.Refused > 0 || saved == 0:
-		return nil, fmt.Errorf("%.0f bytes were saved, %d operations refused and %d failed, the first one: %v",
+		return nil, fmt.Errorf(
+			"invalid measurement: %.0f bytes backed up, %d operations rejected, %d failed; first error: %v",
 			saved, t.Refused, t.Errors, t.FirstError)
 	}
 	return figures{"alone": alone / pairs, "during": during / pairs, "saved": saved / pairs}, nil
 }
 
-// fillEachNode writes the backupKeys, unless they are there, in as many ranges as there are nodes.
+// fillEachNode writes backupKeys keys, unless they already exist, into a keyspace with one range
+// per node.
 func (c *cluster) fillEachNode(ctx context.Context) error {
 	keys, err := c.keys(ctx, ownAPI, everywhere,
 		policy{protocol: "raft", replicas: nodes, ranges: nodes, keys: backupKeys})
@@ -118,8 +122,8 @@ func (c *cluster) fillEachNode(ctx context.Context) error {
 	return keys.Fill(ctx, 64, 1, io.Discard)
 }
 
-// backUp makes backups for the time of a window, and interrupts the last one. Each has a directory
-// of its own, so it sends everything.
+// backUp runs backups for one backupWindow, and interrupts the last one. Each backup goes to a new
+// directory, so it is a full backup rather than an incremental one.
 func (b *bench) backUp(ctx context.Context, c *cluster, below string) error {
 	ctx, cancel := context.WithTimeout(ctx, backupWindow)
 	defer cancel()
@@ -127,7 +131,8 @@ func (b *bench) backUp(ctx context.Context, c *cluster, below string) error {
 		to := filepath.Join(below, fmt.Sprint(n))
 		command := exec.CommandContext(ctx, b.programs.almanac, "backup", "create", to, "--endpoints",
 			strings.Join(c.endpoints, ","))
-		// so that nodes drop their snapshots
+		// Interrupt the command instead of killing it, so that it makes the nodes release their
+		// snapshots.
 		command.Cancel = func() error { return command.Process.Signal(os.Interrupt) }
 		if out, err := command.CombinedOutput(); err != nil && ctx.Err() == nil {
 			return fmt.Errorf("backup create: %w: %s", err, out)

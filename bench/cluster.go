@@ -30,7 +30,8 @@ const nodes = 3
 // programs are the paths of the binaries.
 type programs struct{ almanac, earlier, etcd, nats string }
 
-// buildAgainst builds Almanac twice in a directory: as it is, and as it was at a commit.
+// buildAgainst builds two Almanac binaries into dir: one from the working tree at root, and one
+// from the given commit.
 func buildAgainst(ctx context.Context, root, commit, dir string) (programs, error) {
 	p := programs{almanac: filepath.Join(dir, "almanac"), earlier: filepath.Join(dir, "earlier")}
 	then := filepath.Join(dir, "source")
@@ -54,8 +55,8 @@ func buildAgainst(ctx context.Context, root, commit, dir string) (programs, erro
 	return p, os.RemoveAll(then)
 }
 
-// build builds Almanac, with the command in README.md, and the other systems, with
-// tools/peers/build, in a directory.
+// build builds all binaries into dir: Almanac with the command from README.md, and the other
+// systems with tools/peers/build.
 func build(ctx context.Context, root, dir string) (programs, error) {
 	p := programs{
 		almanac: filepath.Join(dir, "almanac"),
@@ -66,7 +67,7 @@ func build(ctx context.Context, root, dir string) (programs, error) {
 		"./cmd/almanac"); err != nil {
 		return p, err
 	}
-	if peers := os.Getenv("ALMANAC_PEERS"); peers != "" { // they were built before
+	if peers := os.Getenv("ALMANAC_PEERS"); peers != "" { // use prebuilt binaries
 		p.etcd, p.nats = filepath.Join(peers, "etcd"), filepath.Join(peers, "nats-server")
 		return p, nil
 	}
@@ -88,17 +89,17 @@ func (p programs) versions(ctx context.Context) ([]string, error) {
 	return list, nil
 }
 
-// cluster is a running cluster of one system, with new data.
+// cluster is a running cluster of one system, started with empty data directories.
 type cluster struct {
 	system    system
 	dir       string
-	args      []string // further flags of Almanac's nodes
+	args      []string // additional flags for Almanac nodes
 	nodes     []*localcluster.Process
 	endpoints []string // client addresses, one for each node
-	http      []string // addresses where Almanac's nodes say whether they are ready
+	http      []string // HTTP addresses of Almanac nodes, for /readyz and /metrics
 }
 
-// start starts a new cluster and waits until it serves.
+// start starts a new cluster and waits until it serves requests.
 func (p programs) start(ctx context.Context, s system, dir string) (*cluster, error) {
 	c := &cluster{system: s, dir: dir}
 	lay, ready := c.layOutAlmanac, c.formAlmanac
@@ -126,7 +127,7 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	if err := ready(ctx); err != nil {
-		err = fmt.Errorf("%s did not become ready: %w\nlast words of its first node:\n%s",
+		err = fmt.Errorf("%s did not become ready: %w\nend of its first node's log:\n%s",
 			s, err, c.nodes[0].LogTail(2000))
 		c.stop()
 		return nil, err
@@ -134,7 +135,7 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 	return c, nil
 }
 
-// stop kills the nodes, because nobody needs their data any more.
+// stop kills the nodes. A graceful shutdown is unnecessary, because their data is discarded.
 func (c *cluster) stop() {
 	for _, n := range c.nodes {
 		n.Kill()
@@ -154,7 +155,7 @@ func (c *cluster) cpu() (time.Duration, error) {
 	return sum, nil
 }
 
-// maxResidentMemory returns the resident memory of the largest node, in bytes.
+// maxResidentMemory returns the highest resident memory of any node, in bytes.
 func (c *cluster) maxResidentMemory() (int64, error) {
 	var maxBytes int64
 	for _, n := range c.nodes {
@@ -167,7 +168,7 @@ func (c *cluster) maxResidentMemory() (int64, error) {
 	return maxBytes, nil
 }
 
-// at returns the node with a client address.
+// at returns the node that has the given client address.
 func (c *cluster) at(address string) (*localcluster.Process, error) {
 	for i, e := range c.endpoints {
 		if e == address {
@@ -177,7 +178,7 @@ func (c *cluster) at(address string) (*localcluster.Process, error) {
 	return nil, fmt.Errorf("no node of %s is at %q", c.system, address)
 }
 
-// await waits until all nodes of the cluster serve.
+// await waits until all nodes of the cluster serve requests.
 func (c *cluster) await(ctx context.Context) error {
 	if c.system != etcd {
 		return c.awaitAlmanac(ctx)
@@ -185,7 +186,7 @@ func (c *cluster) await(ctx context.Context) error {
 	return c.awaitEtcd(ctx)
 }
 
-// until calls try until it succeeds.
+// until retries check until it succeeds or ctx is done. Each attempt times out after 2 s.
 func until(ctx context.Context, check func(ctx context.Context) error) error {
 	for {
 		attempt, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -200,7 +201,7 @@ func until(ctx context.Context, check func(ctx context.Context) error) error {
 	}
 }
 
-// pause waits for d. It returns false if ctx ended before.
+// pause waits for d. It returns false if ctx is done first.
 func pause(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()

@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// deliverMembers is the number of clients that share the events.
+// deliverMembers is the number of members in the consumer group.
 const deliverMembers = 4
 
 const handledEvents = 50_000
@@ -35,14 +35,14 @@ func deliverMeasure(s system, publishers, batch int) measure {
 			return nil, err
 		}
 		if acked == 0 {
-			return nil, fmt.Errorf("no event was delivered")
+			return nil, fmt.Errorf("no events were delivered")
 		}
 		after, err := c.cpu()
 		return figures{"rate": float64(acked) / took.Seconds(), "cpu": (after - before).Seconds() / float64(acked)}, err
 	}}
 }
 
-// handleMeasure handles events in transactions.
+// handleMeasure measures the throughput of processing events in transactions.
 func handleMeasure(members, batch int) measure {
 	return measure{system: almanac, name: "handle",
 		run: func(ctx context.Context, _ *bench, c *cluster) (figures, error) {
@@ -59,7 +59,7 @@ func handleMeasure(members, batch int) measure {
 				workload.Load{Clients: members, Batch: batch, Count: handledEvents, Seed: 1},
 				io.Discard)
 			if err == nil && (t.Ops == 0 || t.Errors > 0) {
-				err = fmt.Errorf("%d events were handled, and %d not: %w", t.Ops, t.Errors, t.FirstError)
+				err = fmt.Errorf("%d events were processed and %d failed: %w", t.Ops, t.Errors, t.FirstError)
 			}
 			if err != nil {
 				return nil, err
@@ -83,7 +83,8 @@ func (c *cluster) deliverAlmanac(ctx context.Context, l workload.Load) (int64, t
 	return t.Ops, t.Elapsed, err
 }
 
-// deliverNATS lets as many messages of each publisher be under way as a batch has.
+// deliverNATS is the NATS equivalent of deliverAlmanac. Instead of sending batches, each publisher
+// keeps up to l.Batch messages in flight.
 func (c *cluster) deliverNATS(ctx context.Context, l workload.Load) (int64, time.Duration, error) {
 	s, err := c.stream(ctx, jetstream.StreamConfig{Name: "deliver"}, l.Clients+deliverMembers, l.Batch)
 	if err != nil {
@@ -98,7 +99,8 @@ func (c *cluster) deliverNATS(ctx context.Context, l workload.Load) (int64, time
 		if group, err = js.CreateOrUpdateConsumer(ctx, "deliver", config); err != nil {
 			return 0, 0, err
 		}
-		// what is not acked keeps the loop below waiting
+		// Ack errors can be ignored here, because the final loop below waits until every message is
+		// acked.
 		reading, err := group.Consume(func(m jetstream.Msg) { _ = m.Ack() })
 		if err != nil {
 			return 0, 0, err

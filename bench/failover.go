@@ -14,18 +14,21 @@ import (
 )
 
 const (
-	// attemptTimeout limits each request of a probe, and so decides how exact the gaps are.
+	// attemptTimeout limits each request of a probe, and therefore sets the resolution of the
+	// measured gaps.
 	attemptTimeout = 200 * time.Millisecond
-	// stablePeriod is how long every probe must succeed before a failover counts as over.
+	// stablePeriod is how long the probes keep running after they have all recovered, before a
+	// failover counts as complete.
 	stablePeriod = 2 * time.Second
-	// failoverTimeout limits a failover.
+	// failoverTimeout limits the duration of one failover.
 	failoverTimeout = 60 * time.Second
 )
 
-// failoverMeasure kills leaders repeatedly. The gap of a failover is the longest time without
-// an acknowledgement that any probe sees. The victims alternate between the leader of the keys
-// and, for Almanac, the leader of the system range, which issues the timestamps of all writes.
-// A node that leads both counts as the latter. With graceful, the victims get SIGTERM instead.
+// failoverMeasure kills leaders repeatedly, and measures the gap of each failover: the longest time
+// that any probe went without a successful response. For Almanac, it alternates between the leader
+// of the range with the keys and the leader of the system range, which issues the timestamps of all
+// writes. A node that leads both counts as the latter. If graceful is set, leaders receive SIGTERM
+// instead of SIGKILL.
 func failoverMeasure(s system, graceful bool) measure {
 	name := "failover"
 	if graceful {
@@ -52,28 +55,29 @@ func failoverMeasure(s system, graceful bool) measure {
 	}}
 }
 
-// kills chooses the victims and collects the gaps.
+// kills chooses the leaders to kill and collects the resulting gaps.
 type kills struct {
-	wanted         int  // number for each kind
-	separateSystem bool // the system range has another leader than the keys
-	graceful       bool // by SIGTERM; otherwise by kill -9
+	wanted         int  // kills required for each kind of leader
+	separateSystem bool // the system range's leader is measured separately
+	graceful       bool // send SIGTERM instead of SIGKILL
 	done           int
-	keys, system   sample // gaps in seconds
+	keys, system   sample // gaps in seconds, by kind of leader
 }
 
-// over says whether there were enough kills of both kinds. If one node always leads both
-// ranges, it gives up on the keys after a while.
+// over reports whether both kinds of leader have been killed often enough. If one node always leads
+// both ranges, no kill counts for the keys, so over also ends the run after 4 × wanted kills.
 func (k *kills) over() bool {
 	enough := len(k.keys) >= k.wanted && (!k.separateSystem || len(k.system) >= k.wanted)
 	return enough || k.done >= 4*k.wanted
 }
 
-// next chooses between the leaders of the keys and of the system range.
+// next chooses whether to kill the leader of the keys or the leader of the system range. It returns
+// that node's address, a description, and the sample to which the gap belongs.
 func (k *kills) next(keys, system string) (victim, what string, gaps *sample) {
 	if k.separateSystem && (keys == system || len(k.keys) > len(k.system)) {
 		return system, "system range's leader", &k.system
 	}
-	return keys, "keys' leader", &k.keys
+	return keys, "data range's leader", &k.keys
 }
 
 func (k *kills) figures() figures {
@@ -87,8 +91,8 @@ func (k *kills) figures() figures {
 	return f
 }
 
-// failover kills a leader and returns the gap that the probes saw. Then it restores the
-// cluster.
+// failover kills a leader and returns the longest gap that the probes observed. Before it returns,
+// it restarts the node and waits until the cluster has recovered.
 func (c *cluster) failover(ctx context.Context, probes []*probe, k *kills) (gap time.Duration, what string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, failoverTimeout)
 	defer cancel()
@@ -122,13 +126,13 @@ func (c *cluster) failover(ctx context.Context, probes []*probe, k *kills) (gap 
 		return 0, what, err
 	}
 	if err := c.await(ctx); err != nil {
-		return 0, what, fmt.Errorf("after the node's return: %w", err)
+		return 0, what, fmt.Errorf("waiting for the cluster after restarting the node: %w", err)
 	}
 	return gap, what, nil
 }
 
-// injectFault makes a fault while probes run, and waits until all of them succeed again. Then each knows
-// its longest gap.
+// injectFault calls fault while the probes are running, and waits until all probes succeed again.
+// Afterwards, each probe holds its longest gap.
 func injectFault(ctx context.Context, probes []*probe, fault func()) error {
 	watching, stop := context.WithCancel(ctx)
 	var wg sync.WaitGroup
@@ -138,7 +142,7 @@ func injectFault(ctx context.Context, probes []*probe, fault func()) error {
 		p.reset()
 		wg.Go(func() { p.run(watching) })
 	}
-	for _, p := range probes { // each probe must be running when the fault comes
+	for _, p := range probes { // every probe must have succeeded once before the fault
 		if err := p.await(ctx, time.Now()); err != nil {
 			return err
 		}
@@ -161,8 +165,8 @@ func injectFault(ctx context.Context, probes []*probe, fault func()) error {
 	return nil
 }
 
-// probe is a client that writes or reads continuously. After a failure it uses the next endpoint.
-// It records when requests are answered.
+// probe is a client that writes or reads continuously, and records the longest gap between
+// successful responses. After a failure, it switches to the next endpoint.
 type probe struct {
 	what string
 	send []func(ctx context.Context) error // one for each endpoint
@@ -207,7 +211,7 @@ func (p *probe) longest() time.Duration {
 	return p.gap
 }
 
-// await waits until a write is acknowledged that began after a time.
+// await waits until the probe has received a successful response later than the given time.
 func (p *probe) await(ctx context.Context, after time.Time) error {
 	for {
 		p.mu.Lock()
@@ -217,12 +221,12 @@ func (p *probe) await(ctx context.Context, after time.Time) error {
 			return nil
 		}
 		if !pause(ctx, time.Millisecond) {
-			return fmt.Errorf("%s was not answered again: %w", p.what, ctx.Err())
+			return fmt.Errorf("timed out waiting for %s to succeed: %w", p.what, ctx.Err())
 		}
 	}
 }
 
-// probes starts a probe for each range to which clients write. done ends them.
+// probes returns one write probe for each range that the benchmark uses. done closes their clients.
 func (c *cluster) probes(ctx context.Context) (list []*probe, done func(), err error) {
 	if c.system == etcd {
 		p, done, err := c.keyProbe(ctx, etcdAPI, policy{})
@@ -254,7 +258,7 @@ func (c *cluster) keyProbe(ctx context.Context, a api, in policy) (*probe, func(
 	return p, func() { closeAll(keys.Stores) }, nil
 }
 
-// eventProbes creates a topic with three ranges and starts a publisher for each.
+// eventProbes creates a topic with three ranges, and returns a probe that publishes to each range.
 func (c *cluster) eventProbes(ctx context.Context) ([]*probe, func(), error) {
 	name := "failover-" + strconv.FormatInt(time.Now().UnixNano(), 36)
 	events, done, err := c.topic(ctx, name, client.TopicOptions{Partitions: nodes})
@@ -288,7 +292,7 @@ func (c *cluster) eventProbes(ctx context.Context) ([]*probe, func(), error) {
 	return list, done, nil
 }
 
-// keyOf returns an ordering key that belongs to a partition.
+// keyOf returns an ordering key that hashes to the given partition.
 func keyOf(partition, partitions int) []byte {
 	for i := 0; ; i++ {
 		key := strconv.AppendInt(nil, int64(i), 10)
@@ -324,5 +328,5 @@ func (c *cluster) leaders(ctx context.Context) (keys, system string, err error) 
 			return keys, n.GetAddress(), nil
 		}
 	}
-	return "", "", fmt.Errorf("node %d, which issues timestamps, is unknown", s.GetOracleNodeId())
+	return "", "", fmt.Errorf("node %d runs the timestamp oracle but is not in the node list", s.GetOracleNodeId())
 }

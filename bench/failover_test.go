@@ -38,21 +38,22 @@ func TestKeyOf(t *testing.T) {
 	}
 }
 
-// The leaders are killed in turn. A node that leads both ranges counts as the system range's
-// leader. If that never changes, the test must still end.
+// Kills alternate between the two leaders. A node that leads both ranges counts as the system
+// range's leader, and the measurement must end even if that never changes.
 func TestKillsAlternateBetweenLeaders(t *testing.T) {
 	run := func(k kills, keys, system string) kills {
 		for !k.over() {
 			victim, _, gaps := k.next(keys, system)
 			if victim == "" {
-				t.Fatal("nobody is killed")
+				t.Fatal("no node is killed")
 			}
 			*gaps = append(*gaps, float64(k.done))
 			k.done++
 		}
 		return k
 	}
-	if k := run(kills{wanted: 3, separateSystem: true}, "a", "b"); len(k.keys) != 3 || len(k.system) != 3 || k.keys[1] != 2 {
+	if k := run(kills{wanted: 3, separateSystem: true}, "a", "b"); len(k.keys) != 3 || len(k.system) != 3 ||
+		k.keys[1] != 2 {
 		t.Errorf("apart: %+v", k)
 	}
 	if k := run(kills{wanted: 3, separateSystem: true}, "a", "a"); len(k.keys) != 0 || len(k.system) != 12 {

@@ -9,11 +9,12 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// guardedEvents are due within a second. The guards of half of them hold.
+// guardedEvents is the number of events with guards. All are due within one second, and the guards
+// of half of them hold.
 const guardedEvents = 10_000
 
-// guardsMeasure publishes events with guards, and measures how long after the last one was due all
-// are delivered or skipped.
+// guardsMeasure publishes events with guards. It measures the time from the last due time until
+// every event has been delivered or skipped.
 func guardsMeasure() measure {
 	return measure{system: almanac, name: "guarded events",
 		run: func(ctx context.Context, _ *bench, c *cluster) (figures, error) {
@@ -67,7 +68,7 @@ func guardsMeasure() measure {
 					return figures{"late": time.Since(first.Add(time.Second)).Seconds()}, nil
 				}
 				if !pause(ctx, 20*time.Millisecond) {
-					return nil, fmt.Errorf("%d of %d guards were decided: %w", decided, guardedEvents, ctx.Err())
+					return nil, fmt.Errorf("only %d of %d guards were decided: %w", decided, guardedEvents, ctx.Err())
 				}
 			}
 		}}

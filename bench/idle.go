@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// idleMeasure measures what ranges cost that nobody uses. They replicate by the protocol.
+// idleMeasure measures the CPU time, messages and memory that idle ranges consume with the given
+// replication protocol.
 func idleMeasure(ranges int, protocol string) measure {
 	return measure{system: almanac, name: fmt.Sprintf("%d idle ranges, %s", ranges, protocol),
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
@@ -40,8 +41,9 @@ func idleMeasure(ranges int, protocol string) measure {
 		}}
 }
 
-// measureIdle looks at a cluster that does nothing: CPU time of a node and messages for replicas of all
-// nodes, each in a second, and the memory of the largest node.
+// measureIdle observes an idle cluster for the given duration. It returns the CPU seconds per
+// second of an average node, the replication messages per second of all nodes together, and the
+// highest resident memory of any node.
 func (c *cluster) measureIdle(ctx context.Context, during time.Duration) (figures, error) {
 	var cpu, messages [2]float64
 	start := time.Now()
@@ -77,7 +79,7 @@ func (c *cluster) metric(ctx context.Context, series string) (sum float64, err e
 		}
 		_, rest, ok := strings.Cut(text, "\n"+series+" ")
 		if !ok {
-			return 0, fmt.Errorf("the node at %s does not know %s", address, series)
+			return 0, fmt.Errorf("the node at %s does not export the metric %s", address, series)
 		}
 		value, _, _ := strings.Cut(rest, "\n")
 		n, err := strconv.ParseFloat(value, 64)
@@ -103,7 +105,8 @@ func get(ctx context.Context, url string) (string, error) {
 	return string(text), err
 }
 
-// besideMeasure measures puts into one range while the cluster has idle ones.
+// besideMeasure measures puts to one range while the cluster also has the given number of idle
+// ranges.
 func besideMeasure(idle int) measure {
 	m := putMeasure(almanac, ownAPI, everywhere, 64)
 	puts := m.run
@@ -117,7 +120,7 @@ func besideMeasure(idle int) measure {
 	return m
 }
 
-// idleRanges creates topics that have this many ranges together, one for each node in each topic.
+// idleRanges creates the given number of ranges, by creating topics with one range per node.
 func (c *cluster) idleRanges(ctx context.Context, ranges int, protocol string) error {
 	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
 	if err != nil {

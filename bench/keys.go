@@ -22,23 +22,25 @@ const (
 	ownAPI  api = "our client"
 )
 
-// where says to which nodes clients connect.
+// where specifies the nodes to which clients connect.
 type where string
 
 const (
 	everywhere where = "all endpoints"
 	atLeader   where = "the leader"
-	atGateways where = "all gateways" // by clients that talk to one node each, as ours would otherwise ask the leader
-	asShared   where = "one client"   // that knows all endpoints, and chooses among them
+	// With atGateways, each client is restricted to one node. Almanac's client would otherwise send
+	// its requests directly to the leader.
+	atGateways where = "all gateways"
+	asShared   where = "one client" // a shared client that chooses among all endpoints
 )
 
-// policy says how a keyspace replicates, and which keys a load uses. One without a protocol stands
-// for the default keyspace.
+// policy specifies how a keyspace is replicated and how many keys a load uses. A policy without a
+// protocol selects the default keyspace.
 type policy struct {
 	protocol string
 	replicas uint32
-	ranges   int // that share the keys evenly; 0 means 1
-	keys     int // how many different ones; 0 means keyCount
+	ranges   int // ranges that divide the keys evenly; 0 means 1
+	keys     int // distinct keys; 0 means keyCount
 }
 
 func (p policy) String() string {
@@ -49,7 +51,7 @@ func (p policy) String() string {
 	return name
 }
 
-// splitKeys returns the keys at which further ranges start.
+// splitKeys returns the start keys of all ranges except the first.
 func (p policy) splitKeys() (at [][]byte) {
 	for i := 1; i < p.ranges; i++ {
 		at = append(at, workload.Key(cmp.Or(p.keys, keyCount)*i/p.ranges))
@@ -58,9 +60,10 @@ func (p policy) splitKeys() (at [][]byte) {
 }
 
 const (
-	// keyCount is the number of different keys.
+	// keyCount is the default number of distinct keys.
 	keyCount = 10_000
-	// lowContentionKeys are so many that clients hardly ever write the same one at a time.
+	// lowContentionKeys is a key count so large that two clients rarely write the same key at the
+	// same time.
 	lowContentionKeys = 1_000_000
 	// requestTimeout limits each request.
 	requestTimeout = 30 * time.Second
@@ -94,7 +97,7 @@ func keysMeasure(s system, a api, w where, in policy, op workload.Op, clients in
 			}
 			keys.Op = op
 			l := workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request}
-			if clients > 1 { // one alone shows how long it waits
+			if clients > 1 { // a single client measures latency, so it is never rate-limited
 				l.Rate = b.fixedRate(map[workload.Op]float64{workload.Put: 2_500, workload.Get: 15_000}[op])
 			}
 			return b.drive(ctx, c, l)
@@ -102,8 +105,8 @@ func keysMeasure(s system, a api, w where, in policy, op workload.Op, clients in
 	}
 }
 
-// steadyMeasure reads so many keys a second. The CPU time of a get is what the nodes use more than
-// at rest.
+// steadyMeasure runs gets at a fixed rate per second. It reports the CPU time per get after
+// subtracting the CPU time that the nodes use when idle.
 func steadyMeasure(in policy, rate float64) measure {
 	return measure{system: almanac, name: fmt.Sprintf("%.0f gets a second, %s", rate, in),
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
@@ -129,10 +132,12 @@ func steadyMeasure(in policy, rate float64) measure {
 		}}
 }
 
-// keys opens the stores for a load on keys, with one connection for each endpoint. It creates the
-// keyspace if need be.
+// keys opens the stores for a key-value workload, with one connection per endpoint. It creates the
+// keyspace if necessary.
 func (c *cluster) keys(ctx context.Context, a api, w where, in policy) (workload.Keys, error) {
-	k := workload.Keys{Number: cmp.Or(in.keys, keyCount), Values: workload.NewFiller(1, valueSize), Timeout: requestTimeout}
+	k := workload.Keys{
+		Number: cmp.Or(in.keys, keyCount), Values: workload.NewFiller(1, valueSize), Timeout: requestTimeout,
+	}
 	keyspace, err := c.keyspace(ctx, in)
 	if err != nil {
 		return k, err
@@ -174,7 +179,8 @@ func open(ctx context.Context, a api, w where, endpoints []string, keyspace stri
 	return workload.Almanac(o, keyspace), nil
 }
 
-// keyspace creates a keyspace that never splits, if it does not exist, and returns its name.
+// keyspace creates the keyspace for p, with automatic splits disabled, unless it already exists. It
+// returns the keyspace's name.
 func (c *cluster) keyspace(ctx context.Context, p policy) (name string, err error) {
 	if p.protocol == "" {
 		return "", nil
@@ -201,7 +207,7 @@ func closeAll(stores []workload.Store) {
 	}
 }
 
-// keysLeader returns the client address of the node that orders writes of keys.
+// keysLeader returns the client address of the leader for the workload's keys.
 func (c *cluster) keysLeader(ctx context.Context, keyspace string) (string, error) {
 	if c.system == etcd {
 		return workload.EtcdLeader(ctx, c.endpoints)

@@ -20,15 +20,16 @@ const (
 	// lateEvents is the number of events. Their due times are spread evenly over lateOver.
 	lateEvents = 10_000
 	lateOver   = 5 * time.Second
-	// latePublishers is enough to publish them in time.
+	// latePublishers is enough clients to publish all events before the first one is due.
 	latePublishers = 16
-	// natsSchedulesPerSecond is a low estimate, because NATS is slow at this. It decides how
-	// far ahead the first message is due.
+	// natsSchedulesPerSecond is a conservative estimate of the rate at which NATS accepts scheduled
+	// messages, which is low. It determines how far in the future the first message is due.
 	natsSchedulesPerSecond = 500
 )
 
-// latenessMeasure publishes events for later and measures the time from due time to receipt. It
-// first warms up with fewer events. A topic of Almanac replicates by the protocol.
+// latenessMeasure publishes events with future due times, and measures the time from each due time
+// to the receipt. It first warms up with fewer events. protocol is the replication protocol of the
+// Almanac topic.
 func latenessMeasure(s system, protocol string) measure {
 	return measure{system: s, name: "lateness, " + protocol,
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
@@ -69,8 +70,8 @@ func (c *cluster) fireAlmanac(
 	return events.Fire(ctx, workload.Load{Clients: latePublishers, Batch: 100, Count: count, Seed: 1}, over, io.Discard)
 }
 
-// fireNATS does the same with scheduled messages. Each begins with its due time. The receiver
-// acks nothing, which is less work than for Almanac.
+// fireNATS is the NATS equivalent of fireAlmanac, using scheduled messages. Each payload starts
+// with its due time. The receiver sends no acks, so NATS does less work than Almanac.
 func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over time.Duration) (workload.Fired, error) {
 	s, err := c.stream(ctx, jetstream.StreamConfig{Name: name, AllowMsgSchedules: true}, latePublishers, 100)
 	if err != nil {
@@ -130,8 +131,8 @@ func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over t
 	return f, nil
 }
 
-// schedule publishes a message that NATS will publish to target when it is due. The client's
-// own option supports only whole seconds.
+// schedule publishes a message that NATS republishes to target when it is due. It sets the headers
+// directly, because the NATS client's scheduling option supports only whole seconds.
 func (s *natsStream) schedule(n int, due time.Time, target string) error {
 	m := natsgo.NewMsg(s.subject + "at." + strconv.Itoa(n))
 	m.Data = append([]byte(nil), s.payloads.Value(int64(n))...)

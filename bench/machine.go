@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// origin says what was measured, on which machine and when.
+// origin records which source was measured, on which machine and when.
 type origin struct {
 	Commit string    `json:"commit"`
 	Dirty  bool      `json:"dirty"` // the source had uncommitted changes
@@ -25,12 +25,13 @@ type origin struct {
 	Kernel string    `json:"kernel"`
 	CPU    string    `json:"cpu"`
 	Go     string    `json:"go"`
-	// syncs of 4 KiB that are appended one after another, on the data's disk
+	// Fdatasyncs is the rate of sequential 4 KiB appends, each followed by fdatasync, on the disk
+	// that holds the data.
 	Fdatasyncs *value   `json:"fdatasyncs_per_s"`
 	Peers      []string `json:"peers"`
 }
 
-// describeOrigin collects information about the machine and the source.
+// describeOrigin collects information about the machine and the source tree.
 func describeOrigin(ctx context.Context, root string) (origin, error) {
 	o := origin{
 		Date: time.Now().UTC().Truncate(time.Second), Cores: runtime.NumCPU(), Go: runtime.Version(), CPU: cpuModel(),
@@ -51,7 +52,7 @@ func describeOrigin(ctx context.Context, root string) (origin, error) {
 	o.Kernel = unix.ByteSliceToString(name.Sysname[:]) + " " + unix.ByteSliceToString(name.Release[:])
 	var info unix.Sysinfo_t
 	if err := unix.Sysinfo(&info); err != nil {
-		return o, fmt.Errorf("reading the size of the memory: %w", err)
+		return o, fmt.Errorf("reading the memory size: %w", err)
 	}
 	o.Memory = info.Totalram * uint64(info.Unit)
 	return o, nil
@@ -80,7 +81,8 @@ func cpuModel() string {
 	return ""
 }
 
-// measureSyncs measures how many times per second 4 KiB can be appended to a file and synced.
+// measureSyncs measures how many times per second 4 KiB can be appended to a file and flushed with
+// fdatasync.
 func measureSyncs(dir string, during time.Duration) (float64, error) {
 	f, err := os.CreateTemp(dir, "sync-")
 	if err != nil {
@@ -117,7 +119,7 @@ func cpuTime(pid int) (time.Duration, error) {
 // program in parentheses and may contain anything.
 func parseCPU(stat string) (time.Duration, error) {
 	fields := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:])
-	const utime, stime = 11, 12 // counted from after the name
+	const utime, stime = 11, 12 // field indexes, counted from the field after the name
 	if len(fields) <= stime {
 		return 0, fmt.Errorf("/proc/PID/stat has too few fields: %q", stat)
 	}
@@ -125,7 +127,7 @@ func parseCPU(stat string) (time.Duration, error) {
 	for _, f := range fields[utime : stime+1] {
 		n, err := strconv.ParseUint(f, 10, 64)
 		if err != nil {
-			return 0, fmt.Errorf("/proc/PID/stat holds CPU time %q: %w", f, err)
+			return 0, fmt.Errorf("/proc/PID/stat has an invalid CPU time %q: %w", f, err)
 		}
 		ticks += n
 	}
@@ -149,7 +151,7 @@ func parseResident(statm string, pageSize int64) (int64, error) {
 	}
 	pages, err := strconv.ParseInt(fields[1], 10, 64)
 	if err != nil {
-		return 0, fmt.Errorf("/proc/PID/statm holds %q pages: %w", fields[1], err)
+		return 0, fmt.Errorf("/proc/PID/statm has an invalid page count %q: %w", fields[1], err)
 	}
 	return pages * pageSize, nil
 }

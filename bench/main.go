@@ -1,14 +1,14 @@
-// Bench measures Almanac and other systems on this machine, one after the other and with the
-// same load, and prints a table. It defines the comparisons and their goals. Package
-// internal/harness/workload makes the load.
+// Bench runs the same workloads against Almanac and other systems on this machine, one system at a
+// time, and prints a comparison table. This command defines the comparisons and their targets.
+// Package internal/harness/workload generates the load.
 //
 //	cd bench && go run .                          # everything; takes about an hour
 //	cd bench && go run . -only put,get -repeat 1
 //	cd bench && go run . -only failover -n 5
-//	cd bench && go run . -against HEAD~1 -only put # what the last commit costs
+//	cd bench && go run . -against HEAD~1 -only put # check the last commit for regressions
 //
 // Each system runs as three processes on the loopback address, with its data on the same disk.
-// It acknowledges a write after a majority has synced it.
+// It acknowledges a write after a quorum has fsynced it.
 package main
 
 import (
@@ -65,20 +65,20 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	s := &settings{}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(w)
-	only := flags.String("only", "", "workloads, separated by commas: "+strings.Join(p.workloads(), ", "))
+	only := flags.String("only", "", "comma-separated workloads to run: "+strings.Join(p.workloads(), ", "))
 	flags.StringVar(&s.against, "against", "",
-		"compare with Almanac as it was at this commit, and not with other systems")
-	flags.StringVar(&s.output, "o", "markdown", "markdown or json")
-	flags.StringVar(&s.dir, "dir", "", "keep data below this directory (default: the system's temporary directory)")
-	flags.IntVar(&s.repeat, "repeat", 3, "how often each comparison is made; the table shows medians")
+		"compare with Almanac built from this commit, instead of with other systems")
+	flags.StringVar(&s.output, "o", "markdown", "output format: markdown or json")
+	flags.StringVar(&s.dir, "dir", "", "store data under this directory (default: the system's temporary directory)")
+	flags.IntVar(&s.repeat, "repeat", 3, "number of times to run each comparison; the table shows medians")
 	flags.DurationVar(&s.duration, "duration", 5*time.Second, "how long each load is measured")
 	flags.DurationVar(&s.warmup, "warmup", 2*time.Second, "how long each load runs before it is measured")
-	flags.DurationVar(&s.settle, "pause", time.Second, "how long the machine rests before each load")
+	flags.DurationVar(&s.settle, "pause", time.Second, "how long to wait before each load")
 	flags.IntVar(&s.kills, "n", 50,
-		"failover: how often each leader is killed; chain-failover: how often members go away")
-	flags.Int64Var(&s.pending, "pending", 1_000_000, "pending: how many events")
+		"number of kills of each leader (failover), or of replica outages (chain-failover)")
+	flags.Int64Var(&s.pending, "pending", 1_000_000, "number of events in the pending workload")
 	flags.DurationVar(&s.idle, "idle", 30*time.Second,
-		"pending, idle: how long nodes rest before their memory and CPU time are looked at")
+		"how long nodes stay idle before their memory and CPU use is measured (pending, idle)")
 	if err := flags.Parse(args); err != nil {
 		return nil, err
 	}
@@ -87,15 +87,15 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	}
 	switch {
 	case flags.NArg() > 0:
-		return nil, fmt.Errorf("there are no arguments besides flags, so not %q", flags.Arg(0))
+		return nil, fmt.Errorf("unexpected argument %q: bench accepts only flags", flags.Arg(0))
 	case s.output != "markdown" && s.output != "json":
-		return nil, fmt.Errorf("-o is markdown or json, not %q", s.output)
+		return nil, fmt.Errorf("-o must be markdown or json, not %q", s.output)
 	case s.repeat < 1:
-		return nil, errors.New("-repeat is at least 1")
+		return nil, errors.New("-repeat must be at least 1")
 	case s.kills < 1 || s.pending < 1 || s.idle < 0:
-		return nil, errors.New("-n and -pending are at least 1, -idle is not negative")
+		return nil, errors.New("-n and -pending must be at least 1, and -idle must not be negative")
 	case s.duration <= 0 || s.warmup < 0 || s.settle < 0:
-		return nil, errors.New("-duration is above 0, -warmup and -pause are not negative")
+		return nil, errors.New("-duration must be positive, and -warmup and -pause must not be negative")
 	}
 	return s, nil
 }
@@ -165,13 +165,13 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 	return nil
 }
 
-// bench is a run.
+// bench holds the settings and the collected results of one benchmark run.
 type bench struct {
 	settings
 	dir      string
 	log      io.Writer
 	programs programs
-	syncs    sample // fdatasyncs per second, before each turn
+	syncs    sample // fdatasyncs per second, measured before each round
 	samples  map[ref]sample
 	failed   map[*measure]error
 }
@@ -180,8 +180,8 @@ func (b *bench) logf(format string, args ...any) {
 	fmt.Fprintf(b.log, time.Now().Format("15:04:05 ")+format+"\n", args...)
 }
 
-// phase lets the systems take turns. Two builds of one system run at the same moment, so that
-// whatever else the machine does slows down both.
+// phase runs the measures of ph, alternating between the systems. With -against, the two builds run
+// at the same time instead, so that background load on the machine affects both equally.
 func (b *bench) phase(ctx context.Context, ph phase) error {
 	repeat := b.repeat
 	if ph.once {
@@ -207,8 +207,8 @@ func (b *bench) phase(ctx context.Context, ph phase) error {
 	return nil
 }
 
-// runRound takes the measures of a phase with new clusters of some systems, each measure at the same
-// moment with all of them. It records failed measurements, and returns an error only if the run was
+// runRound starts a new cluster for each of the systems, and runs each measure of ph on all of them
+// concurrently. It records failed measurements, and returns an error only if the run was
 // interrupted.
 func (b *bench) runRound(ctx context.Context, ph phase, systems []system) error {
 	dir := filepath.Join(b.dir, "data")
@@ -245,7 +245,7 @@ func (b *bench) runRound(ctx context.Context, ph phase, systems []system) error 
 	return nil
 }
 
-// record keeps the figures of a measurement, or its error.
+// record stores the results of a measurement, or its error.
 func (b *bench) record(m *measure, found figures, err error) {
 	if err != nil {
 		b.fail(m, err)
@@ -257,9 +257,10 @@ func (b *bench) record(m *measure, found figures, err error) {
 	}
 }
 
-// fixedRate returns the rate of a load while two builds run at once, about half a core's work for
-// each: a build that gets less done would be charged more for each operation. One build alone works
-// as fast as it can.
+// fixedRate returns rate when two builds are compared, and 0 (unlimited) otherwise. The builds run
+// at the same time and are compared by CPU time per operation, which would be higher for a build
+// that completed fewer operations. Both therefore get the same rate, which callers choose to use
+// about half a core per build.
 func (b *bench) fixedRate(rate float64) float64 {
 	if b.against == "" {
 		return 0
@@ -274,14 +275,15 @@ func (b *bench) fail(m *measure, err error) {
 	}
 }
 
-// drive measures a load: rate, latencies, and the servers' CPU time for each operation.
+// drive runs a load and returns its throughput, its latencies and the servers' CPU time per
+// operation. It fails if no operation completes, or if more than 1 % as many are rejected or fail.
 func (b *bench) drive(ctx context.Context, c *cluster, l workload.Load) (figures, error) {
 	t, cpu, err := b.runLoad(ctx, c, l)
 	if err != nil {
 		return nil, err
 	}
 	if t.Ops == 0 || (t.Errors+t.Refused)*100 > t.Ops {
-		return nil, fmt.Errorf("%d operations were done, %d refused and %d failed, the first one: %v",
+		return nil, fmt.Errorf("invalid measurement: %d operations completed, %d rejected, %d failed; first error: %v",
 			t.Ops, t.Refused, t.Errors, t.FirstError)
 	}
 	return figures{
@@ -293,9 +295,10 @@ func (b *bench) drive(ctx context.Context, c *cluster, l workload.Load) (figures
 	}, nil
 }
 
-// runLoad runs a load with a warm-up. It also returns the servers' CPU time.
+// runLoad runs a load with a warm-up. It also returns the CPU time that the servers used during the
+// measured period.
 func (b *bench) runLoad(ctx context.Context, c *cluster, l workload.Load) (workload.Tally, time.Duration, error) {
-	var cpu time.Duration // at the end of the measured time, less that at its start
+	var cpu time.Duration // Edge's two calls leave the difference of two readings here
 	var failed error
 	l.Warmup, l.Duration = b.warmup, b.duration
 	l.Edge = func() {

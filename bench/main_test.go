@@ -61,8 +61,8 @@ func TestPlan(t *testing.T) {
 	}
 }
 
-// With -against, every figure of Almanac is compared with the same one of the earlier build, and
-// with nothing else.
+// With -against, every figure of Almanac is compared only with the same figure of the earlier
+// build.
 func TestPlanAgainstEarlierBuild(t *testing.T) {
 	p := newPlan().againstEarlier()
 	for _, r := range p.rows {

@@ -18,27 +18,29 @@ import (
 // chain3 is the policy of a keyspace with chains of three replicas.
 var chain3 = policy{protocol: "chain", replicas: 3}
 
-// outageKind is how a member of a chain goes away.
+// outageKind describes how a replica of a chain fails.
 type outageKind struct {
 	name     string
-	position int  // of the member, from 0 for the head
-	graceful bool // by SIGTERM; otherwise by kill -9
-	restart  bool // it starts again at once
+	position int  // position in the chain; 0 is the head
+	graceful bool // send SIGTERM instead of SIGKILL
+	restart  bool // restart the node immediately
 }
 
-// nthOutageKind lets the ways take turns.
+// nthOutageKind returns the kind of the nth outage. It cycles through five kinds.
 func nthOutageKind(n int) outageKind {
 	round := n / 5
 	return []outageKind{
 		{name: "head", position: 0}, {name: "middle", position: 1}, {name: "tail", position: 2},
-		{name: "stop", position: round % nodes, graceful: true}, {name: "restart", position: (round + 1) % nodes, restart: true},
+		{name: "stop", position: round % nodes, graceful: true},
+		{name: "restart", position: (round + 1) % nodes, restart: true},
 	}[n%5]
 }
 
-// outageMeasure takes members from a chain. It reports the longest gaps of writes, of reads at each
-// of the other members, and of such reads of the key that is being written.
+// outageMeasure makes replicas of a chain fail. It reports the longest gap between successful
+// responses for writes, for reads at the surviving replicas, and for reads of the key that is being
+// written.
 func outageMeasure() measure {
-	return measure{system: almanac, name: "members of a chain fail",
+	return measure{system: almanac, name: "chain replica failures",
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 			o, err := c.newOutage(ctx)
 			if err != nil {
@@ -63,13 +65,13 @@ func outageMeasure() measure {
 		}}
 }
 
-// outage is a chain whose members fail.
+// outage holds the client and the probes for measuring replica failures in one chain.
 type outage struct {
 	*cluster
 	client   *client.Client
 	writes   *probe
-	reads    []*probe // at each node, of a key that nobody writes
-	hot      []*probe // at each node, of the key that is being written
+	reads    []*probe // one per node; each reads a key that is not being written
+	hot      []*probe // one per node; each reads the key that is being written
 	cleanups []func()
 }
 
@@ -114,12 +116,13 @@ func (o *outage) close() {
 	}
 }
 
-// fail takes away a member of the chain, and brings it back. It returns the longest gaps, in
-// seconds. A node that leads the system range counts apart, because then the chain also waits for
-// another leader there.
+// fail stops the node of one chain replica and restarts it afterwards. It returns the longest gaps,
+// in seconds. An outage of the system range's leader is reported under a separate name, because the
+// chain then also has to wait for that range to elect a new leader.
 func (o *outage) fail(ctx context.Context, w outageKind) (what string, gaps figures, err error) {
 	what = w.name
-	// a member that failed often waits a minute before it may return
+	// Allow extra time, because a replica that has failed repeatedly must wait a minute before it
+	// may rejoin.
 	ctx, cancel := context.WithTimeout(ctx, 2*failoverTimeout)
 	defer cancel()
 	victim, err := o.member(ctx, w.position)
@@ -166,7 +169,8 @@ func (o *outage) fail(ctx context.Context, w outageKind) (what string, gaps figu
 	return what, gaps, o.await(ctx)
 }
 
-// member returns the index of the node at a place of the chain, once the chain is whole.
+// member waits until all replicas of the chain are serving, and returns the index of the node at
+// the given position in the chain.
 func (o *outage) member(ctx context.Context, place int) (index int, err error) {
 	return index, until(ctx, func(ctx context.Context) error {
 		now, err := o.client.Cluster.Chains(ctx, 0, chain3.String(), "")
@@ -176,7 +180,7 @@ func (o *outage) member(ctx context.Context, place int) (index int, err error) {
 		serving := func(m *almanacv1.ChainMember) bool { return m.GetRole() == "serving" && m.GetWhy() == "" }
 		if len(now) != 1 || now[0].GetState() != "serving" || len(now[0].GetMembers()) != nodes ||
 			!all(now[0].GetMembers(), serving) {
-			return fmt.Errorf("the chain is not whole: %v", now)
+			return fmt.Errorf("not all replicas of the chain are serving: %v", now)
 		}
 		index, err = o.indexOf(ctx, o.client, now[0].GetMembers()[place].GetNodeId())
 		return err
@@ -187,7 +191,7 @@ func all[T any](list []T, holds func(T) bool) bool {
 	return !slices.ContainsFunc(list, func(t T) bool { return !holds(t) })
 }
 
-// indexOf returns the index of the node with an id.
+// indexOf returns the index of the node with the given ID.
 func (c *cluster) indexOf(ctx context.Context, a *client.Client, id uint64) (int, error) {
 	list, err := a.Cluster.Nodes(ctx)
 	if err != nil {
@@ -201,14 +205,14 @@ func (c *cluster) indexOf(ctx context.Context, a *client.Client, id uint64) (int
 	return 0, fmt.Errorf("node %d is unknown", id)
 }
 
-// downtime is how long a member misses writes before it comes back.
+// downtime is how long returnMeasure keeps a replica down.
 const downtime = 30 * time.Second
 
-// returnMeasure has clients write a thousand keys a second while a member is away, and measures how
-// long it takes, after its node's first report, until it serves again. It also counts the snapshots
-// that the node needed.
+// returnMeasure measures how quickly a chain replica catches up. Clients write 1,000 keys per
+// second while the replica is down. The result is the time from the node's first heartbeat after
+// the restart until the replica serves again, and the number of snapshots that the node needed.
 func returnMeasure() measure {
-	return measure{system: almanac, name: "a member comes back",
+	return measure{system: almanac, name: "chain replica rejoins",
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 			o, err := c.newOutage(ctx)
 			if err != nil {
@@ -236,7 +240,7 @@ func returnMeasure() measure {
 			})
 			node := c.nodes[victim]
 			snapshots := func() int { return strings.Count(node.LogTail(1<<20), "installed a snapshot") }
-			before := snapshots() // when the cluster was made
+			before := snapshots() // snapshots installed while the cluster was formed
 			node.Kill()
 			if !pause(ctx, downtime) {
 				return nil, ctx.Err()
@@ -257,7 +261,7 @@ func returnMeasure() measure {
 		}}
 }
 
-// checkAlive returns an error until placement hears of a node again.
+// checkAlive returns an error unless placement considers the node with the given index alive.
 func (o *outage) checkAlive(ctx context.Context, index int) error {
 	list, err := o.client.Cluster.Nodes(ctx)
 	if err != nil {
@@ -268,5 +272,5 @@ func (o *outage) checkAlive(ctx context.Context, index int) error {
 			return nil
 		}
 	}
-	return errors.New("the node is silent")
+	return errors.New("placement has not received a heartbeat from the node")
 }

@@ -42,7 +42,7 @@ func pendingMeasure() measure {
 			}
 			if t.Ops < b.pending {
 				return nil, fmt.Errorf(
-					"%d of %d events were not published, %d of them were refused, the first error: %v",
+					"%d of %d events were not published, %d of them because they were rejected; first error: %v",
 					b.pending-t.Ops, b.pending, t.Refused, t.FirstError)
 			}
 			if !pause(ctx, b.idle) {
@@ -66,8 +66,8 @@ func pendingMeasure() measure {
 		}}
 }
 
-// restarts stops and starts one node after another. It returns the longest time from the start
-// until a node is ready, in seconds.
+// restarts restarts the nodes one at a time, stopping each with signal s. It returns the longest
+// time that a node needed from its start until it was ready, in seconds.
 func (c *cluster) restarts(ctx context.Context, s syscall.Signal) (slowest float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
 	defer cancel()
@@ -89,7 +89,7 @@ func (c *cluster) restarts(ctx context.Context, s syscall.Signal) (slowest float
 	return slowest, nil
 }
 
-// startTime starts a node and waits until it is ready.
+// startTime starts a node and returns how long it took to become ready.
 func startTime(ctx context.Context, n *localcluster.Process, address string) (time.Duration, error) {
 	begin := time.Now()
 	if err := n.Start(); err != nil {

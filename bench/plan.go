@@ -20,16 +20,16 @@ type measure struct {
 
 func (m *measure) String() string { return fmt.Sprintf("%s: %s", m.system, m.name) }
 
-// phase is a group of measurements on one cluster of each system. The systems take turns, as
-// often as the user asks, and get new data each time. So if the machine becomes slower or
-// faster, all systems are affected.
+// phase is a group of measures that share one cluster per system. Runs alternate between the
+// systems, -repeat times, each time with a new cluster. A drift in the machine's speed therefore
+// affects all systems alike.
 type phase struct {
 	name     string
-	once     bool // it repeats itself, so the phase runs once
+	once     bool // ignore -repeat and run the phase only once
 	measures []*measure
 }
 
-// ref refers to a figure of a measure. The zero ref refers to none.
+// ref identifies one figure of a measure. The zero ref means no figure.
 type ref struct {
 	m      *measure
 	figure string
@@ -37,11 +37,11 @@ type ref struct {
 
 // row is a line of the table.
 type row struct {
-	workload string // name for the flag -only
+	workload string // name that selects the row with -only
 	title    string
 	unit     unit
 	ours     ref
-	theirs   ref // may refer to none
+	theirs   ref // zero if there is nothing to compare with
 	target   target
 }
 
@@ -51,7 +51,7 @@ type plan struct {
 	rows   []row
 }
 
-// workloads returns the names for the flag -only, in order.
+// workloads returns the names that -only accepts, in table order.
 func (p *plan) workloads() []string {
 	var names []string
 	for _, r := range p.rows {
@@ -62,7 +62,8 @@ func (p *plan) workloads() []string {
 	return names
 }
 
-// only returns a plan with the rows of some workloads and the measures that they need.
+// only returns a plan that is reduced to the rows of the given workloads and the measures that
+// those rows need.
 func (p *plan) only(workloads []string) (*plan, error) {
 	if len(workloads) == 0 {
 		return p, nil
@@ -70,7 +71,7 @@ func (p *plan) only(workloads []string) (*plan, error) {
 	known := p.workloads()
 	for _, w := range workloads {
 		if !slices.Contains(known, w) {
-			return nil, fmt.Errorf("there is no workload %q; there are %s", w, strings.Join(known, ", "))
+			return nil, fmt.Errorf("unknown workload %q; valid workloads are %s", w, strings.Join(known, ", "))
 		}
 	}
 	left := &plan{}
@@ -90,9 +91,9 @@ func (p *plan) only(workloads []string) (*plan, error) {
 	return left, nil
 }
 
-// againstEarlier returns a plan that compares Almanac with an earlier build of itself alone. No
-// change may cost more than 3 %. Both run at once and get the same load, so where the plan compares
-// rates, this one compares processor time.
+// againstEarlier returns a plan that compares Almanac only with an earlier build of itself. The
+// target is a regression of at most 3 %. Both builds run concurrently at the same fixed rate, so
+// rows that normally compare throughput compare CPU time per operation instead.
 func (p *plan) againstEarlier() *plan {
 	before := make(map[*measure]*measure)
 	out := &plan{}
@@ -113,7 +114,7 @@ func (p *plan) againstEarlier() *plan {
 			r.ours.figure, r.unit, r.title = "cpu", seconds, "server CPU: "+r.title
 		}
 		if r.workload == "cpu" || seen[r.ours] {
-			continue // another row has it, or compares it with another system
+			continue // another row already covers this figure
 		}
 		seen[r.ours] = true
 		switch r.theirs = (ref{before[r.ours.m], r.ours.figure}); r.unit {
@@ -129,7 +130,7 @@ func (p *plan) againstEarlier() *plan {
 	return out
 }
 
-// systems returns the systems of a phase. Those to compare with come first.
+// systems returns the systems that a phase measures. Almanac comes last.
 func (ph phase) systems() []system {
 	var list []system
 	for _, s := range []system{etcd, nats, byGRPC, byHTTP, earlier, almanac} {

@@ -8,18 +8,19 @@ import (
 )
 
 const (
-	// overload says how many times more clients are used than saturate the system.
+	// overload is the factor by which the load exceeds the saturation point.
 	overload = 4
-	// maxClients is where the search for saturation ends.
+	// maxClients is the upper bound of the search for the saturation point.
 	maxClients = 1024
-	// minGain is how much more twice the clients must do. Otherwise the system is saturated.
+	// minGain is the factor by which throughput must grow when the number of clients doubles. A
+	// smaller gain indicates saturation.
 	minGain = 1.05
 )
 
-// pressureMeasure looks for the number of clients that saturates a system. Then it uses
-// overload times as many and measures how much of the peak is left. It measures the peak again
-// with the saturating number, just before and after, because the highest rate of the search is
-// also the luckiest.
+// pressureMeasure measures behaviour under overload. It searches for the number of clients that
+// saturates the system, then runs overload times as many, and reports the share of peak throughput
+// that remains. It measures the peak again just before and after the overload, because the maximum
+// found by the search is biased upwards by noise.
 func pressureMeasure(s system, a api) measure {
 	return measure{system: s, name: "back-pressure, puts by " + string(a),
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
@@ -30,7 +31,8 @@ func pressureMeasure(s system, a api) measure {
 			defer closeAll(keys.Stores)
 			keys.Op = workload.Put
 			runWith := func(clients int) (workload.Tally, error) {
-				t, _, err := b.runLoad(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
+				t, _, err := b.runLoad(ctx, c,
+					workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
 				return t, err
 			}
 			var search saturation
@@ -50,8 +52,8 @@ func pressureMeasure(s system, a api) measure {
 			if err != nil {
 				return nil, err
 			}
-			// Requests arrive faster than the system completes them, and 350 ms of work can be in
-			// flight.
+			// Open loop: requests arrive faster than the system completes them, with enough clients
+			// to keep 350 ms of work in flight.
 			rate := before.PerSecond()
 			open, _, err := b.runLoad(ctx, c, workload.Load{
 				Clients: 768 + int(0.35*rate), Rate: overload * rate, Batch: 1, Seed: 1, Request: keys.Request,
@@ -65,7 +67,7 @@ func pressureMeasure(s system, a api) measure {
 			}
 			peak := (before.PerSecond() + after.PerSecond()) / 2
 			if t.Ops == 0 || peak == 0 {
-				return nil, fmt.Errorf("nothing was done, the first error: %v", t.FirstError)
+				return nil, fmt.Errorf("no operation completed; first error: %v", t.FirstError)
 			}
 			return figures{
 				"clients":    float64(clients),
@@ -79,11 +81,12 @@ func pressureMeasure(s system, a api) measure {
 		}}
 }
 
-// saturation collects the rates for growing numbers of clients.
+// saturation records the throughput for increasing numbers of clients, to find the saturation
+// point.
 type saturation struct {
 	clients []int
 	rates   sample
-	flat    int // how many times in a row more clients brought no gain
+	flat    int // consecutive steps in which more clients brought no gain
 }
 
 func (s *saturation) add(clients int, rate float64) {
@@ -96,10 +99,11 @@ func (s *saturation) add(clients int, rate float64) {
 	s.clients, s.rates = append(s.clients, clients), append(s.rates, rate)
 }
 
-// over says whether the peak has certainly passed. A single step without a gain may be noise.
+// over reports whether the search has passed the peak. That takes two steps without a gain, because
+// a single one may be noise.
 func (s *saturation) over() bool { return s.flat >= 2 }
 
-// found returns the smallest number of clients that comes near the peak.
+// found returns the smallest number of clients whose throughput is within minGain of the peak.
 func (s *saturation) found() (clients int) {
 	_, peak := s.rates.spread()
 	for i, r := range s.rates {

@@ -13,13 +13,13 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// publishMeasure publishes events that are due at once to a new topic, which replicates by a
-// protocol, with one connection for each endpoint.
+// publishMeasure publishes immediately due events to a new topic with the given replication
+// protocol. It uses one connection per endpoint.
 func publishMeasure(clients, batch int, protocol string) measure {
 	return publishing(fmt.Sprintf("publish-%d-%s", batch, protocol), clients, batch, protocol, false)
 }
 
-// publishNamedMeasure does so with events that have message ids.
+// publishNamedMeasure is like publishMeasure with Raft, but gives each event a message ID.
 func publishNamedMeasure(clients, batch int) measure {
 	return publishing(fmt.Sprintf("publish-%d-ids", batch), clients, batch, "raft", true)
 }
@@ -45,7 +45,7 @@ func publishing(topic string, clients, batch int, protocol string, ids bool) mea
 	}
 }
 
-// topic creates a topic, and clients that done closes.
+// topic creates a topic and opens the clients for a workload on it. done closes the clients.
 func (c *cluster) topic(
 	ctx context.Context, name string, o client.TopicOptions,
 ) (events *workload.Events, done func(), err error) {
@@ -72,7 +72,7 @@ func (c *cluster) topic(
 	return events, done, nil
 }
 
-// singletons returns a list of one element for each element of list.
+// singletons wraps each element of list in a slice of its own.
 func singletons(list []string) (alone [][]string) {
 	for _, s := range list {
 		alone = append(alone, []string{s})
@@ -80,8 +80,8 @@ func singletons(list []string) (alone [][]string) {
 	return alone
 }
 
-// natsStream is a stream on disk with a copy on each node, and a connection for each client of
-// a load.
+// natsStream is a file-backed JetStream stream with a replica on each node, together with one
+// connection per client of a load.
 type natsStream struct {
 	subject  string
 	conns    []*natsgo.Conn
@@ -89,7 +89,8 @@ type natsStream struct {
 	payloads workload.Filler
 }
 
-// stream creates a stream. Each connection may have outstanding messages under way.
+// stream creates a stream. outstanding is the maximum number of unacknowledged messages per
+// connection.
 func (c *cluster) stream(
 	ctx context.Context, config jetstream.StreamConfig, clients, outstanding int,
 ) (*natsStream, error) {
@@ -125,7 +126,8 @@ func (s *natsStream) close() {
 	}
 }
 
-// natsSingles publishes one message after another.
+// natsSingles measures synchronous publishing: each client waits for the acknowledgement of a
+// message before it sends the next.
 func natsSingles(clients int) measure {
 	return measure{
 		system: nats, name: fmt.Sprintf("publish, %d clients, 1 at a time", clients),
@@ -149,9 +151,9 @@ func natsSingles(clients int) measure {
 	}
 }
 
-// natsBatches publishes without waiting while a publisher has fewer than outstanding
-// unacknowledged messages. This is the closest that NATS has to a batch, and faster than one,
-// because the window slides.
+// natsBatches measures asynchronous publishing with up to outstanding unacknowledged messages per
+// publisher. This is the closest NATS equivalent of a batch, and it is faster than a batch because
+// the window slides.
 func natsBatches(publishers, outstanding int) measure {
 	return measure{
 		system: nats, name: fmt.Sprintf("publish, %d clients, %d outstanding", publishers, outstanding),
@@ -168,8 +170,8 @@ func natsBatches(publishers, outstanding int) measure {
 	}
 }
 
-// window returns requests that publish a message each. If too many are unacknowledged, a
-// request waits for the oldest.
+// window returns requests that each publish one message asynchronously. If a client already has
+// outstanding unacknowledged messages, its request first waits for the oldest one.
 func (s *natsStream) window(outstanding int) func(int) workload.Request {
 	unacknowledged := make([]chan jetstream.PubAckFuture, len(s.js))
 	for i := range unacknowledged {

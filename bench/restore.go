@@ -15,13 +15,13 @@ import (
 )
 
 const (
-	restoredKeys         = 1 << 20 // with values of 1 KiB, two and two the same
+	restoredKeys         = 1 << 20 // values are 1 KiB, and pairs of keys share the same value
 	restoredEvents       = 1_000_000
-	putRateDuringRestore = 500 // a second
+	putRateDuringRestore = 500 // puts per second
 )
 
-// restoreMeasure makes a backup of many keys and events, and restores it in a new cluster, with the
-// commands that users have.
+// restoreMeasure backs up many keys and events, and restores them into a new cluster. It uses the
+// command-line tool, as an operator would.
 func restoreMeasure() measure {
 	return measure{system: almanac, name: "restore",
 		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
@@ -38,7 +38,7 @@ func restoreMeasure() measure {
 			took := time.Since(began)
 			var backup struct{ Bytes float64 }
 			if err := json.Unmarshal([]byte(made), &backup); err != nil {
-				return nil, fmt.Errorf("%q: %w", made, err)
+				return nil, fmt.Errorf("parsing the output %q of backup create: %w", made, err)
 			}
 			c.stop()
 			fresh, err := b.programs.start(ctx, c.system, filepath.Join(c.dir, "fresh"))
@@ -66,8 +66,8 @@ func restoreMeasure() measure {
 		}}
 }
 
-// putsBesideRestore puts keys while the topic of a backup is restored once more, as after somebody
-// has dropped it.
+// putsBesideRestore measures puts while the backup's topic is restored into the running cluster, as
+// it would be after an accidental deletion.
 func (b *bench) putsBesideRestore(ctx context.Context, c *cluster, from string) (workload.Tally, error) {
 	keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
 	if err != nil {
@@ -114,7 +114,7 @@ func (c *cluster) fill(ctx context.Context) error {
 		Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour))),
 	}.Run(ctx, io.Discard)
 	if err == nil && t.Ops < restoredEvents {
-		err = fmt.Errorf("%d of %d events were published, the first error: %v", t.Ops, restoredEvents, t.FirstError)
+		err = fmt.Errorf("only %d of %d events were published; first error: %v", t.Ops, restoredEvents, t.FirstError)
 	}
 	return err
 }

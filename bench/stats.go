@@ -4,7 +4,7 @@ import (
 	"slices"
 )
 
-// sample has the values of a figure that was measured repeatedly.
+// sample holds the values of a figure that was measured repeatedly.
 type sample []float64
 
 // median returns the middle value, or the mean of the two in the middle. It returns 0 if the
@@ -29,8 +29,7 @@ func (s sample) spread() (low, high float64) {
 	return slices.Min(s), slices.Max(s)
 }
 
-// percentile returns the smallest value that is not below p percent of all, or 0 if the sample is
-// empty.
+// percentile returns the pth percentile by the nearest-rank method, or 0 if the sample is empty.
 func (s sample) percentile(p int) float64 {
 	if len(s) == 0 {
 		return 0

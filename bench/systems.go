@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// These functions set up the systems. Each has three nodes on the loopback address and
-// acknowledges a write after a majority has synced it. All other settings are the defaults.
+// The functions in this file set up the systems. Each has three nodes on the loopback address, and
+// acknowledges a write after a quorum has fsynced it. All other settings are the defaults.
 
 func (c *cluster) layOutAlmanac(p programs) error {
 	l, err := localcluster.New(localcluster.Options{
@@ -33,7 +33,7 @@ func (c *cluster) layOutAlmanac(p programs) error {
 	return nil
 }
 
-// formAlmanac forms a cluster of the nodes.
+// formAlmanac initializes a cluster from the running nodes and waits until it is ready.
 func (c *cluster) formAlmanac(ctx context.Context) error {
 	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
 	if err != nil {
@@ -49,7 +49,7 @@ func (c *cluster) formAlmanac(ctx context.Context) error {
 	return c.awaitAlmanac(ctx)
 }
 
-// awaitAlmanac waits until the cluster is complete and accepts writes.
+// awaitAlmanac waits until the cluster is healthy and accepts writes.
 func (c *cluster) awaitAlmanac(ctx context.Context) error {
 	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
 	if err != nil {
@@ -65,14 +65,15 @@ func (c *cluster) awaitAlmanac(ctx context.Context) error {
 	})
 }
 
-// checkHealthy returns an error that says what the cluster still lacks.
+// checkHealthy returns an error unless all nodes are alive and every range has a leader and all its
+// replicas.
 func checkHealthy(ctx context.Context, a *client.Client) error {
 	s, err := a.Cluster.Status(ctx)
 	if err != nil {
 		return err
 	}
 	if s.GetNodesAlive() != nodes || s.GetRangesWithoutLeader() > 0 || s.GetRangesBelowTarget() > 0 {
-		return fmt.Errorf("%d nodes are alive, %d of %d ranges have no leader, %d are below target: %v",
+		return fmt.Errorf("%d nodes are alive, %d of %d ranges have no leader, %d are under-replicated: %v",
 			s.GetNodesAlive(),
 			s.GetRangesWithoutLeader(), s.GetRanges(), s.GetRangesBelowTarget(), s.GetProblems())
 	}
@@ -97,7 +98,7 @@ func (c *cluster) layOutEtcd(p programs) error {
 			"--listen-client-urls", own, "--advertise-client-urls", own,
 			"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 			"--initial-cluster", strings.Join(members, ","), "--initial-cluster-state", "new",
-			"--quota-backend-bytes", "8589934592", // the default fills up soon
+			"--quota-backend-bytes", "8589934592", // the default quota fills up too quickly
 			"--log-level", "warn",
 		})
 	}

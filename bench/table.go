@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// unit says how to format a figure.
+// unit determines how a figure is formatted.
 type unit string
 
 const (
@@ -22,7 +22,7 @@ const (
 	bytesPerSecond unit = "B/s"
 )
 
-// write formats a figure for people.
+// write formats a figure for display.
 func (u unit) write(v float64) string {
 	switch u {
 	case perSecond:
@@ -39,7 +39,7 @@ func (u unit) write(v float64) string {
 	return thousands(v)
 }
 
-// duration formats seconds with three digits, in a suitable unit.
+// duration formats seconds with three significant digits, in a suitable unit.
 func duration(s float64) string {
 	for _, u := range []struct {
 		size float64
@@ -57,7 +57,7 @@ func duration(s float64) string {
 	return ""
 }
 
-// thousands formats a whole number in groups of three digits.
+// thousands formats a number as an integer with thousands separators.
 func thousands(v float64) string {
 	digits := fmt.Sprintf("%.0f", math.Abs(v))
 	for i := len(digits) - 3; i > 0; i -= 3 {
@@ -69,10 +69,10 @@ func thousands(v float64) string {
 	return digits
 }
 
-// target is the goal of a row. The zero target is none.
+// target is the goal of a row. The zero target means that the row has no goal.
 type target struct {
-	ratio      bool // it is about the ratio of the figures; otherwise about our own figure
-	upperBound bool // it is an upper limit; otherwise a lower one
+	ratio      bool // limit applies to the ratio to the peer, not to Almanac's value
+	upperBound bool // limit is a maximum, not a minimum
 	limit      float64
 }
 
@@ -83,7 +83,7 @@ func ratioAtMost(limit float64) target  { return target{ratio: true, upperBound:
 func atLeast(limit float64) target      { return target{limit: limit} }
 func atMost(limit float64) target       { return target{upperBound: true, limit: limit} }
 
-// write formats the target for people.
+// write formats the target for display.
 func (t target) write(u unit) string {
 	if t == noTarget {
 		return ""
@@ -98,7 +98,7 @@ func (t target) write(u unit) string {
 	return sign + u.write(t.limit)
 }
 
-// met says whether a value or a ratio reaches the target.
+// met reports whether the target is met. It checks ratio for a ratio target, and value otherwise.
 func (t target) met(value, ratio float64) bool {
 	v := value
 	if t.ratio {
@@ -133,7 +133,7 @@ type result struct {
 	Ratio    float64 `json:"ratio,omitempty"` // ratio of the medians; 0 means none
 	Target   string  `json:"target,omitempty"`
 	Met      *bool   `json:"met,omitempty"`   // nil if there is no target or no figure
-	Error    string  `json:"error,omitempty"` // of the first measurement that failed
+	Error    string  `json:"error,omitempty"` // error of the first failed measurement
 }
 
 // value is a figure that was measured repeatedly.
@@ -152,7 +152,7 @@ func newValue(s sample) *value {
 	return &value{Median: s.median(), Low: low, High: high, All: s}
 }
 
-// evaluate computes the result of a row.
+// evaluate computes the result of a row and checks it against the row's target.
 func (b *bench) evaluate(r row) result {
 	res := result{
 		Workload: r.workload, Title: r.title, Unit: r.unit, Target: r.target.write(r.unit),
@@ -194,14 +194,14 @@ func (r *report) markdown(w io.Writer) error {
 		state = "a tree with uncommitted changes"
 	}
 	fmt.Fprintf(&b, "Commit %s, %s, %s.\n", o.Commit, state, o.Date.Format(time.RFC3339))
-	fmt.Fprintf(&b, "%d cores (%s), %.1f GiB of memory, %s, %s; fdatasync of 4 KiB: %s, looked at before each turn.\n",
+	fmt.Fprintf(&b, "%d cores (%s), %.1f GiB of memory, %s, %s; fdatasync of 4 KiB: %s, measured before each round.\n",
 		o.Cores, o.CPU, float64(o.Memory)/(1<<30), o.Kernel, o.Go, o.Fdatasyncs.write(perSecond))
 	fmt.Fprintf(&b, "Compared with %s. Values and payloads of %d bytes, three nodes each.\n",
 		strings.Join(o.Peers, ", "), valueSize)
 	fmt.Fprintf(&b,
 		"Median of %d, smallest and largest in parentheses; each load measured for %s after %s of warm-up. ",
 		r.Repeat, r.Duration, r.Warmup)
-	fmt.Fprintf(&b, "Failover: %d kills of each leader. Pending: %s events, memory after %s of rest.\n\n",
+	fmt.Fprintf(&b, "Failover: %d kills of each leader. Pending: %s events, memory after %s idle.\n\n",
 		r.Kills, thousands(float64(r.Pending)), r.Idle)
 	b.WriteString("| workload | | Almanac | peer | ratio | target | met |\n|---|---|---|---|---|---|---|\n")
 	for _, row := range r.Rows {
@@ -233,7 +233,8 @@ func (r result) markdown() string {
 	return fmt.Sprintf("| %s | %s | %s | %s | %s | %s | %s |\n", r.Workload, r.Title, ours, peer, ratio, r.Target, met)
 }
 
-// write formats a value for people.
+// write formats a value for display: its median, followed by its range if it was measured more than
+// once.
 func (v *value) write(u unit) string {
 	if v == nil {
 		return "–"

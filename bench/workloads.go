@@ -39,7 +39,7 @@ func (p *plan) keys() {
 		ours := ph.add(putMeasure(almanac, etcdAPI, everywhere, clients))
 		p.row("put", fmt.Sprintf("put, etcd's API, all endpoints, %d clients", clients), perSecond, ours.as("rate"),
 			peer.as("rate"), ratioAtLeast(1.3))
-		p.row("cpu", fmt.Sprintf("server CPU for each put, etcd's API, all endpoints, %d clients", clients), seconds,
+		p.row("cpu", fmt.Sprintf("server CPU per put, etcd's API, all endpoints, %d clients", clients), seconds,
 			ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
 	}
 	for _, clients := range []int{64, 256} {
@@ -50,7 +50,7 @@ func (p *plan) keys() {
 			p.row("put", title, perSecond, ours.as("rate"), peer.as("rate"),
 				ratioAtLeast(map[int]float64{64: 2, 256: 2.5}[clients]))
 			if where == atLeader {
-				p.row("cpu", fmt.Sprintf("server CPU for each put, each client at the leader, %d clients", clients),
+				p.row("cpu", fmt.Sprintf("server CPU per put, each client at the leader, %d clients", clients),
 					seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
 			}
 		}
@@ -60,7 +60,7 @@ func (p *plan) keys() {
 		workload.Put, many))
 	cut := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: ranges},
 		workload.Put, many))
-	p.row("ranges", fmt.Sprintf("put, our client, %d clients, over %d ranges against one", many, ranges), perSecond,
+	p.row("ranges", fmt.Sprintf("put, our client, %d clients, %d ranges vs. 1 range", many, ranges), perSecond,
 		cut.as("rate"), one.as("rate"), ratioAtLeast(0.6))
 	peer := ph.add(putMeasure(etcd, etcdAPI, atLeader, 1))
 	ours := ph.add(putMeasure(almanac, etcdAPI, atLeader, 1))
@@ -80,30 +80,32 @@ func (p *plan) keys() {
 	p.phases = append(p.phases, ph)
 }
 
-// transactions compares ours, which etcd's client has as software transactional memory.
+// transactions compares Almanac's transactions with the software transactional memory (STM) of
+// etcd's client.
 func (p *plan) transactions() {
 	ph := phase{name: "transactions"}
 	two := policy{protocol: "raft", replicas: 3, ranges: 2, keys: lowContentionKeys}
 	peer := ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{keys: lowContentionKeys}, workload.Transfer, 64))
 	ours := ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Transfer, 64))
-	title := "read and write two keys, ours in two ranges, 64 clients"
+	title := "read and write two keys, in two ranges for Almanac, 64 clients"
 	p.row("txn", title, perSecond, ours.as("rate"), peer.as("rate"), atLeast(1000))
 	p.row("txn", title+", p99", seconds, ours.as("p99"), peer.as("p99"), atMost(0.060))
 	peer = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Put, 1))
 	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Transfer, 1))
-	p.row("txn", "the same, 1 client, against a put, p50", seconds, ours.as("p50"), peer.as("p50"), ratioAtMost(3))
+	p.row("txn", "read and write two keys vs. a single put, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"),
+		ratioAtMost(3))
 	peer = ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{}, workload.Contend, 16))
 	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Contend, 16))
 	p.row("txn", "read and write the same key, 16 clients", perSecond, ours.as("rate"), peer.as("rate"),
 		ratioAtLeast(1))
-	p.row("txn", "the same, the client that did most against the one that did fewest", count, ours.as("uneven"),
-		peer.as("uneven"), atMost(3))
+	p.row("txn", "fairness on the same key: commits of the fastest client divided by those of the slowest", count,
+		ours.as("uneven"), peer.as("uneven"), atMost(3))
 	ours = ph.add(handleMeasure(16, 100))
 	p.row("txn", "ack events, and write a key and publish an event for each, 16 clients, batches of 100", perSecond,
 		ours.as("rate"), ref{}, atLeast(5000))
 	ours = ph.add(guardsMeasure())
 	p.row("guards", thousands(guardedEvents)+
-		" events with guards, due within a second: all are decided so long after the last was due", seconds,
+		" events with guards, due within a second: time from the last due time until all are decided", seconds,
 		ours.as("late"), ref{}, noTarget)
 	p.phases = append(p.phases, ph)
 }
@@ -116,22 +118,22 @@ func (p *plan) events() {
 	title := fmt.Sprintf("publish, %d publishers, batches of %d", publishers, batch)
 	p.row("publish", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(2))
 	named := ph.add(publishNamedMeasure(publishers, batch))
-	p.row("publish", title+", with message ids against without", perSecond, named.as("rate"), ours.as("rate"),
+	p.row("publish", title+", with vs. without message IDs", perSecond, named.as("rate"), ours.as("rate"),
 		ratioAtLeast(0.6))
-	p.row("cpu", "server CPU for each event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
+	p.row("cpu", "server CPU per event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
 
 	peer = ph.add(deliverMeasure(nats, publishers, batch))
 	ours = ph.add(deliverMeasure(almanac, publishers, batch))
 	title = fmt.Sprintf("publish, deliver to a group of %d, ack; %d publishers, batches of %d",
 		deliverMembers, publishers, batch)
 	p.row("deliver", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1.2))
-	p.row("cpu", "server CPU for each event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
+	p.row("cpu", "server CPU per event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
 
 	peer = ph.add(natsSingles(clients))
 	ours = ph.add(publishMeasure(clients, 1, "raft"))
 	title = fmt.Sprintf("publish one at a time, %d clients", clients)
 	p.row("single", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1.2))
-	p.row("cpu", "server CPU for each event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
+	p.row("cpu", "server CPU per event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
 	p.phases = append(p.phases, ph)
 }
 
@@ -143,7 +145,7 @@ func (p *plan) lateness() {
 	p.row("lateness", title+"p50", seconds, ours.as("p50"), peer.as("p50"), noTarget)
 	p.row("lateness", title+"p99", seconds, ours.as("p99"), peer.as("p99"), atMost(0.010))
 	p.row("lateness", title+"max", seconds, ours.as("max"), peer.as("max"), noTarget)
-	p.row("lateness", title+"the earliest", seconds, ours.as("soonest"), peer.as("soonest"), noTarget)
+	p.row("lateness", title+"min", seconds, ours.as("soonest"), peer.as("soonest"), noTarget)
 	p.row("lateness", title+"received early", count, ours.as("early"), peer.as("early"), atMost(0))
 	p.row("lateness", title+"never received", count, ours.as("missing"), peer.as("missing"), atMost(0))
 	p.phases = append(p.phases, ph)
@@ -153,12 +155,12 @@ func (p *plan) pendingEvents() {
 	ph := phase{name: "pending", once: true}
 	ours := ph.add(pendingMeasure())
 	p.row("pending", "publishing events due in an hour", perSecond, ours.as("published"), ref{}, noTarget)
-	p.row("pending", "memory of the largest node with them, above a fresh one", memory, ours.as("above"), ref{},
-		atMost(150e6))
-	p.row("pending", "start of a node with them until it is ready, after SIGTERM", seconds, ours.as("after SIGTERM"),
-		ref{}, atMost(3))
-	p.row("pending", "start of a node with them until it is ready, after kill -9", seconds, ours.as("after kill"),
-		ref{}, atMost(3))
+	p.row("pending", "memory of the largest node with the pending events, above an empty node", memory,
+		ours.as("above"), ref{}, atMost(150e6))
+	p.row("pending", "time until a restarted node with the pending events is ready, after SIGTERM", seconds,
+		ours.as("after SIGTERM"), ref{}, atMost(3))
+	p.row("pending", "time until a restarted node with the pending events is ready, after kill -9", seconds,
+		ours.as("after kill"), ref{}, atMost(3))
 	p.phases = append(p.phases, ph)
 }
 
@@ -168,12 +170,13 @@ func (p *plan) failovers() {
 	ours := ph.add(failoverMeasure(almanac, false))
 	stopped := ph.add(failoverMeasure(almanac, true))
 	for _, of := range []struct{ name, kind string }{
-		{"the keys' leader, which does not lead the system range,", "keys "}, {"the system range's leader,", "system "},
+		{"a data range's leader that does not lead the system range,", "keys "},
+		{"the system range's leader,", "system "},
 	} {
-		title := fmt.Sprintf("kill -9 of %s gap of a writer, ", of.name)
+		title := fmt.Sprintf("kill -9 of %s write outage, ", of.name)
 		p.row("failover", title+"p50", seconds, ours.as(of.kind+"p50"), peer.as("keys p50"), atMost(1.5))
 		p.row("failover", title+"max", seconds, ours.as(of.kind+"max"), peer.as("keys max"), atMost(3))
-		p.row("failover", fmt.Sprintf("SIGTERM to %s gap of a writer, p50", of.name), seconds,
+		p.row("failover", fmt.Sprintf("SIGTERM to %s write outage, p50", of.name), seconds,
 			stopped.as(of.kind+"p50"), ref{}, atMost(0.6))
 	}
 	p.phases = append(p.phases, ph)
@@ -184,14 +187,14 @@ func (p *plan) pressure() {
 	peer := ph.add(pressureMeasure(etcd, etcdAPI))
 	for _, a := range []api{etcdAPI, ownAPI} {
 		ours := ph.add(pressureMeasure(almanac, a))
-		title := fmt.Sprintf("puts by %s, %d times the clients that saturate, ", a, overload)
-		p.row("pressure", title+"share of the peak", share, ours.as("share"), peer.as("share"), atLeast(0.8))
+		title := fmt.Sprintf("puts by %s, %d times the saturating number of clients, ", a, overload)
+		p.row("pressure", title+"share of peak throughput", share, ours.as("share"), peer.as("share"), atLeast(0.8))
 		p.row("pressure", title+"p99", seconds, ours.as("p99"), peer.as("p99"), atMost(3))
-		p.row("pressure", title+"share of the peak in an open loop", share, ours.as("open share"),
+		p.row("pressure", title+"share of peak throughput in an open loop", share, ours.as("open share"),
 			peer.as("open share"), atLeast(1.0/3))
-		p.row("pressure", title+"rate afterwards, as a share of the rate before", share, ours.as("recovered"),
+		p.row("pressure", title+"throughput after the overload, as a share of that before", share, ours.as("recovered"),
 			peer.as("recovered"), atLeast(0.8))
-		p.row("pressure", title+"refused", share, ours.as("refused"), peer.as("refused"), noTarget)
+		p.row("pressure", title+"share of requests rejected", share, ours.as("refused"), peer.as("refused"), noTarget)
 	}
 	p.phases = append(p.phases, ph)
 }
@@ -202,51 +205,51 @@ func (p *plan) idleRanges() {
 	ours := ph.add(idleMeasure(many, "raft"))
 	title := thousands(many) + " idle ranges: "
 	p.row("idle", title+"CPU of each node, as a share of a core", share, ours.as("cpu"), ref{}, atMost(0.1))
-	p.row("idle", title+"memory of the largest node, above a fresh one", memory, ours.as("memory"), ref{},
+	p.row("idle", title+"memory of the largest node, above an empty node", memory, ours.as("memory"), ref{},
 		atMost(many*25<<10))
 	p.phases = append(p.phases, ph)
 
 	ph = phase{name: "beside idle ranges"}
 	alone := ph.add(besideMeasure(0))
 	ours = ph.add(besideMeasure(beside))
-	title = fmt.Sprintf("put beside %d idle ranges, against none, our client at all endpoints, 64 clients", beside)
+	title = fmt.Sprintf("put with %d idle ranges vs. none, our client at all endpoints, 64 clients", beside)
 	p.row("idle", title, perSecond, ours.as("rate"), alone.as("rate"), ratioAtLeast(0.9))
 	p.phases = append(p.phases, ph)
 }
 
-// chains compares chains of three replicas with raft.
+// chains compares chains of three replicas with Raft.
 func (p *plan) chains() {
 	const publishers, batch = 30, 100
 	raft := policy{protocol: "raft", replicas: 3}
 	ph := phase{name: "chains"}
 	gets := ph.add(keysMeasure(almanac, ownAPI, asShared, chain3, workload.Get, 64))
 	peer := ph.add(keysMeasure(almanac, ownAPI, atGateways, raft, workload.Get, 64))
-	p.row("chain", "newest get at all replicas of a chain, against raft at all nodes, 64 clients", perSecond,
+	p.row("chain", "linearizable get at all replicas of a chain vs. Raft at all nodes, 64 clients", perSecond,
 		gets.as("rate"), peer.as("rate"), ratioAtLeast(1.5))
 	peer = ph.add(keysMeasure(almanac, ownAPI, asShared, raft, workload.Get, 64))
-	p.row("chain", "newest get at all replicas of a chain, against raft at the leader, 64 clients", perSecond,
+	p.row("chain", "linearizable get at all replicas of a chain vs. Raft at the leader, 64 clients", perSecond,
 		gets.as("rate"), peer.as("rate"), ratioAtLeast(1))
 	const each = 4000
 	peer, ours := ph.add(steadyMeasure(policy{protocol: "chain", replicas: 1}, each)),
 		ph.add(steadyMeasure(chain3, 3*each))
-	title := fmt.Sprintf("server CPU for each get, a chain of 3 against one of 1, %s gets/s for each replica",
+	title := fmt.Sprintf("server CPU per get, chain of 3 vs. chain of 1, %s gets/s per replica",
 		thousands(each))
 	p.row("chain", title, seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1.1))
 
 	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 64)),
 		ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 64))
-	p.row("chain", "put, a chain against raft, 64 clients", perSecond, ours.as("rate"), peer.as("rate"),
+	p.row("chain", "put, chain vs. Raft, 64 clients", perSecond, ours.as("rate"), peer.as("rate"),
 		ratioAtLeast(0.8))
 	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 1)),
 		ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 1))
-	p.row("chain", "put, a chain against raft, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"),
+	p.row("chain", "put, chain vs. Raft, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"),
 		ratioAtMost(1.6))
 
 	peer, ours = ph.add(publishMeasure(publishers, batch, "raft")), ph.add(publishMeasure(publishers, batch, "chain"))
-	p.row("chain", fmt.Sprintf("publish, chains against raft, %d publishers, batches of %d", publishers, batch),
+	p.row("chain", fmt.Sprintf("publish, chain vs. Raft, %d publishers, batches of %d", publishers, batch),
 		perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(0.8))
 	peer, ours = ph.add(latenessMeasure(almanac, "raft")), ph.add(latenessMeasure(almanac, "chain"))
-	p.row("chain", fmt.Sprintf("lateness of %s events over %v, chains against raft, p99",
+	p.row("chain", fmt.Sprintf("lateness of %s events over %v, chain vs. Raft, p99",
 		thousands(lateEvents), lateOver), seconds, ours.as("p99"), peer.as("p99"), ratioAtMost(1.5))
 	p.phases = append(p.phases, ph)
 
@@ -254,10 +257,10 @@ func (p *plan) chains() {
 	ph = phase{name: "idle chains", once: true}
 	ours = ph.add(idleMeasure(many, "chain"))
 	title = thousands(many) + " idle chains: "
-	p.row("chain-idle", title+"CPU of each node above that of a fresh one, as a share of a core", share,
+	p.row("chain-idle", title+"CPU of each node above an empty node, as a share of a core", share,
 		ours.as("more cpu"), ref{}, atMost(0.01))
-	// the other ranges send some
-	p.row("chain-idle", title+"more messages for replicas", perSecond, ours.as("more messages"), ref{}, atMost(2))
+	// The target is above zero because the cluster's other ranges also send messages.
+	p.row("chain-idle", title+"additional replication messages", perSecond, ours.as("more messages"), ref{}, atMost(2))
 	p.phases = append(p.phases, ph)
 }
 
@@ -265,38 +268,39 @@ func (p *plan) outages() {
 	ph := phase{name: "outages", once: true}
 	ours := ph.add(outageMeasure())
 	for _, of := range []struct{ who, name string }{
-		{"head", "head"}, {"middle", "middle"}, {"tail", "tail"}, {"member on the system range's leader", "system"},
+		{"head", "head"}, {"middle", "middle"}, {"tail", "tail"}, {"replica on the system range's leader", "system"},
 	} {
-		title := fmt.Sprintf("kill -9 of a chain's %s: longest gap of ", of.who)
+		title := fmt.Sprintf("kill -9 of a chain's %s: longest outage of ", of.who)
 		p.row("chain-failover", title+"writes", seconds, ours.as(of.name+" writes"), ref{}, atMost(4))
-		p.row("chain-failover", title+"gets at the others", seconds, ours.as(of.name+" reads"), ref{}, atMost(0.1))
+		p.row("chain-failover", title+"gets at the other replicas", seconds, ours.as(of.name+" reads"), ref{},
+			atMost(0.1))
 		p.row("chain-failover", title+"gets of the key that is being written", seconds, ours.as(of.name+" hot"), ref{},
 			atMost(4))
 	}
-	p.row("chain-failover", "SIGTERM of a chain's member: longest gap of writes", seconds, ours.as("stop writes"),
+	p.row("chain-failover", "SIGTERM to a chain replica: longest outage of writes", seconds, ours.as("stop writes"),
 		ref{}, atMost(0.3))
-	p.row("chain-failover", "SIGTERM of a chain's member on the system range's leader: longest gap of writes", seconds,
-		ours.as("stop system writes"), ref{}, atMost(0.3))
+	p.row("chain-failover", "SIGTERM to a chain replica on the system range's leader: longest outage of writes",
+		seconds, ours.as("stop system writes"), ref{}, atMost(0.3))
 	p.row("chain-failover",
-		"kill -9 of a chain's member, which starts again at once: longest gap of writes, less the start", seconds,
+		"kill -9 of a chain replica with immediate restart: longest outage of writes, minus startup time", seconds,
 		ours.as("restart beyond start"), ref{}, atMost(0.5))
 	ours = ph.add(returnMeasure())
-	title := fmt.Sprintf("a chain's member comes back after %v under 1,000 puts/s: ", downtime)
-	p.row("chain-return", title+"from its node's first report until it serves", seconds, ours.as("serving"), ref{},
-		atMost(2))
+	title := fmt.Sprintf("a chain replica rejoins after %v under 1,000 puts/s: ", downtime)
+	p.row("chain-return", title+"time from its node's first heartbeat until it serves", seconds,
+		ours.as("serving"), ref{}, atMost(2))
 	p.row("chain-return", title+"snapshots", count, ours.as("snapshots"), ref{}, atMost(0))
 	p.phases = append(p.phases, ph)
 }
 
-// transports compares the ways in which nodes send each other messages.
+// transports compares the node-to-node transports: the default TCP transport, gRPC and HTTP.
 func (p *plan) transports() {
 	ph := phase{name: "transports"}
 	ours := ph.add(putMeasure(almanac, ownAPI, everywhere, 64))
 	for _, s := range []system{byGRPC, byHTTP} {
 		peer := ph.add(putMeasure(s, ownAPI, everywhere, 64))
-		p.row("transport", "put, 64 clients, TCP between nodes, against "+string(s), perSecond, ours.as("rate"),
+		p.row("transport", "put, 64 clients, TCP between nodes vs. "+string(s), perSecond, ours.as("rate"),
 			peer.as("rate"), noTarget)
-		p.row("transport", "server CPU for each put, TCP between nodes, against "+string(s), seconds, ours.as("cpu"),
+		p.row("transport", "server CPU per put, TCP between nodes vs. "+string(s), seconds, ours.as("cpu"),
 			peer.as("cpu"), noTarget)
 	}
 	p.phases = append(p.phases, ph)
@@ -306,15 +310,16 @@ func (p *plan) row(workload, title string, u unit, ours, theirs ref, t target) {
 	p.rows = append(p.rows, row{workload: workload, title: title, unit: u, ours: ours, theirs: theirs, target: t})
 }
 
-// as refers to a figure of the measure.
+// as returns a reference to the named figure of the measure.
 func (m *measure) as(figure string) ref { return ref{m, figure} }
 
-// backups measures for how long they stop writes, and how much they slow them down.
+// backups measures how long backups pause writes, how much they reduce throughput, and the speed of
+// backup and restore.
 func (p *plan) backups() {
 	const many = 1000
 	ph := phase{name: "backups", once: true}
 	ours := ph.add(pauseMeasure(many))
-	title := fmt.Sprintf("pause of writes for a backup of %s ranges, 64 writers, ", thousands(many))
+	title := fmt.Sprintf("write pause for a backup of %s ranges, 64 writers, ", thousands(many))
 	p.row("backup", title+"p50", seconds, ours.as("p50"), ref{}, atMost(0.020))
 	p.row("backup", title+"p99", seconds, ours.as("p99"), ref{}, atMost(0.100))
 	p.row("backup", title+"writes that failed", count, ours.as("errors"), ref{}, atMost(0))
@@ -326,9 +331,10 @@ func (p *plan) backups() {
 		measure
 	}{{"put, 64 clients, ", putsBesideBackups()}, {"publish one at a time, 64 clients, ", publishesBesideBackups()}} {
 		ours := ph.add(work.measure)
-		p.row("backup", work.title+"during backups against without", perSecond, ours.as("during"), ours.as("alone"),
-			ratioAtLeast(0.85))
-		p.row("backup", work.title+"stored by the backups meanwhile", bytesPerSecond, ours.as("saved"), ref{}, noTarget)
+		p.row("backup", work.title+"with vs. without concurrent backups", perSecond, ours.as("during"),
+			ours.as("alone"), ratioAtLeast(0.85))
+		p.row("backup", work.title+"throughput of the concurrent backups", bytesPerSecond, ours.as("saved"),
+			ref{}, noTarget)
 	}
 	p.phases = append(p.phases, ph)
 

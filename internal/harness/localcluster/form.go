@@ -9,15 +9,15 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Form waits until the processes of a new cluster answer, forms the cluster, and returns a client
-// that waits out elections. dial opens that client.
+// Form waits until all nodes of a new cluster accept connections, and then initializes the cluster.
+// It returns a client, opened with dial, that retries long enough to outlast leader elections.
 func (c *Cluster) Form(
 	ctx context.Context, dial func(context.Context, client.Options) (*client.Client, error),
 ) (*client.Client, error) {
-	if err := Until(ctx, "the nodes to answer", func() (bool, error) {
+	if err := Until(ctx, "the nodes to accept connections", func() (bool, error) {
 		for _, n := range c.Nodes {
 			if !n.Running() {
-				return false, fmt.Errorf("node %d ended: %s", n.Index, n.LogTail(800))
+				return false, fmt.Errorf("node %d exited: %s", n.Index, n.LogTail(800))
 			}
 			if !n.Answers() {
 				return false, nil
@@ -40,7 +40,8 @@ func (c *Cluster) Form(
 	return cl, nil
 }
 
-// Until waits until ok returns true.
+// Until polls ok until it returns true or an error, or until ctx is done. The argument what
+// describes the awaited condition in the timeout error.
 func Until(ctx context.Context, what string, ok func() (bool, error)) error {
 	for {
 		done, err := ok()

@@ -17,20 +17,19 @@ import (
 	"time"
 )
 
-// Options say which cluster to run.
+// Options configures a cluster.
 type Options struct {
 	Binary string   // path of the almanac binary
-	Dir    string   // the nodes' data directories and logs are created in it
+	Dir    string   // parent of the nodes' data directories and log files
 	Nodes  int      // default 3
 	Memory string   // --memory of each node; default 512MiB
-	Args   []string // more flags for every node
+	Args   []string // additional flags for every node
 	// BasePort is the client port of the first node. The next two ports are its peer and HTTP
 	// ports, and each further node's ports are 10 higher. If BasePort is 0 or a port is taken,
 	// New chooses free ports.
 	BasePort int
-	// Hosts are the addresses on which the nodes listen, at the default ports. There must be
-	// one for each node. If there are none, all nodes listen on the loopback address and use
-	// BasePort.
+	// Hosts lists one address per node, on which that node listens at the default ports. If Hosts
+	// is empty, all nodes listen on the loopback address and use BasePort.
 	Hosts []string
 }
 
@@ -38,11 +37,11 @@ type Options struct {
 type Cluster struct {
 	opts  Options
 	Nodes []*Node
-	// Moved says that New chose other ports, because those from BasePort were taken.
+	// Moved is set if New chose other ports, because a port derived from BasePort was in use.
 	Moved bool
 }
 
-// Node is the process of a node. It may be down.
+// Node is one node of the cluster. Its process may or may not be running.
 type Node struct {
 	Process
 	Index   int // starts at 1
@@ -77,7 +76,8 @@ func New(o Options) (*Cluster, error) {
 
 const loopback = "127.0.0.1"
 
-// addNode adds a node that listens on three ports of an address.
+// addNode adds a node that listens on host. The first three ports are its client, peer and HTTP
+// ports.
 func (c *Cluster) addNode(host string, ports []int) *Node {
 	addr := func(n int) string { return net.JoinHostPort(host, strconv.Itoa(ports[n])) }
 	index := len(c.Nodes) + 1
@@ -90,7 +90,8 @@ func (c *Cluster) addNode(host string, ports []int) *Node {
 	return n
 }
 
-// Add adds a node that has the others in --join. Don't call other methods at the same time.
+// Add adds a node, without starting it, whose --join flag lists the other nodes. It must not be
+// called concurrently with other methods.
 func (c *Cluster) Add() (*Node, error) {
 	base := 0
 	if c.opts.BasePort != 0 && !c.Moved {
@@ -103,7 +104,8 @@ func (c *Cluster) Add() (*Node, error) {
 	return c.addNode(loopback, ports), nil
 }
 
-// choosePorts returns three ports for each node: the requested ones if all are free.
+// choosePorts returns three ports for each node. It derives them from base if base is not 0 and all
+// those ports are free, and picks random free ports otherwise.
 func choosePorts(base, nodes int) (ports []int, moved bool, err error) {
 	if base != 0 {
 		for i := range nodes {
@@ -119,24 +121,26 @@ func choosePorts(base, nodes int) (ports []int, moved bool, err error) {
 	return ports, base != 0, err
 }
 
-// reservedPorts keeps the numbers that FreePorts has returned from being returned again, also by other
-// processes: a node may not have begun to listen, or may be down for a while. Nodes use TCP, so UDP
-// sockets can hold the numbers until the process ends.
+// reservedPorts prevents FreePorts from returning a port twice, even in different processes. A port
+// can look free although it is assigned, because its node has not started listening or is
+// temporarily down. FreePorts therefore binds a UDP socket to each port number until this process
+// exits. That does not affect nodes, which use TCP.
 var reservedPorts struct {
 	sync.Mutex
 	sockets []net.PacketConn
 }
 
-// FreePorts returns n different free ports of the loopback address. They lie below the ports
-// that a system gives to outgoing connections, so that no connection takes one of them before
-// its user listens there.
+// FreePorts returns n distinct free ports on the loopback address. They lie below the operating
+// system's ephemeral port range, so an outgoing connection cannot take one before the caller
+// listens on it.
 func FreePorts(n int) ([]int, error) {
 	reservedPorts.Lock()
 	defer reservedPorts.Unlock()
 	var ports []int
 	for attempts := 0; len(ports) < n; attempts++ {
 		if attempts == 100*n {
-			return nil, fmt.Errorf("only %d of %d ports of the loopback address are free", len(ports), attempts)
+			return nil, fmt.Errorf("not enough free ports on the loopback address: found only %d in %d attempts",
+				len(ports), attempts)
 		}
 		port := 10_000 + rand.N(20_000)
 		socket, err := net.ListenPacket("udp", fmt.Sprintf("127.0.0.1:%d", port))
@@ -183,7 +187,7 @@ func (c *Cluster) StartAll() error {
 	return nil
 }
 
-// StopAll stops every node. It kills those that still run when ctx ends.
+// StopAll stops every node gracefully. It kills the nodes that are still running when ctx is done.
 func (c *Cluster) StopAll(ctx context.Context) {
 	var wg sync.WaitGroup
 	for _, n := range c.Nodes {
@@ -216,7 +220,7 @@ func (n *Node) command() (program string, args []string) {
 	return n.cluster.opts.Binary, append(args, n.cluster.opts.Args...)
 }
 
-// Answers says whether the node accepts connections from clients.
+// Answers reports whether the node accepts client connections.
 func (n *Node) Answers() bool {
 	conn, err := net.DialTimeout("tcp", n.Address, 200*time.Millisecond)
 	if err != nil {

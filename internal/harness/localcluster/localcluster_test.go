@@ -2,7 +2,7 @@ package localcluster
 
 import "testing"
 
-// A port that was given out may be free for a while, and nobody else gets it all the same.
+// FreePorts does not return a port again, even while nothing listens on it.
 func TestFreePortsNeverReturnsAPortTwice(t *testing.T) {
 	given := make(map[int]bool)
 	for range 500 {

@@ -10,8 +10,8 @@ import (
 	"syscall"
 )
 
-// Process is a program that can be started, stopped and killed repeatedly. It ends when this
-// process ends, even if this process is killed. It is safe for concurrent use.
+// Process is a child process that can be started, stopped and killed repeatedly. On Linux, it exits
+// when its parent does, even if the parent is killed. It is safe for concurrent use.
 type Process struct {
 	// Command returns the program and its arguments.
 	Command func() (program string, args []string)
@@ -59,10 +59,10 @@ func (p *Process) Start() error {
 	return nil
 }
 
-// Running says whether the process is alive.
+// Running reports whether the process is alive.
 func (p *Process) Running() bool { return p.PID() != 0 }
 
-// PID returns the id of the process, or 0 if it is down.
+// PID returns the process ID, or 0 if the process is not running.
 func (p *Process) PID() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -72,8 +72,8 @@ func (p *Process) PID() int {
 	return p.cmd.Process.Pid
 }
 
-// Ended says how the process ended the last time. It returns nil if it exited with 0, is
-// running, or never ran. Otherwise it returns an *exec.ExitError.
+// Ended returns the result of the process's last exit. That is nil if it exited with status 0, is
+// running or never ran, and an *exec.ExitError otherwise.
 func (p *Process) Ended() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -91,7 +91,7 @@ func (p *Process) signal(s syscall.Signal) {
 	}
 }
 
-// wait waits until the process has ended.
+// wait blocks until the process has exited or ctx is done.
 func (p *Process) wait(ctx context.Context) error {
 	p.mu.Lock()
 	exited, running := p.exited, p.cmd != nil
@@ -107,7 +107,8 @@ func (p *Process) wait(ctx context.Context) error {
 	}
 }
 
-// Stop sends SIGTERM and waits for the end. If ctx ends first, it kills the process.
+// Stop sends SIGTERM and waits for the process to exit. If ctx is done first, Stop kills the
+// process.
 func (p *Process) Stop(ctx context.Context) error {
 	p.signal(syscall.SIGTERM)
 	err := p.wait(ctx)
@@ -117,7 +118,7 @@ func (p *Process) Stop(ctx context.Context) error {
 	return err
 }
 
-// Kill kills the process like kill -9 and waits until it is gone.
+// Kill sends SIGKILL and waits for the process to exit.
 func (p *Process) Kill() {
 	p.signal(syscall.SIGKILL)
 	_ = p.wait(context.Background())

@@ -2,6 +2,6 @@ package localcluster
 
 import "syscall"
 
-// Attributes puts a process into its own group, so that an interrupt at the terminal reaches
-// only this process. On macOS the child survives if this process is killed.
+// Attributes returns attributes that put a child into its own process group, so that Ctrl-C in the
+// terminal reaches only the parent. On macOS, the child survives if the parent is killed.
 func Attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }

@@ -2,8 +2,9 @@ package localcluster
 
 import "syscall"
 
-// Attributes puts a process into its own group, so that an interrupt at the terminal reaches
-// only this process. The child ends when this process ends, even if this process is killed.
+// Attributes returns attributes that put a child into its own process group, so that Ctrl-C in the
+// terminal reaches only the parent. The kernel kills the child when the parent exits, even if the
+// parent is killed.
 func Attributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }

@@ -2,8 +2,8 @@ package localcluster
 
 import "syscall"
 
-// Attributes puts a process into its own group, so that an interrupt at the terminal reaches
-// only this process.
+// Attributes returns attributes that put a child into its own process group, so that Ctrl-C in the
+// terminal reaches only the parent.
 func Attributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{CreationFlags: syscall.CREATE_NEW_PROCESS_GROUP}
 }

@@ -12,12 +12,12 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// OnlyAt keeps a client from all nodes but the one at address. Otherwise it also sends calls to the
-// nodes that lead ranges.
+// OnlyAt returns a dial option that restricts a client to the node at address. Without it, the
+// client also sends calls directly to the leaders of ranges.
 func OnlyAt(address string) grpc.DialOption {
 	return grpc.WithContextDialer(func(ctx context.Context, to string) (net.Conn, error) {
 		if to != address {
-			return nil, errors.New("this client talks to one node alone")
+			return nil, errors.New("this client is restricted to a single node")
 		}
 		return new(net.Dialer).DialContext(ctx, "tcp", to)
 	})
@@ -27,12 +27,12 @@ type almanacStore struct {
 	c        *client.Client
 	keyspace string
 	kv       *client.KV
-	// read has the options of single gets.
+	// read holds the options for single-key gets.
 	read []client.ReadOption
 }
 
-// Almanac returns a store that uses the keys of a keyspace; an empty name means the default one.
-// The options are for gets of one key. Closing the store closes the client.
+// Almanac returns a Store for a keyspace of an Almanac cluster. An empty name selects the default
+// keyspace. The read options apply only to single-key gets. Closing the store closes the client.
 func Almanac(c *client.Client, keyspace string, read ...client.ReadOption) Store {
 	return almanacStore{c, keyspace, c.WithKeyspace(keyspace), read}
 }
@@ -90,7 +90,8 @@ func (s almanacStore) Scan(ctx context.Context, first, end []byte) (n int, err e
 	return n, nil
 }
 
-// KeysLeader returns the client address of the node that leads the range of a keyspace's first key.
+// KeysLeader returns the client address of the node that leads the range containing the workload's
+// first key, Key(0).
 func KeysLeader(ctx context.Context, c *client.Client, keyspace string) (string, error) {
 	ranges, err := c.Cluster.Ranges(ctx, cmp.Or(keyspace, "default"), "")
 	if err != nil {
@@ -131,6 +132,6 @@ func nodeAddress(ctx context.Context, c *client.Client, node uint64) (string, er
 	}
 	return "", &client.Error{
 		Reason: client.ReasonUnavailable, Message: "the range has no leader",
-		Remedy: "wait for an election, or look at almanac cluster ranges",
+		Remedy: "wait until a leader is elected, or check the range with almanac cluster ranges",
 	}
 }

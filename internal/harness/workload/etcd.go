@@ -32,7 +32,8 @@ func openEtcd(ctx context.Context, endpoints ...string) (*etcd.Client, error) {
 	return c, nil
 }
 
-// EtcdLeader returns the endpoint of the leader. It asks every endpoint.
+// EtcdLeader returns the endpoint of the etcd leader. It queries each endpoint until one reports
+// that it is the leader.
 func EtcdLeader(ctx context.Context, endpoints []string) (string, error) {
 	c, err := openEtcd(ctx, endpoints...)
 	if err != nil {
@@ -45,7 +46,7 @@ func EtcdLeader(ctx context.Context, endpoints []string) (string, error) {
 			return e, nil
 		}
 	}
-	return "", errors.New("none of the endpoints leads")
+	return "", errors.New("none of the etcd endpoints is the leader")
 }
 
 func (s etcdStore) Close() error { return s.c.Close() }
@@ -88,7 +89,7 @@ func (s etcdStore) Update(ctx context.Context, keys [][]byte, value []byte, onAt
 	return err
 }
 
-// Scan reads in pages, because etcd answers each request with a single message.
+// Scan reads in pages, because etcd returns the result of each request in a single message.
 func (s etcdStore) Scan(ctx context.Context, first, end []byte) (n int, err error) {
 	options := []etcd.OpOption{etcd.WithRange(string(end)), etcd.WithLimit(1000)}
 	for {

@@ -13,37 +13,37 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// gracePeriod is how long a load waits for its last events after their due time.
+// gracePeriod is how long a workload waits for its last events after their due time.
 const gracePeriod = 30 * time.Second
 
-// publishesPerSecond is a low estimate. Fire uses it to choose the first due time, so that all
-// events are published before.
+// publishesPerSecond is a conservative estimate of the publish rate. Fire uses it to choose a first
+// due time by which all events will have been published.
 const publishesPerSecond = 20_000
 
-// Events is a load on a topic of its own. The first 8 bytes of each payload are the event's
-// number.
+// Events is an event workload on a dedicated topic. The first 8 bytes of each payload hold the
+// event's number, which receivers use to detect duplicates and missing events.
 type Events struct {
 	Topic      string
-	Publishers []*client.Client // the clients of the load share them in turn
+	Publishers []*client.Client // assigned round-robin to the workload's clients
 	Subscriber *client.Client
-	Payloads   Filler       // with at least 8 bytes
-	IDs        bool         // each event has a message id of 16 bytes
-	Groups     int          // each gets all events; 0 means 1
-	Members    int          // of each group; 0 means 1
-	Refused    int          // percent of the events that a group nacks whenever they come
-	Held       int          // events that the first member of each group acks only after HoldTime
-	Keys       int          // number of ordering keys, which the events have in turn; 0: they have none
-	Ordered    bool         // groups are in ordered mode
-	Conflicts  atomic.Int64 // how often transactions of Handle began anew
+	Payloads   Filler       // payloads must be at least 8 bytes long
+	IDs        bool         // give each event a 16-byte message ID
+	Groups     int          // consumer groups, each receiving all events; 0 means 1
+	Members    int          // members per group; 0 means 1
+	Refused    int          // percentage of events that are nacked on every delivery
+	Held       int          // events whose acks each group's first member delays by HoldTime
+	Keys       int          // ordering keys, assigned round-robin; 0 means none
+	Ordered    bool         // put the groups in ordered mode
+	Conflicts  atomic.Int64 // counts the transaction retries of Handle
 
 	next atomic.Int64
 }
 
-// AtOnce is a due function for events that are due when they are published.
+// AtOnce is a due-time function for Publish that makes every event due immediately.
 func AtOnce(int64) time.Time { return time.Time{} }
 
-// Publish returns requests that publish numbered events. due returns the due time of the nth
-// event. A zero time means at once.
+// Publish returns a value for Load.Request that publishes numbered events. due returns the due time
+// of the nth event, where the zero time means immediately.
 func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 	return func(i int) Request {
 		c := e.Publishers[i%len(e.Publishers)]
@@ -57,7 +57,7 @@ func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 				if e.Keys > 0 {
 					events[k].OrderingKey = fmt.Appendf(nil, "%08x", number%int64(e.Keys))
 				}
-				if e.IDs { // in no order, as ids mostly are
+				if e.IDs { // scramble the IDs, because real IDs are rarely sequential
 					events[k].MessageID = fmt.Sprintf("%016x", uint64(number)*0x9e3779b97f4a7c15)
 				}
 			}
@@ -73,7 +73,7 @@ func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 	}
 }
 
-// subscribe has all members join their groups.
+// subscribe opens a subscription for every member of every group.
 func (e *Events) subscribe(ctx context.Context) (*receiver, error) {
 	r := &receiver{groups: int64(max(e.Groups, 1)), nackPercent: e.Refused}
 	for g := range r.groups {
@@ -94,7 +94,8 @@ func (e *Events) subscribe(ctx context.Context) (*receiver, error) {
 	return r, nil
 }
 
-// Consume receives and acks published events and measures how long it waits for each batch.
+// Consume receives and acks events that have already been published. Its latencies measure how long
+// a member waits for each batch.
 func (e *Events) Consume(ctx context.Context, published int64, duration time.Duration) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
@@ -109,8 +110,9 @@ func (e *Events) Consume(ctx context.Context, published int64, duration time.Dur
 	return t, err
 }
 
-// Through publishes events as l says and receives them at the same time. Its operations are what
-// the groups received. Latencies are from the due time to the receipt.
+// Through measures end-to-end throughput: it publishes events as l specifies, and receives them
+// concurrently. The result counts the events that the groups received, and its latencies run from
+// an event's due time to its receipt.
 func (e *Events) Through(ctx context.Context, l Load, w io.Writer) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
@@ -133,12 +135,12 @@ func (e *Events) Through(ctx context.Context, l Load, w io.Writer) (Tally, error
 	return t, err
 }
 
-// Fired is the result for events that fell due while a subscriber waited. Latencies are from
-// the due time to the receipt.
+// Fired is the result of a timer workload, in which events fall due while a subscriber is waiting.
+// Its latencies run from an event's due time to its receipt.
 type Fired struct {
 	Tally
-	Early   int64         // received before their due time
-	Missing int64         // published but not received
+	Early   int64         // events received before their due time
+	Missing int64         // events published but never received
 	Soonest time.Duration // shortest time from due time to receipt; negative if an event came early
 }
 
@@ -150,8 +152,8 @@ func NewLateness() *Lateness {
 	return &Lateness{Fired{Tally: Tally{Latencies: newHistogram()}, Soonest: gracePeriod}}
 }
 
-// Observe records an event that was received this long after its due time. late is negative if
-// it came early.
+// Observe records an event that was received late after its due time. A negative value means that
+// the event arrived early.
 func (l *Lateness) Observe(late time.Duration) {
 	if late < 0 {
 		l.f.Early++
@@ -164,8 +166,8 @@ func (l *Lateness) Observe(late time.Duration) {
 // Fired returns the result so far. It does not set Missing.
 func (l *Lateness) Fired() Fired { return l.f }
 
-// Fire publishes l.Count events whose due times are spread over the duration over, and measures
-// how late each is received.
+// Fire publishes l.Count events whose due times are spread evenly across the duration over, and
+// measures how late each one is received.
 func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writer) (Fired, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
@@ -181,7 +183,7 @@ func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writ
 	l.Request = e.Publish(FireTimes(start, l.Count, over))
 	published, err := l.Run(ctx, w)
 	if late := time.Since(start); late > 0 {
-		fmt.Fprintf(w, "publishing took %s longer than planned; late events were due at once\n",
+		fmt.Fprintf(w, "publishing took %s longer than planned; the remaining events were due immediately\n",
 			late.Round(time.Millisecond))
 	}
 	if receiveErr := <-received; err == nil {
@@ -196,8 +198,8 @@ func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writ
 	return f, nil
 }
 
-// FireLead returns how far ahead the first event must fall due, so that all events are
-// published before.
+// FireLead returns how far in the future the first event must be due, so that publishing finishes
+// before any event fires.
 func FireLead(l Load) time.Duration {
 	rate := l.Rate
 	if rate == 0 {
@@ -206,14 +208,15 @@ func FireLead(l Load) time.Duration {
 	return 2*time.Second + time.Duration(float64(l.Count)/rate*float64(time.Second))
 }
 
-// FireTimes returns a due function that spreads count events evenly over a duration.
+// FireTimes returns a due-time function that spreads count events evenly across the duration over,
+// beginning at start.
 func FireTimes(start time.Time, count int64, over time.Duration) func(n int64) time.Time {
 	return func(n int64) time.Time {
 		return start.Add(time.Duration(float64(over) * float64(n) / float64(count)))
 	}
 }
 
-// PendTimes returns a due function that spreads events over one second.
+// PendTimes returns a due-time function that spreads events across the second after start.
 func PendTimes(start time.Time) func(n int64) time.Time {
 	return func(n int64) time.Time { return start.Add(time.Duration(n%1000) * time.Millisecond) }
 }

@@ -12,12 +12,14 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Handle publishes events, and then has the clients of l handle l.Count of them as members of one
-// group. A transaction acks a batch, writes a key for each event and publishes another event for
-// it. Latencies are those of batches, from their arrival to the commit.
+// Handle measures transactional event processing. It first publishes events. The clients of l then
+// join one consumer group and process l.Count of them. Each transaction acks a batch and, for every
+// event in it, writes a key and publishes a follow-up event. A latency covers receiving one batch
+// and committing its transaction.
 func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Writer) (Tally, error) {
 	fmt.Fprintln(w, "publishing the events")
-	// members that are done keep some
+	// Publish extra events, because members that have finished still hold prefetched events, which
+	// the other members cannot receive.
 	first := Load{
 		Clients: 16, Batch: 1000, Count: l.Count + int64(3*l.Clients*l.Batch), Seed: l.Seed, Request: e.Publish(AtOnce),
 	}
@@ -56,8 +58,8 @@ func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Write
 	return t, r.leave(ctx, err)
 }
 
-// handle does in a transaction what a service does with events: it notes a result for each, and
-// what is to follow in an hour.
+// handle imitates a service that processes a batch in a transaction. For each event, it stores a
+// result and schedules a follow-up event that is due in an hour. It then acks the batch.
 func handle(tx *client.Tx, s *client.Subscription, topic string, batch []*client.Event) error {
 	next := make([]client.NewEvent, len(batch))
 	for i, e := range batch {

@@ -11,26 +11,26 @@ import (
 	"time"
 )
 
-// Store is the target of a load on keys: Almanac's API or etcd's. A call with several keys is
-// one transaction. It is safe for concurrent use.
+// Store is the target of a key-value workload, accessed through either Almanac's or etcd's API. A
+// call with several keys runs as one transaction. Implementations are safe for concurrent use.
 type Store interface {
 	Put(ctx context.Context, keys [][]byte, value []byte) error
 	Get(ctx context.Context, keys [][]byte) error
-	// Update reads keys and then writes them, in a transaction that is tried again until nobody is
-	// in its way. It calls begins for each try.
+	// Update reads keys and then writes them in one transaction, which it retries until it commits
+	// without a conflict. It calls onAttempt at the start of each attempt.
 	Update(ctx context.Context, keys [][]byte, value []byte, onAttempt func()) error
-	// Scan reads all keys from first up to end, with their values, as of one revision, and returns
-	// their number.
+	// Scan reads the keys and values in [first, end) at a single revision, and returns the number
+	// of keys.
 	Scan(ctx context.Context, first, end []byte) (int, error)
 	Close() error
 }
 
-// Op says which operations a load does.
+// Op selects the operation that a key-value workload performs.
 type Op string
 
-// These are the operations. Mixed is half gets and half puts. A Scan reads all keys of the load,
-// and each key counts. A Transfer updates a key of the lower half of all keys and one of the upper
-// half, so that two ranges may take part. Contend updates the first key.
+// These are the operations. Mixed is half gets and half puts. Scan reads all keys of the workload,
+// and counts each key as one operation. Transfer updates one key from each half of the key set in a
+// transaction, so it can span two ranges. Contend makes all clients update the same key.
 const (
 	Put      Op = "put"
 	Get      Op = "get"
@@ -40,21 +40,22 @@ const (
 	Contend  Op = "hot"
 )
 
-// Keys is a load on random keys. The clients share the stores in turn.
+// Keys is a key-value workload on random keys. Its Stores are assigned round-robin to the clients.
 type Keys struct {
 	Stores []Store
 	Op     Op
-	Number int // number of different keys
-	Hot    int // number of keys that requests use; 0: all
+	Number int // number of distinct keys
+	Hot    int // if not 0, gets and puts use only the first Hot keys
 	Values Filler
 	// Timeout limits each request.
 	Timeout time.Duration
-	// Conflicts counts how often transactions began anew, because others had changed what they had
-	// read; nil: nobody asks.
+	// Conflicts, if not nil, counts the transactions retried because another transaction changed
+	// their read set.
 	Conflicts *atomic.Int64
 }
 
-// conflictCounter returns what a transaction calls at the begin of each try. It counts all but the first.
+// conflictCounter returns a function for a transaction to call at the start of each attempt. It
+// adds every attempt after the first to n, unless n is nil.
 func conflictCounter(n *atomic.Int64) (onAttempt func()) {
 	isRetry := false
 	return func() {
@@ -65,7 +66,8 @@ func conflictCounter(n *atomic.Int64) (onAttempt func()) {
 	}
 }
 
-// Request returns the function with which a client sends requests.
+// Request returns the function that sends the requests of the given client. It is meant for
+// Load.Request.
 func (k Keys) Request(client int) Request {
 	store := k.Stores[client%len(k.Stores)]
 	return func(ctx context.Context, random *rand.Rand, n int) (int, error) {
@@ -95,8 +97,8 @@ func (k Keys) Request(client int) Request {
 	}
 }
 
-// Fill writes every key once, so that gets find one, with batch keys in a request. A load
-// of scans keeps the keys if all are there.
+// Fill writes every key once, with batch keys per request, so that reads find data. For a Scan
+// workload, it writes nothing if all keys already exist.
 func (k Keys) Fill(ctx context.Context, clients, batch int, w io.Writer) error {
 	if k.Op == Scan {
 		if n, err := k.Stores[0].Scan(ctx, Key(0), Key(k.Number)); err != nil || n == k.Number {
@@ -125,8 +127,8 @@ func Key(i int) []byte {
 	return strconv.AppendInt([]byte("bench/"), int64(1_000_000_000+i), 10)
 }
 
-// randomKeys returns n different keys, because a transaction must not write a key twice. n is
-// at most keys.
+// randomKeys returns n distinct keys, because a transaction must not write a key twice. n must not
+// exceed keys.
 func randomKeys(random *rand.Rand, keys, n int) [][]byte {
 	picked := make([][]byte, 0, n)
 	if n == 1 {

@@ -12,44 +12,47 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// HoldTime is how long members keep the events that they hold before they ack them.
+// HoldTime is how long a member delays the acks of the events that it holds (see Events.Held).
 const HoldTime = 30 * time.Second
 
-// receiver counts the numbered events that groups get.
+// receiver runs the members of one or more consumer groups, and counts the distinct events that
+// each group receives.
 type receiver struct {
 	members []*member
 	groups  int64
-	want    int64 // events of all groups together
+	want    int64 // expected number of events, summed over all groups
 
-	mu              sync.Mutex // for the fields below, while members receive
+	mu              sync.Mutex // guards the fields below while members are receiving
 	distinct        int64
-	onFirstDelivery func(e *client.Event, waited time.Duration) // called only for an event's first delivery to a group
-	nackPercent     int                                         // of 100 numbers, so many are nacked whenever they come
+	onFirstDelivery func(e *client.Event, waited time.Duration) // not called for redeliveries
+	nackPercent     int                                         // percentage of events to nack on every delivery
 }
 
-// member is a member of a group.
+// member is one subscriber in a consumer group.
 type member struct {
 	*client.Subscription
-	received *[]uint64 // one bit for each event that the group got
-	hold     int       // so many of its next events it acks only after HoldTime
+	received *[]uint64 // bitmap of received event numbers, shared by the whole group
+	hold     int       // number of upcoming events whose acks are delayed by HoldTime
 }
 
-// expect says how many events each group gets.
+// expect sets the number of events that each group should receive.
 func (r *receiver) expect(events int64) { r.want = events * r.groups }
 
-// run receives events until all have come or the time has passed. Then it leaves the group.
+// run receives events until all have arrived or the deadline until expires. It then closes the
+// subscriptions.
 func (r *receiver) run(ctx context.Context, until time.Time) error {
 	timed, cancel := context.WithDeadline(ctx, until)
 	defer cancel()
 	err := r.receive(timed)
 	if timed.Err() != nil && ctx.Err() == nil {
-		err = nil // the caller reports missing events as a number
+		err = nil // a timeout is not an error: the caller counts the missing events
 	}
 	return r.leave(ctx, err)
 }
 
-// follow receives events. published tells it how many there are. It ends when it has them all,
-// or after a grace.
+// follow receives events while they are still being published. The channel published delivers their
+// total once publishing has finished. follow then continues until all events have arrived, or for
+// at most gracePeriod.
 func (r *receiver) follow(ctx context.Context, published <-chan int64) error {
 	r.want = 1<<63 - 1
 	first, cancel := context.WithCancel(ctx)
@@ -67,7 +70,7 @@ func (r *receiver) follow(ctx context.Context, published <-chan int64) error {
 	return r.run(ctx, time.Now().Add(gracePeriod))
 }
 
-// receive has all members receive until every event has come.
+// receive runs all members concurrently until every expected event has arrived.
 func (r *receiver) receive(ctx context.Context) error {
 	ctx, done := context.WithCancel(ctx)
 	defer done()
@@ -107,7 +110,7 @@ func (r *receiver) complete() bool {
 	return r.distinct >= r.want
 }
 
-// ackLater acks events after HoldTime, or when the load ends.
+// ackLater acks events after HoldTime, or earlier if the workload ends.
 func (m *member) ackLater(ctx context.Context, held []*client.Event) error {
 	if err := m.Extend(2*HoldTime, held...); err != nil {
 		return err
@@ -136,21 +139,22 @@ func (r *receiver) settle(m *member, batch []*client.Event) error {
 			}
 			return nack
 		})
-		if err := m.Nack(client.NackOptions{Error: "refused by the benchmark"}, bad...); err != nil {
+		if err := m.Nack(client.NackOptions{Error: "nacked by the benchmark"}, bad...); err != nil {
 			return err
 		}
 	}
 	return m.Ack(batch...)
 }
 
-// markReceived records an event and says whether it is new to the group.
+// markReceived records an event in its group's bitmap, and reports whether this is the event's
+// first delivery to that group.
 func (r *receiver) markReceived(numbers *[]uint64, e *client.Event) bool {
 	if len(e.Payload) < 8 {
 		return false
 	}
 	n := binary.BigEndian.Uint64(e.Payload)
 	if n>>40 != 0 {
-		return false // another load published it
+		return false // not a valid event number, so another publisher sent it
 	}
 	for uint64(len(*numbers)) <= n/64 {
 		*numbers = append(*numbers, 0)

@@ -1,7 +1,7 @@
-// Package workload makes load and measures it. Each client sends a request, waits for its
-// answer and sends the next, to Almanac's API or to etcd's. Benchmarks of different systems
-// use the same code, so that their results compare. The package knows neither flags nor where
-// the servers come from.
+// Package workload generates load against Almanac's or etcd's API, and measures throughput and
+// latency. By default it runs a closed loop, in which each client waits for a response before it
+// sends its next request. With Load.Rate it runs an open loop. Benchmarks of different systems
+// share this code, so that their results are comparable. Callers parse flags and start the servers.
 package workload
 
 import (
@@ -21,38 +21,40 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Request sends one request of n operations and returns how many of them the server did.
+// Request sends one request of n operations, and returns the number that the server completed.
 type Request func(ctx context.Context, random *rand.Rand, n int) (ops int, err error)
 
-// Load says which requests to send, and for how long: until Count operations or the Duration.
+// Load specifies the requests to send. A run ends after Count operations or after Duration,
+// whichever comes first.
 type Load struct {
-	Clients, Batch int           // Batch is the operations in one request
-	Count          int64         // operations; 0 means no limit
+	Clients, Batch int           // concurrent clients, and operations per request
+	Count          int64         // total operations; 0 means no limit
 	Duration       time.Duration // 0 means no limit
-	// Warmup is how long the load runs before the Duration begins. With a Warmup, only requests
-	// that are answered within the Duration count, so the beginning and the end of the load don't.
+	// Warmup is how long the load runs before Duration begins. If it is set, only responses that
+	// arrive within Duration are measured, which excludes ramp-up and ramp-down.
 	Warmup time.Duration
-	Edge   func() // if set, Run calls it when the Duration begins and when it ends
-	// Rate is the number of operations a second, of all clients together. Clients then send on
-	// schedule and don't wait for answers, as long as fewer than Clients requests are outstanding.
-	// 0 means no schedule.
+	Edge   func() // if set, Run calls it at the start and at the end of Duration
+	// Rate is the target number of operations per second across all clients. Requests are then sent
+	// on a fixed schedule, without waiting for responses, as long as fewer than Clients are in
+	// flight. Latency is measured from the scheduled time, which avoids coordinated omission. 0
+	// selects a closed loop.
 	Rate    float64
-	Seed    uint64 // of all random choices
+	Seed    uint64 // seeds all random choices
 	Request func(client int) Request
 }
 
 // Tally is the result of a load.
 type Tally struct {
-	Ops        int64 // operations done
-	Refused    int64 // operations that a busy server refused and did not do
-	Errors     int64 // operations that failed otherwise
+	Ops        int64 // completed operations
+	Refused    int64 // operations that the server rejected because it was busy
+	Errors     int64 // operations that failed for any other reason
 	Elapsed    time.Duration
-	Each       []int64                 // operations done, by client
-	Latencies  *hdrhistogram.Histogram // of requests, in microseconds
-	FirstError error                   // of any client; refusals are left out
+	Each       []int64                 // completed operations per client
+	Latencies  *hdrhistogram.Histogram // request latencies, in microseconds
+	FirstError error                   // first error of any client, excluding busy rejections
 }
 
-// PerSecond returns operations a second.
+// PerSecond returns the throughput in operations per second.
 func (t Tally) PerSecond() float64 {
 	if t.Elapsed <= 0 {
 		return 0
@@ -71,10 +73,10 @@ func newHistogram() *hdrhistogram.Histogram {
 
 func observe(h *hdrhistogram.Histogram, d time.Duration) {
 	us := min(max(d.Microseconds(), 1), h.HighestTrackableValue())
-	_ = h.RecordValue(us) // it is in range
+	_ = h.RecordValue(us) // cannot fail, because us was clamped to the histogram's range
 }
 
-// Run makes the load and measures it. It prints progress to w once a second.
+// Run generates the load and measures it. It prints progress to w once a second.
 func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 	r := &run{Load: l, start: time.Now(), total: Tally{Each: make([]int64, l.Clients), Latencies: newHistogram()}}
 	var wg sync.WaitGroup
@@ -90,7 +92,7 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 		})
 	}
 	stopProgress := progress(w, func(since time.Duration) string {
-		return fmt.Sprintf("%.0fs  %d operations, %d refused, %d errors",
+		return fmt.Sprintf("%.0fs  %d operations, %d rejected, %d errors",
 			since.Seconds(), r.ops.Load(), r.rejected.Load(), r.failed.Load())
 	})
 	wg.Wait()
@@ -107,16 +109,16 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 	return total, ctx.Err()
 }
 
-// run is a load that is being made. All clients share it.
+// run is the state of a load in progress, which all its clients share.
 type run struct {
 	Load
 	start                 time.Time
-	ops, rejected, failed atomic.Int64 // operations, by result
-	claimed               atomic.Int64 // operations that clients have taken on
-	scheduled             atomic.Int64 // requests that clients have scheduled
+	ops, rejected, failed atomic.Int64 // operations, by outcome
+	claimed               atomic.Int64 // operations that clients have claimed towards Count
+	scheduled             atomic.Int64 // requests that have been given a slot in the schedule
 
 	mu    sync.Mutex
-	total Tally // latencies and first error; each client adds its own when it ends
+	total Tally // each client merges its own results into it when it exits
 }
 
 // client sends one request after another until the load ends.
@@ -166,7 +168,8 @@ func (r *run) over(ctx context.Context) bool {
 	return ctx.Err() != nil || r.Duration > 0 && time.Since(r.start) >= r.Warmup+r.Duration
 }
 
-// take returns the number of operations in the next request; 0 or less once Count is reached.
+// take claims the operations of the next request and returns their number, which is 0 or less once
+// Count has been reached.
 func (r *run) take() int {
 	if r.Count == 0 {
 		return r.Batch
@@ -177,13 +180,14 @@ func (r *run) take() int {
 
 func (l Load) hasWarmup() bool { return l.Warmup > 0 && l.Duration > 0 }
 
-// inMeasuredPeriod says whether an answer at this time after the start counts.
+// inMeasuredPeriod reports whether a response that arrives this long after the start of the run is
+// included in the results.
 func (l Load) inMeasuredPeriod(after time.Duration) bool {
 	return !l.hasWarmup() || after >= l.Warmup && after < l.Warmup+l.Duration
 }
 
-// schedule waits until the nth request is due and returns its due time. Without a rate the
-// request is due now. It returns false if the load ends before.
+// schedule waits until the nth request is due and returns its due time. Without a rate, every
+// request is due immediately. It returns false if the load ends first.
 func (l Load) schedule(ctx context.Context, start time.Time, nth int64) (time.Time, bool) {
 	if l.Rate <= 0 {
 		return time.Now(), true
@@ -197,7 +201,7 @@ func (l Load) schedule(ctx context.Context, start time.Time, nth int64) (time.Ti
 	return due, ctx.Err() == nil
 }
 
-// isBusyRejection says whether a server refused a request because it is busy.
+// isBusyRejection reports whether err is a backpressure error from Almanac or etcd.
 func isBusyRejection(err error) bool {
 	return client.ReasonOf(err) == client.ReasonBusy || errors.Is(err, rpctypes.ErrTooManyRequests)
 }
@@ -214,7 +218,7 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// progress prints a line a second until the caller calls stop.
+// progress prints one line per second until the caller calls stop.
 func progress(w io.Writer, line func(since time.Duration) string) (stop func()) {
 	start, end, ended := time.Now(), make(chan struct{}), make(chan struct{})
 	go func() {
@@ -236,13 +240,13 @@ func progress(w io.Writer, line func(since time.Duration) string) (stop func()) 
 	}
 }
 
-// Filler returns values that cannot be compressed, alone or together.
+// Filler supplies random values, which are incompressible both individually and in sequence.
 type Filler struct {
 	size int
-	pool []byte // several values
+	pool []byte // the values, concatenated
 }
 
-// fillerPool is about how many bytes a Filler returns before it repeats its values.
+// fillerPool is the approximate number of bytes that a Filler returns before its values repeat.
 const fillerPool = 1 << 20
 
 // NewFiller returns a Filler for values of size bytes.
@@ -255,7 +259,7 @@ func NewFiller(seed uint64, size int) Filler {
 	return f
 }
 
-// Value returns the nth value. Don't change it. n must not be negative.
+// Value returns the nth value, which the caller must not modify. n must not be negative.
 func (f Filler) Value(n int64) []byte {
 	if f.size == 0 {
 		return nil

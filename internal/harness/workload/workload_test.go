@@ -16,7 +16,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// A load does the requested number of operations, whatever the batch size, and counts failures
+// A load performs the requested number of operations with any batch size, and counts failures
 // separately.
 func TestLoadCountsOperationsAndFailures(t *testing.T) {
 	var start atomic.Int64
@@ -41,7 +41,7 @@ func TestLoadCountsOperationsAndFailures(t *testing.T) {
 	}
 }
 
-// Refusals by a busy server don't count as failures, for either API.
+// Rejections by a busy server do not count as failures, with either API.
 func TestLoadCountsRejectionsSeparately(t *testing.T) {
 	outcomes := []error{
 		&client.Error{Reason: client.ReasonBusy}, rpctypes.ErrTooManyRequests, errors.New("broken"), nil,
@@ -65,7 +65,7 @@ func TestLoadCountsRejectionsSeparately(t *testing.T) {
 	}
 }
 
-// With a rate, clients don't wait for answers: while one request has none, the others are sent.
+// With a rate, requests are still sent on schedule while an earlier request awaits its response.
 func TestOpenLoopDoesNotWaitForResponses(t *testing.T) {
 	const clients = 4
 	var sent atomic.Int64
@@ -94,8 +94,8 @@ func TestOpenLoopDoesNotWaitForResponses(t *testing.T) {
 	}
 }
 
-// With a rate, latency counts from the scheduled time. So if a server stalls once, all requests
-// that were due meanwhile are late.
+// With a rate, latency is measured from the scheduled time. A single stall of the server therefore
+// raises the latency of every request that was due during it.
 func TestOpenLoopMeasuresFromScheduledTime(t *testing.T) {
 	stalled := false
 	l := Load{Clients: 1, Batch: 1, Count: 20, Rate: 1000, Request: func(int) Request {
@@ -164,8 +164,8 @@ func TestLateness(t *testing.T) {
 	}
 }
 
-// Only answers within the duration count, after the warm-up. The load continues until the end,
-// and Edge is called at both ends.
+// Only responses that arrive after the warm-up and within the duration are measured. The load runs
+// until the end of the duration, and Edge is called at both ends of it.
 func TestLoadExcludesWarmup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
