@@ -87,9 +87,9 @@ func (r *record) before(x uint8) (last uint8) {
 
 func (r *record) writes(x uint8) bool { return r.roles[x-1] >= joining }
 
-// said is what a replica tells its neighbours in an epoch. In one epoch it only grows, so a message
+// message is what a replica tells its neighbours in an epoch. In one epoch it only grows, so a message
 // that is late, lost or doubled says no more than the newest one.
-type said struct {
+type message struct {
 	log    history // which surely equals the head's
 	saved  uint8   // of it
 	commit uint8
@@ -123,7 +123,7 @@ type state struct {
 	records  [maxEpochs]record // by epoch, from 1 on
 	latest   uint8             // epoch
 	replicas [size]replica
-	past     [maxEpochs][size]said // in epochs that a replica has left
+	past     [maxEpochs][size]message // in epochs that a replica has left
 	// leases has the epoch in which each replica was when its node asked for its lease; 0: it has
 	// none.
 	leases    [size]uint8
@@ -131,41 +131,41 @@ type state struct {
 	written   uint8
 	crashes   uint8
 	seals     uint8
-	broken    promise
+	broken    invariant
 }
 
 const maxEpochs = 5
 
-// promise is the name of an invariant in chain.qnt.
-type promise string
+// invariant is the name of an invariant in chain.qnt.
+type invariant string
 
 func (s *state) record(epoch uint8) *record { return &s.records[epoch-1] }
 
 func (s *state) replica(x uint8) *replica { return &s.replicas[x-1] }
 
-// heard returns what a replica says, or said last, in an epoch.
-func (s *state) heard(epoch, x uint8) said {
+// lastMessage returns what a replica says, or said last, in an epoch.
+func (s *state) lastMessage(epoch, x uint8) message {
 	r := s.replica(x)
 	if r.epoch != epoch || !r.active {
 		return s.past[epoch-1][x-1]
 	}
-	return s.says(x)
+	return s.currentMessage(x)
 }
 
-// says returns what an active replica tells the others.
-func (s *state) says(x uint8) said {
+// currentMessage returns what an active replica tells the others.
+func (s *state) currentMessage(x uint8) message {
 	r := s.replica(x)
 	verified := r.verified
 	if omit("forward-unverified") {
 		verified = r.log.length()
 	}
-	return said{r.log.upTo(verified), min(r.verified, common(r.disk, r.log)), r.commit}
+	return message{r.log.upTo(verified), min(r.verified, common(r.disk, r.log)), r.commit}
 }
 
 // leave ends a replica's part in its epoch.
 func (s *state) leave(x uint8) {
 	if r := s.replica(x); r.active {
-		s.past[r.epoch-1][x-1] = s.says(x)
+		s.past[r.epoch-1][x-1] = s.currentMessage(x)
 		r.active, r.verified = false, 0
 	}
 }
@@ -234,7 +234,7 @@ func (s *state) leased(x uint8) bool {
 }
 
 // check returns the promise that a state breaks; empty: none.
-func (s *state) check() promise {
+func (s *state) check() invariant {
 	all := s.committed.length()
 	for x := uint8(1); x <= size; x++ {
 		r := s.replica(x)
@@ -253,11 +253,11 @@ func (s *state) check() promise {
 			(r.effective() || omit("tail-answers-early")) && r.commit < all {
 			return "tailKnowsCommitted"
 		}
-		promised := r.log.length()
+		readIndex := r.log.length()
 		if omit("head-commit") {
-			promised = r.commit
+			readIndex = r.commit
 		}
-		if in.path[0] == x && s.leased(x) && s.end(x) == 0 && promised < all {
+		if in.path[0] == x && s.leased(x) && s.end(x) == 0 && readIndex < all {
 			return "headPromisesHold"
 		}
 	}

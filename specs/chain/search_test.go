@@ -23,10 +23,10 @@ func omit(rule string) bool { return omitted == rule }
 // step leads to a state.
 type step struct {
 	before *step
-	happening
+	action
 }
 
-func (s *step) story() (lines []string) {
+func (s *step) trace() (lines []string) {
 	for ; s != nil; s = s.before {
 		lines = append(lines, s.String())
 	}
@@ -36,7 +36,7 @@ func (s *step) story() (lines []string) {
 
 // search visits all states that can follow the first one, the nearest first. It returns how many
 // there are, and the shortest way to one that breaks a promise.
-func search(first state, l limits) (states int, broken promise, story []string) {
+func search(first state, l limits) (states int, broken invariant, trace []string) {
 	type place struct {
 		state
 		by *step
@@ -50,7 +50,7 @@ func search(first state, l limits) (states int, broken promise, story []string) 
 			seen[key] = struct{}{}
 			next = append(next, place{*s, by()})
 			if broken = s.check(); broken != "" {
-				story = next[len(next)-1].by.story()
+				trace = next[len(next)-1].by.trace()
 			}
 		}
 	}
@@ -59,12 +59,12 @@ func search(first state, l limits) (states int, broken promise, story []string) 
 		now := next
 		next = nil
 		for i := range now {
-			now[i].visit(l, func(s *state, by happening) {
+			now[i].visit(l, func(s *state, by action) {
 				visit(s, func() *step { return &step{now[i].by, by} })
 			})
 		}
 	}
-	return len(seen), broken, story
+	return len(seen), broken, trace
 }
 
 // chainOf returns a chain in its first epoch. Replicas that do not serve are blank.
@@ -84,18 +84,18 @@ func chainOf(roles ...role) state {
 	return s
 }
 
-// TestNoStateBreaksAPromise looks at every state of a chain that has three members, and of one that
+// TestEveryStateSatisfiesInvariants looks at every state of a chain that has three members, and of one that
 // gets a third.
-func TestNoStateBreaksAPromise(t *testing.T) {
+func TestEveryStateSatisfiesInvariants(t *testing.T) {
 	if *epochs > maxEpochs || *writes >= configures {
 		t.Fatal("the search has no room for so many epochs or writes")
 	}
 	l := limits{uint8(*epochs), uint8(*writes), uint8(*crashes), uint8(*seals)}
 	for _, first := range []state{chainOf(serving, serving, serving), chainOf(serving, serving, syncing)} {
-		states, broken, story := search(first, l)
+		states, broken, trace := search(first, l)
 		t.Logf("%d states", states)
 		if broken != "" {
-			t.Errorf("%q does not hold:\n%s", broken, story)
+			t.Errorf("%q does not hold:\n%s", broken, trace)
 		}
 	}
 }
@@ -126,12 +126,12 @@ func TestEachRuleIsNeeded(t *testing.T) {
 	} {
 		t.Run(rule.name, func(t *testing.T) {
 			omitted = rule.name
-			states, broken, story := search(rule.first, rule.limits)
+			states, broken, trace := search(rule.first, rule.limits)
 			if broken == "" {
 				t.Fatalf("%d states break no promise", states)
 			}
 			t.Logf("%d states; %q breaks:", states, broken)
-			for _, line := range story {
+			for _, line := range trace {
 				t.Log("  ", line)
 			}
 		})

@@ -5,22 +5,22 @@ import "fmt"
 // limits bound a search.
 type limits struct{ epochs, writes, crashes, seals uint8 }
 
-// happening is a step of one replica. The format of what takes x, and n if it is not 0.
-type happening struct {
-	what string
-	x, n uint8
+// action is a step of one replica. The format of what takes x, and n if it is not 0.
+type action struct {
+	format string
+	x, n   uint8
 }
 
-func (h happening) String() string {
+func (h action) String() string {
 	if h.n == 0 {
-		return fmt.Sprintf(h.what, h.x)
+		return fmt.Sprintf(h.format, h.x)
 	}
-	return fmt.Sprintf(h.what, h.x, h.n)
+	return fmt.Sprintf(h.format, h.x, h.n)
 }
 
 // visit calls f with each state that can follow s, and with what happened.
-func (s *state) visit(l limits, f func(next *state, by happening)) {
-	perform := func(by happening, change func(n *state)) {
+func (s *state) visit(l limits, f func(next *state, by action)) {
+	perform := func(by action, change func(n *state)) {
 		next := *s
 		if change(&next); next != *s {
 			next.lease()
@@ -28,7 +28,7 @@ func (s *state) visit(l limits, f func(next *state, by happening)) {
 			f(&next, by)
 		}
 	}
-	do := func(what string, x uint8, change func(n *state)) { perform(happening{what: what, x: x}, change) }
+	do := func(what string, x uint8, change func(n *state)) { perform(action{format: what, x: x}, change) }
 	for x := uint8(1); x <= size; x++ {
 		r := s.replica(x)
 		if r.active {
@@ -39,19 +39,19 @@ func (s *state) visit(l limits, f func(next *state, by happening)) {
 				do("head %d ends the log", x, func(n *state) { n.seal(x) })
 			}
 			do("%d gets an entry", x, func(n *state) { n.receive(x) })
-			do("%d hears what is committed", x, func(n *state) { n.hear(x) })
+			do("%d hears what is committed", x, func(n *state) { n.learnCommit(x) })
 		}
 		do("%d saves its log", x, func(n *state) { n.replica(x).disk = r.log })
 		for epoch := r.epoch + 1; epoch <= s.latest; epoch++ {
-			perform(happening{"%d installs epoch %d", x, epoch}, func(n *state) { n.install(x, epoch) })
+			perform(action{"%d installs epoch %d", x, epoch}, func(n *state) { n.install(x, epoch) })
 		}
 		if s.crashes < l.crashes {
 			do("%d crashes and starts", x, func(n *state) { n.crash(x) })
 		}
 	}
 	if s.latest < l.epochs {
-		s.reconfigure(func(to record, why string, x uint8) {
-			do(why, x, func(n *state) {
+		s.reconfigure(func(to record, description string, x uint8) {
+			do(description, x, func(n *state) {
 				n.latest++
 				*n.record(n.latest) = to
 				for y, was := range s.record(s.latest).roles {
@@ -84,7 +84,7 @@ func (s *state) forget() {
 				needed = needed || y != x && (r.epoch < epoch || r.epoch == epoch && r.active)
 			}
 			if !needed {
-				s.past[epoch-1][x-1] = said{}
+				s.past[epoch-1][x-1] = message{}
 			}
 		}
 	}
@@ -111,7 +111,7 @@ func (s *state) receive(x uint8) {
 	if before == 0 {
 		return
 	}
-	from := s.heard(r.epoch, before).log
+	from := s.lastMessage(r.epoch, before).log
 	next := r.verified + 1
 	if from.length() < next || r.verified > 0 && from.term(r.verified) != r.log.term(r.verified) {
 		return
@@ -131,19 +131,19 @@ func (s *state) receive(x uint8) {
 	r.verified = next
 }
 
-// hear has a replica learn what is committed. The tail knows that of entries that all have saved,
+// learnCommit has a replica learn what is committed. The tail knows that of entries that all have saved,
 // and the others hear it from the tail.
-func (s *state) hear(x uint8) {
+func (s *state) learnCommit(x uint8) {
 	r := s.replica(x)
 	in := s.record(r.epoch)
 	if in.tail() != x {
-		s.commit(x, min(s.heard(r.epoch, in.tail()).commit, r.verified))
+		s.commit(x, min(s.lastMessage(r.epoch, in.tail()).commit, r.verified))
 		return
 	}
-	all := s.says(x).saved
+	all := s.currentMessage(x).saved
 	for _, y := range in.path {
 		if y != 0 && !omit("commits-on-own-save") {
-			all = min(all, s.heard(r.epoch, y).saved)
+			all = min(all, s.lastMessage(r.epoch, y).saved)
 		}
 	}
 	s.commit(x, all)
@@ -163,9 +163,9 @@ func (s *state) crash(x uint8) {
 }
 
 // reconfigure offers each record that placement may write.
-func (s *state) reconfigure(offer func(to record, why string, x uint8)) {
+func (s *state) reconfigure(offer func(to record, description string, x uint8)) {
 	now := s.record(s.latest)
-	write := func(to record, why string, x uint8) {
+	write := func(to record, description string, x uint8) {
 		head := to.path[0]
 		if head == 0 || to.roles[head-1] != serving || now.roles[head-1] != serving && !omit("join-as-head") {
 			return
@@ -173,9 +173,9 @@ func (s *state) reconfigure(offer func(to record, why string, x uint8)) {
 		if h := s.replica(head); head != now.path[0] || !h.active {
 			to.term = s.latest + 1
 		}
-		offer(to, why, x)
+		offer(to, description, x)
 	}
-	if to, x := s.succession(now); x != 0 {
+	if to, x := s.nextProtocolRecord(now); x != 0 {
 		offer(to, "placement changes the protocol, and %d becomes the head", x)
 	}
 	for _, x := range now.path {
@@ -224,9 +224,9 @@ func (s *state) reconfigure(offer func(to record, why string, x uint8)) {
 	}
 }
 
-// succession returns the first record of the next protocol and its head. Those serve that have
+// nextProtocolRecord returns the first record of the next protocol and its head. Those serve that have
 // applied the end of the log, and the others are fed. The head is 0 if nobody has.
-func (s *state) succession(now *record) (to record, head uint8) {
+func (s *state) nextProtocolRecord(now *record) (to record, head uint8) {
 	to = record{term: s.latest + 1, roles: now.roles}
 	n := 0
 	for _, x := range now.path {

@@ -23,18 +23,18 @@ import (
 )
 
 const (
-	accounts = 1000 // half of them in each keyspace
-	opening  = 100  // balance of each account
-	opened   = "opened"
+	accounts       = 1000 // half of them in each keyspace
+	openingBalance = 100  // balance of each account
+	openingWriter  = "opened"
 
 	accountPrefix = "accounts/"
 	orderPrefix   = "orders/"
 
-	// longest is how long a client waits for a transaction. Then the outcome may be unknown.
-	longest = 5 * time.Second
-	// late is how long after its begin a transaction may still be done without its client: nodes
+	// txnTimeout is how long a client waits for a transaction. Then the outcome may be unknown.
+	txnTimeout = 5 * time.Second
+	// lateCommitWindow is how long after its begin a transaction may still be done without its client: nodes
 	// refuse to prepare older ones.
-	late = 12 * time.Second
+	lateCommitWindow = 12 * time.Second
 )
 
 // keyspaces have the accounts. The second one has the orders too.
@@ -58,16 +58,16 @@ type Bank struct {
 
 	began     atomic.Int64 // transactions
 	committed atomic.Int64
-	refused   atomic.Int64 // for good reasons: orders that cannot be done
+	rejected  atomic.Int64 // for good reasons: orders that cannot be done
 	sums      atomic.Int64 // of all accounts
 
-	mu        sync.Mutex
-	transfers map[string]outcome
-	orders    map[string]outcome // by name; whether the key and the event were made
-	cancelled map[string]outcome // whether both were taken back later
-	failures  map[string]int     // by reason
-	doubted   time.Time          // when an outcome was unknown the last time
-	wrong     []string
+	mu          sync.Mutex
+	transfers   map[string]outcome
+	orders      map[string]outcome // by name; whether the key and the event were made
+	cancelled   map[string]outcome // whether both were taken back later
+	failures    map[string]int     // by reason
+	lastUnknown time.Time          // when an outcome was unknown the last time
+	violations  []string
 }
 
 // Open creates the accounts, and a topic for the events of orders.
@@ -96,7 +96,7 @@ func Open(t *testing.T, c *client.Client, topic string) *Bank {
 	}
 	if _, err := c.Update(ctx, func(tx *client.Tx) error {
 		for a := range account(accounts) {
-			if err := tx.WithKeyspace(a.keyspace()).Put(a.key(), balance(opening, opened)); err != nil {
+			if err := tx.WithKeyspace(a.keyspace()).Put(a.key(), balance(openingBalance, openingWriter)); err != nil {
 				return err
 			}
 		}
@@ -125,7 +125,7 @@ func (b *Bank) Work(ctx context.Context, c *client.Client, clients int) {
 	for range clients {
 		all.Go(func() {
 			for ctx.Err() == nil {
-				if !b.one(context.WithoutCancel(ctx), c, b.began.Add(1)) {
+				if !b.runOne(context.WithoutCancel(ctx), c, b.began.Add(1)) {
 					proctest.Pause(ctx, 30*time.Millisecond)
 				}
 			}
@@ -134,11 +134,11 @@ func (b *Bank) Work(ctx context.Context, c *client.Client, clients int) {
 	all.Wait()
 }
 
-// one does a transaction, and says whether it was done. Its number decides what it is.
-func (b *Bank) one(ctx context.Context, c *client.Client, number int64) bool {
+// runOne does a transaction, and says whether it was done. Its number decides what it is.
+func (b *Bank) runOne(ctx context.Context, c *client.Client, number int64) bool {
 	name := strconv.FormatInt(number, 10)
 	if number%2 == 0 {
-		return b.note(b.transfers, name)(transfer(ctx, c, name))
+		return b.recordOutcome(b.transfers, name)(transfer(ctx, c, name))
 	}
 	kind := number / 2 % 10
 	e := client.NewEvent{Payload: []byte(name), Delay: time.Hour}
@@ -148,9 +148,9 @@ func (b *Bank) one(ctx context.Context, c *client.Client, number int64) bool {
 	if kind == 1 {
 		e.MessageID = name
 	}
-	done := b.note(b.orders, name)(b.order(ctx, c, e, kind == 0))
+	done := b.recordOutcome(b.orders, name)(b.order(ctx, c, e, kind == 0))
 	if done && kind == 1 {
-		return b.note(b.cancelled, name)(b.takeBack(ctx, c, name))
+		return b.recordOutcome(b.cancelled, name)(b.cancelOrder(ctx, c, name))
 	}
 	return done || kind == 0
 }
@@ -193,9 +193,9 @@ func (b *Bank) order(ctx context.Context, c *client.Client, e client.NewEvent, i
 	})
 }
 
-// takeBack deletes an order and cancels its event. If the event is due already, the transaction is
+// cancelOrder deletes an order and cancels its event. If the event is due already, the transaction is
 // refused.
-func (b *Bank) takeBack(ctx context.Context, c *client.Client, name string) (uint64, error) {
+func (b *Bank) cancelOrder(ctx context.Context, c *client.Client, name string) (uint64, error) {
 	return update(ctx, c, func(ctx context.Context, tx *client.Tx) error {
 		_ = tx.Cancel(b.topic, client.EventRef{MessageID: name})
 		return tx.WithKeyspace(keyspaces[1]).Delete(ctx, client.Key([]byte(orderPrefix+name)))
@@ -203,13 +203,13 @@ func (b *Bank) takeBack(ctx context.Context, c *client.Client, name string) (uin
 }
 
 func update(ctx context.Context, c *client.Client, f func(context.Context, *client.Tx) error) (uint64, error) {
-	ctx, cancel := context.WithTimeout(ctx, longest)
+	ctx, cancel := context.WithTimeout(ctx, txnTimeout)
 	defer cancel()
 	return c.Update(ctx, func(tx *client.Tx) error { return f(ctx, tx) })
 }
 
-// note returns a function that notes the outcome of a transaction, and says whether it was done.
-func (b *Bank) note(in map[string]outcome, name string) func(revision uint64, err error) bool {
+// recordOutcome returns a function that notes the outcome of a transaction, and says whether it was done.
+func (b *Bank) recordOutcome(in map[string]outcome, name string) func(revision uint64, err error) bool {
 	return func(revision uint64, err error) bool {
 		o := outcome{revision: revision}
 		b.mu.Lock()
@@ -218,11 +218,11 @@ func (b *Bank) note(in map[string]outcome, name string) func(revision uint64, er
 		case err == nil:
 			b.committed.Add(1)
 		case r == client.ReasonItemRefused:
-			b.refused.Add(1)
+			b.rejected.Add(1)
 		default:
 			b.failures[string(r)]++
 			if o.unknown = !proctest.SurelyNotDone(err); o.unknown {
-				b.doubted = time.Now()
+				b.lastUnknown = time.Now()
 			}
 		}
 		in[name] = o
@@ -240,7 +240,7 @@ func (b *Bank) Watch(ctx context.Context, c *client.Client) {
 }
 
 func (b *Bank) sum(ctx context.Context, c *client.Client) error {
-	ctx, cancel := context.WithTimeout(ctx, longest)
+	ctx, cancel := context.WithTimeout(ctx, txnTimeout)
 	defer cancel()
 	revision, err := c.Revision(ctx)
 	if err != nil {
@@ -261,11 +261,11 @@ func (b *Bank) sum(ctx context.Context, c *client.Client) error {
 		}
 	}
 	b.sums.Add(1)
-	if total != accounts*opening || number != accounts {
+	if total != accounts*openingBalance || number != accounts {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		b.wrong = append(b.wrong, fmt.Sprintf("at revision %d, %d accounts have %d, not %d",
-			revision, number, total, accounts*opening))
+		b.violations = append(b.violations, fmt.Sprintf("at revision %d, %d accounts have %d, not %d",
+			revision, number, total, accounts*openingBalance))
 	}
 	return nil
 }
@@ -284,6 +284,6 @@ func (b *Bank) String() string {
 	}
 	return fmt.Sprintf("%d transactions committed (%d transfers, %d orders, %d cancels were tried), %d refused, %d "+
 		"of unknown outcome; %d sums; failures: %v",
-		b.committed.Load(), len(b.transfers), len(b.orders), len(b.cancelled), b.refused.Load(), unknown, b.sums.Load(),
+		b.committed.Load(), len(b.transfers), len(b.orders), len(b.cancelled), b.rejected.Load(), unknown, b.sums.Load(),
 		b.failures)
 }

@@ -28,9 +28,9 @@ type change struct {
 func (b *Bank) Judge(t *testing.T, c *client.Client) []string {
 	t.Helper()
 	b.mu.Lock()
-	wrong, doubted := b.wrong, b.doubted
+	violations, lastUnknown := b.violations, b.lastUnknown
 	b.mu.Unlock()
-	proctest.Pause(t.Context(), time.Until(doubted.Add(late)))
+	proctest.Pause(t.Context(), time.Until(lastUnknown.Add(lateCommitWindow)))
 	poll.Until(t, 20*time.Second, "the end of all locks", func(ctx context.Context) string {
 		r, err := c.Cluster.Locks(ctx, &almanacv1.LocksRequest{})
 		if err != nil || r.GetTotal() > 0 || len(r.GetMissingNodeIds()) > 0 {
@@ -43,21 +43,21 @@ func (b *Bank) Judge(t *testing.T, c *client.Client) []string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	keys, events, err := b.found(ctx, c)
+	keys, events, err := b.readOrders(ctx, c)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return slices.Concat(wrong, judgeTransfers(changes, b.transfers), judgeOrders(keys, events, b.orders, b.cancelled))
+	return slices.Concat(violations, checkTransfers(changes, b.transfers), checkOrders(keys, events, b.orders, b.cancelled))
 }
 
 // history reads all versions of all accounts.
 func history(ctx context.Context, c *client.Client) (all []change, err error) {
 	var mu sync.Mutex
 	var readers sync.WaitGroup
-	const share = 16
-	for first := range account(share) {
+	const numReaders = 16
+	for first := range account(numReaders) {
 		readers.Go(func() {
-			for a := first; a < accounts; a += share {
+			for a := first; a < accounts; a += numReaders {
 				for v, e := range c.WithKeyspace(a.keyspace()).History(ctx, a.key()) {
 					x := change{account: a, revision: v.ModRevision}
 					if e == nil {
@@ -74,8 +74,8 @@ func history(ctx context.Context, c *client.Client) (all []change, err error) {
 	return all, err
 }
 
-// found returns the names of orders, by the revision of their keys, and how many events each has.
-func (b *Bank) found(ctx context.Context, c *client.Client) (keys map[string]uint64, events map[string]int, _ error) {
+// readOrders returns the names of orders, by the revision of their keys, and how many events each has.
+func (b *Bank) readOrders(ctx context.Context, c *client.Client) (keys map[string]uint64, events map[string]int, _ error) {
 	keys, events = map[string]uint64{}, map[string]int{}
 	for kv, err := range c.WithKeyspace(keyspaces[1]).Scan(ctx, client.Prefix([]byte(orderPrefix)),
 		client.ScanOptions{}) {
@@ -95,10 +95,10 @@ func (b *Bank) found(ctx context.Context, c *client.Client) (keys map[string]uin
 	return keys, events, nil
 }
 
-// judgeTransfers replays all changes of accounts. After each revision they must have the same sum,
+// checkTransfers replays all changes of accounts. After each revision they must have the same sum,
 // and each transfer must have changed two accounts at one revision, the one that its client was
 // told.
-func judgeTransfers(changes []change, told map[string]outcome) (wrong []string) {
+func checkTransfers(changes []change, reported map[string]outcome) (violations []string) {
 	slices.SortFunc(changes, func(a, b change) int {
 		return cmp.Or(cmp.Compare(a.revision, b.revision), cmp.Compare(a.account, b.account))
 	})
@@ -110,64 +110,64 @@ func judgeTransfers(changes []change, told map[string]outcome) (wrong []string) 
 			total += x.balance - balances[x.account]
 			balances[x.account] = x.balance
 			if x.by != at.by {
-				wrong = append(wrong, fmt.Sprintf("revision %d is one of the transfers %s and %s",
+				violations = append(violations, fmt.Sprintf("revision %d is one of the transfers %s and %s",
 					x.revision, at.by, x.by))
 			}
 		}
-		if total != accounts*opening {
-			wrong = append(wrong, fmt.Sprintf("after revision %d, transfer %s, the accounts have %d, not %d: %+v",
-				at.revision, at.by, total, accounts*opening, changes[:n]))
-			total = accounts * opening // so that what follows is judged by itself
+		if total != accounts*openingBalance {
+			violations = append(violations, fmt.Sprintf("after revision %d, transfer %s, the accounts have %d, not %d: %+v",
+				at.revision, at.by, total, accounts*openingBalance, changes[:n]))
+			total = accounts * openingBalance // so that what follows is judged by itself
 		}
 		if before, twice := done[at.by]; twice {
-			wrong = append(wrong, fmt.Sprintf("transfer %s was done twice, at revisions %d and %d",
+			violations = append(violations, fmt.Sprintf("transfer %s was done twice, at revisions %d and %d",
 				at.by, before, at.revision))
 		}
-		if o, known := told[at.by]; !known && at.by != opened {
-			wrong = append(wrong, fmt.Sprintf("nobody began the transfer %s", at.by))
+		if o, known := reported[at.by]; !known && at.by != openingWriter {
+			violations = append(violations, fmt.Sprintf("nobody began the transfer %s", at.by))
 		} else if known && !o.unknown && o.revision != at.revision {
-			wrong = append(wrong,
+			violations = append(violations,
 				fmt.Sprintf("transfer %s was done at revision %d, and its client was told %d (0: not done)",
 					at.by, at.revision, o.revision))
 		}
 		done[at.by], changes = at.revision, changes[n:]
 	}
-	for name, o := range told {
+	for name, o := range reported {
 		if o.revision != 0 && done[name] == 0 {
-			wrong = append(wrong, fmt.Sprintf("transfer %s was acknowledged at revision %d, and is lost",
+			violations = append(violations, fmt.Sprintf("transfer %s was acknowledged at revision %d, and is lost",
 				name, o.revision))
 		}
 	}
-	return wrong
+	return violations
 }
 
-// judgeOrders compares keys with events, and both with what clients were told.
-func judgeOrders(keys map[string]uint64, events map[string]int, told, cancelled map[string]outcome) (wrong []string) {
+// checkOrders compares keys with events, and both with what clients were told.
+func checkOrders(keys map[string]uint64, events map[string]int, reported, cancelled map[string]outcome) (violations []string) {
 	for name := range events {
-		if _, known := told[name]; !known {
-			wrong = append(wrong, fmt.Sprintf("nobody gave the order %q, which has an event", name))
+		if _, known := reported[name]; !known {
+			violations = append(violations, fmt.Sprintf("nobody gave the order %q, which has an event", name))
 		}
 	}
 	for name := range keys {
-		if _, known := told[name]; !known {
-			wrong = append(wrong, fmt.Sprintf("nobody gave the order %q, which has a key", name))
+		if _, known := reported[name]; !known {
+			violations = append(violations, fmt.Sprintf("nobody gave the order %q, which has a key", name))
 		}
 	}
-	for name, o := range told {
+	for name, o := range reported {
 		revision, n := keys[name], events[name]
-		back := cancelled[name]
+		cancellation := cancelled[name]
 		switch {
 		case revision == 0 && n != 0, revision != 0 && n != 1:
-			wrong = append(wrong, fmt.Sprintf("order %s has a key of revision %d (0: none) and %d events",
+			violations = append(violations, fmt.Sprintf("order %s has a key of revision %d (0: none) and %d events",
 				name, revision, n))
-		case o.unknown || back.unknown:
-		case revision != 0 && back.revision != 0:
-			wrong = append(wrong, fmt.Sprintf("order %s was taken back at revision %d, and is there",
-				name, back.revision))
-		case back.revision == 0 && revision != o.revision:
-			wrong = append(wrong, fmt.Sprintf("order %s has revision %d, and its client was told %d (0: not done)",
+		case o.unknown || cancellation.unknown:
+		case revision != 0 && cancellation.revision != 0:
+			violations = append(violations, fmt.Sprintf("order %s was taken back at revision %d, and is there",
+				name, cancellation.revision))
+		case cancellation.revision == 0 && revision != o.revision:
+			violations = append(violations, fmt.Sprintf("order %s has revision %d, and its client was told %d (0: not done)",
 				name, revision, o.revision))
 		}
 	}
-	return wrong
+	return violations
 }

@@ -8,41 +8,41 @@ import (
 )
 
 // judged checks that exactly one thing is wrong, and that it has this text; none if says is empty.
-func judged(t *testing.T, wrong []string, says string) {
+func judged(t *testing.T, violations []string, says string) {
 	t.Helper()
-	if says == "" && len(wrong) != 0 || says != "" && (len(wrong) != 1 || !strings.Contains(wrong[0], says)) {
-		t.Errorf("want %q, found %q", says, wrong)
+	if says == "" && len(violations) != 0 || says != "" && (len(violations) != 1 || !strings.Contains(violations[0], says)) {
+		t.Errorf("want %q, found %q", says, violations)
 	}
 }
 
-// TestJudgeTransfers plants one mistake after the other in a good history.
-func TestJudgeTransfers(t *testing.T) {
+// TestCheckTransfersDetectsAnomalies plants one mistake after the other in a good history.
+func TestCheckTransfersDetectsAnomalies(t *testing.T) {
 	var good []change
 	for a := range account(accounts) {
-		good = append(good, change{a, 10, opening, opened})
+		good = append(good, change{a, 10, openingBalance, openingWriter})
 	}
 	good = append(good, change{1, 20, 97, "2"}, change{2, 20, 103, "2"}, change{2, 30, 98, "4"},
 		change{3, 30, 105, "4"})
-	told := map[string]outcome{"2": {revision: 20}, "4": {unknown: true}, "6": {unknown: true}, "8": {}}
+	reported := map[string]outcome{"2": {revision: 20}, "4": {unknown: true}, "6": {unknown: true}, "8": {}}
 	for _, tc := range []struct {
 		name, says string
-		plant      func(changes []change, told map[string]outcome) []change
+		plant      func(changes []change, reported map[string]outcome) []change
 	}{
 		{"nothing", "", func(c []change, _ map[string]outcome) []change { return c }},
 		{"half a transfer", "after revision 30, transfer 4", func(c []change, _ map[string]outcome) []change {
 			return c[:len(c)-1]
 		}},
 		{"lost", "transfer 6 was acknowledged at revision 40, and is lost",
-			func(c []change, told map[string]outcome) []change {
-				told["6"] = outcome{revision: 40}
+			func(c []change, reported map[string]outcome) []change {
+				reported["6"] = outcome{revision: 40}
 				return c
 			}},
-		{"other revision", "its client was told 21", func(c []change, told map[string]outcome) []change {
-			told["2"] = outcome{revision: 21}
+		{"other revision", "its client was told 21", func(c []change, reported map[string]outcome) []change {
+			reported["2"] = outcome{revision: 21}
 			return c
 		}},
-		{"refused", "its client was told 0", func(c []change, told map[string]outcome) []change {
-			told["4"] = outcome{}
+		{"refused", "its client was told 0", func(c []change, reported map[string]outcome) []change {
+			reported["4"] = outcome{}
 			return c
 		}},
 		{"twice", "transfer 4 was done twice", func(c []change, _ map[string]outcome) []change {
@@ -57,15 +57,15 @@ func TestJudgeTransfers(t *testing.T) {
 		}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			told := maps.Clone(told)
-			judged(t, judgeTransfers(tc.plant(slices.Clone(good), told), told), tc.says)
+			reported := maps.Clone(reported)
+			judged(t, checkTransfers(tc.plant(slices.Clone(good), reported), reported), tc.says)
 		})
 	}
 }
 
-// TestJudgeOrders does the same with keys and events.
-func TestJudgeOrders(t *testing.T) {
-	told := map[string]outcome{
+// TestCheckOrdersDetectsAnomalies does the same with keys and events.
+func TestCheckOrdersDetectsAnomalies(t *testing.T) {
+	reported := map[string]outcome{
 		"1": {}, "3": {revision: 30}, "5": {revision: 50}, "7": {unknown: true}, "9": {unknown: true},
 		"11": {revision: 60},
 	}
@@ -103,7 +103,7 @@ func TestJudgeOrders(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			keys, events := map[string]uint64{"5": 50, "7": 40, "11": 60}, map[string]int{"5": 1, "7": 1, "11": 1}
 			tc.plant(keys, events)
-			judged(t, judgeOrders(keys, events, told, back), tc.says)
+			judged(t, checkOrders(keys, events, reported, back), tc.says)
 		})
 	}
 }

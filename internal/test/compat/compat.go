@@ -190,8 +190,8 @@ func Answers(ctx context.Context, commands, node Program, dir string) (l List, e
 			}
 			out, errOut, exit := commands(ctx, append(args, "--output", "json")...)
 			words[fmt.Sprintf("exit=%d", exit)] = true
-			fields(out, words)
-			fields(errOut, words)
+			addFields(out, words)
+			addFields(errOut, words)
 		}
 		l.add(line, words)
 	}
@@ -211,7 +211,7 @@ func request(ctx context.Context, method, url, body string, words map[string]boo
 		return err
 	}
 	defer response.Body.Close()
-	answer, err := io.ReadAll(response.Body)
+	responseBody, err := io.ReadAll(response.Body)
 	words[fmt.Sprintf("status=%d", response.StatusCode)] = true
 	for name := range response.Header {
 		if strings.HasPrefix(name, "Almanac-") {
@@ -221,18 +221,18 @@ func request(ctx context.Context, method, url, body string, words map[string]boo
 	// The overview omits measurements that are zero, so its fields vary. The protobuf check covers
 	// them.
 	if !strings.HasSuffix(url, "/v1/overview") {
-		fields(string(answer), words)
+		addFields(string(responseBody), words)
 	}
 	return err
 }
 
-// fields adds the names and types of the fields of JSON objects, one a line, and the reason of an
+// addFields adds the names and types of the fields of JSON objects, one a line, and the reason of an
 // error.
-func fields(text string, words map[string]bool) {
+func addFields(text string, words map[string]bool) {
 	for line := range strings.Lines(text) {
 		var object map[string]any
 		if json.Unmarshal([]byte(line), &object) == nil {
-			describe("", object, words)
+			addValue("", object, words)
 		}
 		if reason, failed := object["reason"].(string); failed && object["error"] != nil {
 			words["reason="+reason] = true
@@ -240,17 +240,17 @@ func fields(text string, words map[string]bool) {
 	}
 }
 
-func describe(name string, value any, words map[string]bool) {
+func addValue(name string, value any, words map[string]bool) {
 	switch v := value.(type) {
 	case map[string]any:
 		for field, value := range v {
-			describe(strings.TrimPrefix(name+"."+field, "."), value, words)
+			addValue(strings.TrimPrefix(name+"."+field, "."), value, words)
 		}
 	case []any:
 		words[name+":list"] = true
 		for _, value := range v {
 			if _, ok := value.(map[string]any); ok {
-				describe(name, value, words)
+				addValue(name, value, words)
 			}
 		}
 	case float64, nil: // an id that is not known yet is null

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/compat/testdata/program"
 )
 
-// TestProgram runs a program that was written against the last release.
-func TestProgram(t *testing.T) {
+// TestProgramOfLastReleaseStillWorks runs a program that was written against the last release.
+func TestProgramOfLastReleaseStillWorks(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	if err := program.InMemory(ctx); err != nil {

@@ -18,8 +18,8 @@ const Bucket = "archive"
 
 // Store is the store.
 type Store struct {
-	Server *httptest.Server
-	spoil  atomic.Pointer[http.HandlerFunc]
+	Server      *httptest.Server
+	interceptor atomic.Pointer[http.HandlerFunc]
 }
 
 // New starts a store, and has this process and those that it starts use it.
@@ -32,9 +32,9 @@ func New(t testing.TB) *Store {
 	serve := gofakes3.New(backend).Server()
 	s := &Store{}
 	s.Server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if f := s.spoil.Load(); f != nil {
-			answer := &answered{ResponseWriter: w}
-			if (*f)(answer, r); answer.yes {
+		if f := s.interceptor.Load(); f != nil {
+			response := &responseTracker{ResponseWriter: w}
+			if (*f)(response, r); response.written {
 				return
 			}
 		}
@@ -57,10 +57,10 @@ func New(t testing.TB) *Store {
 // http.ErrAbortHandler, the store does not. Nil ends that.
 func (s *Store) Spoil(f http.HandlerFunc) {
 	if f == nil {
-		s.spoil.Store(nil)
+		s.interceptor.Store(nil)
 		return
 	}
-	s.spoil.Store(&f)
+	s.interceptor.Store(&f)
 }
 
 // Reject answers a request with an error of S3.
@@ -70,18 +70,18 @@ func Reject(w http.ResponseWriter, status int, code string) {
 	_, _ = w.Write([]byte("<Error><Code>" + code + "</Code><Message>the store says so</Message></Error>"))
 }
 
-// answered knows whether somebody has written an answer.
-type answered struct {
+// responseTracker knows whether somebody has written an answer.
+type responseTracker struct {
 	http.ResponseWriter
-	yes bool
+	written bool
 }
 
-func (a *answered) WriteHeader(status int) {
-	a.yes = true
+func (a *responseTracker) WriteHeader(status int) {
+	a.written = true
 	a.ResponseWriter.WriteHeader(status)
 }
 
-func (a *answered) Write(b []byte) (int, error) {
-	a.yes = true
+func (a *responseTracker) Write(b []byte) (int, error) {
+	a.written = true
 	return a.ResponseWriter.Write(b)
 }

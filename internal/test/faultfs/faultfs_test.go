@@ -9,7 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 )
 
-func TestARecycledFileFailsAsOthersDo(t *testing.T) {
+func TestWrapInjectsFaultsIntoRecycledFiles(t *testing.T) {
 	broken := false
 	fs := Wrap(vfs.NewMem(), func(op errorfs.Op) error {
 		if broken && op.Kind == errorfs.OpFileSync {

@@ -16,9 +16,9 @@ func Image(to, from string) error {
 			return err
 		}
 		err = os.CopyFS(to, os.DirFS(from))
-		after, lost := files(from)
-		if lost != nil {
-			return lost
+		after, listErr := files(from)
+		if listErr != nil {
+			return listErr
 		}
 		// else a store may have named a new file that is not in the copy, or removed one that is
 		// needed for it

@@ -12,7 +12,7 @@ import (
 
 // A store writes a new file, names it, and removes the old one, again and again. An image has the
 // file that it names.
-func TestImagesAreOfOneMoment(t *testing.T) {
+func TestImageIsConsistentDuringWrites(t *testing.T) {
 	dir := t.TempDir()
 	write := func(name, content string) {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {

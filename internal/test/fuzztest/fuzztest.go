@@ -10,8 +10,8 @@ import (
 // A decoder may allocate a fixed number of bytes and a number for each byte of input. The
 // smallest messages and operations are structs of about 200 bytes.
 const (
-	free    = 1 << 20
-	perByte = 256
+	baseAllowance = 1 << 20
+	perByte       = 256
 )
 
 // Bounded calls decode and fails if decode allocates too much for an input of this size. Then
@@ -20,7 +20,7 @@ func Bounded(t *testing.T, input int, decode func()) {
 	t.Helper()
 	before := allocated()
 	decode()
-	if n := allocated() - before; n > uint64(free+perByte*input) {
+	if n := allocated() - before; n > uint64(baseAllowance+perByte*input) {
 		t.Errorf("decoding %d bytes allocated %d", input, n)
 	}
 }

@@ -22,8 +22,8 @@ import (
 // the story made.
 const revisionsKey = "revisions"
 
-// asker notes the answers of a cluster, a line for each.
-type asker struct {
+// inspector notes the answers of a cluster, a line for each.
+type inspector struct {
 	t     *testing.T
 	c     *client.Client
 	lines []string
@@ -31,18 +31,18 @@ type asker struct {
 	plain almanacv1.EventsClient // see story
 	// published has the answers to the publishes of the story, if the cluster cannot list events.
 	published []string
-	// silence is how long no event comes to a group that has got all. It counts if the cluster
+	// idleTimeout is how long no event comes to a group that has got all. It counts if the cluster
 	// cannot say how far groups are.
-	silence time.Duration
+	idleTimeout time.Duration
 }
 
-func (a *asker) note(format string, args ...any) {
+func (a *inspector) note(format string, args ...any) {
 	a.lines = append(a.lines, fmt.Sprintf(format, args...))
 }
 
 // everything asks for all that users can see of what a cluster stores. At last it takes and acks
 // all events that groups have still to get.
-func (a *asker) everything(ctx context.Context) {
+func (a *inspector) everything(ctx context.Context) {
 	keyspaces, err := a.c.Keyspaces.List(ctx)
 	if err != nil {
 		a.t.Fatal(err)
@@ -69,7 +69,7 @@ func (a *asker) everything(ctx context.Context) {
 }
 
 // keys notes a keyspace as of each revision.
-func (a *asker) keys(ctx context.Context, keyspace string) {
+func (a *inspector) keys(ctx context.Context, keyspace string) {
 	revisions, err := a.c.KV.Get(ctx, []byte(revisionsKey))
 	if err != nil || revisions == nil {
 		a.t.Fatalf("%s: %v %v", revisionsKey, revisions, err)
@@ -97,7 +97,7 @@ type member struct{ topic, group string }
 
 // topic notes the events and groups of a topic. It returns a member for each group that is not
 // paused.
-func (a *asker) topic(ctx context.Context, topic client.Topic) (members []member) {
+func (a *inspector) topic(ctx context.Context, topic client.Topic) (members []member) {
 	topic.Bytes = 0 // an estimate
 	a.note("topic %+v", topic)
 	for e, err := range a.c.Events.List(ctx, topic.Name, client.EventFilter{All: true}, 0) {
@@ -114,7 +114,7 @@ func (a *asker) topic(ctx context.Context, topic client.Topic) (members []member
 			a.note("        %s: %s, %d failures", g.Group, g.State, g.Failures)
 		}
 		if e.State == client.EventPending && e.MessageID != "" {
-			a.again(ctx, topic.Name, e.MessageID, e.OrderingKey)
+			a.republish(ctx, topic.Name, e.MessageID, e.OrderingKey)
 		}
 	}
 	groups, err := a.c.Groups.List(ctx, topic.Name)
@@ -142,8 +142,8 @@ func stored(partition uint32, at client.Position, id string, key, payload []byte
 	return fmt.Sprintf("%d %s id=%q key=%q %s", partition, at, id, key, short(payload))
 }
 
-// again notes what becomes of another event with a message id that is taken.
-func (a *asker) again(ctx context.Context, topic, id string, key []byte) {
+// republish notes what becomes of another event with a message id that is taken.
+func (a *inspector) republish(ctx context.Context, topic, id string, key []byte) {
 	r, err := a.plain.Publish(ctx,
 		&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{{MessageId: id, OrderingKey: key}}})
 	if err != nil {
@@ -155,7 +155,7 @@ func (a *asker) again(ctx context.Context, topic, id string, key []byte) {
 }
 
 // group notes how far a group is.
-func (a *asker) group(ctx context.Context, m member) {
+func (a *inspector) group(ctx context.Context, m member) {
 	d, err := a.c.Groups.Describe(ctx, m.topic, m.group)
 	if err != nil {
 		a.t.Fatal(err)
@@ -167,7 +167,7 @@ func (a *asker) group(ctx context.Context, m member) {
 }
 
 // deliveries notes the events that the groups get from now on.
-func (a *asker) deliveries(ctx context.Context, members []member) {
+func (a *inspector) deliveries(ctx context.Context, members []member) {
 	var work sync.WaitGroup
 	lines := make([][]string, len(members))
 	for i, m := range members {
@@ -181,7 +181,7 @@ func (a *asker) deliveries(ctx context.Context, members []member) {
 }
 
 // drain takes and acks events until the group has got all that are due.
-func (a *asker) drain(ctx context.Context, m member) (lines []string) {
+func (a *inspector) drain(ctx context.Context, m member) (lines []string) {
 	s, err := a.c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: m.topic, Group: m.group})
 	if err != nil {
 		a.t.Error(err)
@@ -189,7 +189,7 @@ func (a *asker) drain(ctx context.Context, m member) (lines []string) {
 	}
 	last := make(map[string]client.Position) // by ordering key
 	for {
-		waiting, stop := context.WithTimeout(ctx, max(a.silence, 300*time.Millisecond))
+		waiting, stop := context.WithTimeout(ctx, max(a.idleTimeout, 300*time.Millisecond))
 		e, err := s.Next(waiting)
 		stop()
 		switch {
@@ -207,7 +207,7 @@ func (a *asker) drain(ctx context.Context, m member) (lines []string) {
 		case ctx.Err() != nil:
 			a.t.Errorf("group %s of %s does not get all events: %v", m.group, m.topic, err)
 			return lines
-		case a.silence > 0 || a.settled(ctx, m):
+		case a.idleTimeout > 0 || a.settled(ctx, m):
 			if err := s.Close(ctx); err != nil {
 				a.t.Error(err)
 			}
@@ -217,7 +217,7 @@ func (a *asker) drain(ctx context.Context, m member) (lines []string) {
 }
 
 // settled says whether a group has acked all that is due.
-func (a *asker) settled(ctx context.Context, m member) bool {
+func (a *inspector) settled(ctx context.Context, m member) bool {
 	d, err := a.c.Groups.Describe(ctx, m.topic, m.group)
 	return err == nil && !slices.ContainsFunc(d.GetPartitions(), func(p *almanacv1.GroupPartition) bool {
 		return p.GetLag() > 0 || p.GetRetrying() > 0
@@ -248,7 +248,7 @@ func short(b []byte) string {
 }
 
 // format1 asks for what a node of the format 1 can answer.
-func (a *asker) format1(ctx context.Context) {
+func (a *inspector) format1(ctx context.Context) {
 	a.keys(ctx, "")
 	topics, err := a.c.Events.ListTopics(ctx)
 	if err != nil {
@@ -268,7 +268,7 @@ func (a *asker) format1(ctx context.Context) {
 			}
 		}
 		for i := range 3 {
-			a.again(ctx, topic.Name, fmt.Sprintf("far-%d", i), nil)
+			a.republish(ctx, topic.Name, fmt.Sprintf("far-%d", i), nil)
 		}
 		for _, group := range []string{"new", "reader", "up-to-date"} {
 			members = append(members, member{topic.Name, group})
@@ -280,12 +280,12 @@ func (a *asker) format1(ctx context.Context) {
 }
 
 // remaining notes the events that the first group of the topic "sparse" has not acked.
-func (a *asker) remaining(ctx context.Context) {
+func (a *inspector) remaining(ctx context.Context) {
 	a.deliveries(ctx, []member{{"sparse", sparseGroups[0]}})
 }
 
 // format9 also asks for guards, users, roles and tokens.
-func (a *asker) format9(ctx context.Context) {
+func (a *inspector) format9(ctx context.Context) {
 	a.everything(ctx)
 	for e, err := range a.c.Events.List(ctx, "guarded", client.EventFilter{All: true}, 0) {
 		if err != nil {

@@ -28,19 +28,19 @@ var remake = flag.Bool("make", false, "write testdata anew")
 
 // release is a set of data directories that a released version of Almanac wrote.
 type release struct {
-	name   string
-	commit string
-	story  func(*story)
-	ask    func(*asker, context.Context)
+	name     string
+	commit   string
+	scenario func(*scenario)
+	inspect  func(*inspector, context.Context)
 	// from, if set, replaces story and ask: this release only opened the directories of that name.
 	from string
 }
 
 var releases = []release{
-	{name: "2026-11-28", commit: "2a9c0dc", story: (*story).format1, ask: (*asker).format1},
-	{name: "2026-11-28-sparse", commit: "2a9c0dc", story: (*story).emptyPartitions, ask: (*asker).remaining},
-	{name: "2026-12-20", commit: "12568b1", story: (*story).format8, ask: (*asker).everything},
-	{name: "2026-12-25", commit: "e2b8bb57", story: (*story).format9, ask: (*asker).format9},
+	{name: "2026-11-28", commit: "2a9c0dc", scenario: (*scenario).format1, inspect: (*inspector).format1},
+	{name: "2026-11-28-sparse", commit: "2a9c0dc", scenario: (*scenario).emptyPartitions, inspect: (*inspector).remaining},
+	{name: "2026-12-20", commit: "12568b1", scenario: (*scenario).format8, inspect: (*inspector).everything},
+	{name: "2026-12-25", commit: "e2b8bb57", scenario: (*scenario).format9, inspect: (*inspector).format9},
 	{name: "2026-12-25-converted", commit: "e2b8bb57", from: "2026-11-28-sparse"},
 }
 
@@ -52,8 +52,8 @@ func (r release) origin() release {
 	return r
 }
 
-// far is when pending events fall due. No test runs then.
-var far = time.Date(2100, 1, 1, 9, 0, 0, 0, time.UTC)
+// farFuture is when pending events fall due. No test runs then.
+var farFuture = time.Date(2100, 1, 1, 9, 0, 0, 0, time.UTC)
 
 // TestMake writes testdata: the directories of clusters of one node and of three, and their
 // answers.
@@ -88,17 +88,17 @@ func (r *release) record(t *testing.T, program string, nodes int) {
 	}
 	c.Form()
 	plain := almanacv1.NewEventsClient(connect(t, c.Nodes[0].Address))
-	s := &story{
+	s := &scenario{
 		t: t, c: c.Client, plain: plain, etcd: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...),
 		nodes: nodes,
 	}
-	r.story(s)
+	r.scenario(s)
 	c.Healthy(nodes)
 	r.store(t, c)
 	restart(t, c)
-	a := &asker{t: t, c: c.Client, plain: plain, published: s.published, silence: s.silence}
-	r.ask(a, poll.Context(t, 50*time.Second))
-	if err := os.WriteFile(answers(r.name, nodes), []byte(strings.Join(a.lines, "\n")+"\n"), 0o644); err != nil {
+	a := &inspector{t: t, c: c.Client, plain: plain, published: s.published, idleTimeout: s.idleTimeout}
+	r.inspect(a, poll.Context(t, 50*time.Second))
+	if err := os.WriteFile(resultsPath(r.name, nodes), []byte(strings.Join(a.lines, "\n")+"\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -122,21 +122,21 @@ func restart(t *testing.T, c *proctest.Cluster) {
 	c.Healthy(len(c.Nodes))
 }
 
-// story fills a cluster with all kinds of data.
-type story struct {
-	t         *testing.T
-	c         *client.Client
-	etcd      *clientv3.Client
-	plain     almanacv1.EventsClient // publishes without request ids, which the first release does not know
-	nodes     int
-	revisions []string
-	published []string // see asker
-	silence   time.Duration
+// scenario fills a cluster with all kinds of data.
+type scenario struct {
+	t           *testing.T
+	c           *client.Client
+	etcd        *clientv3.Client
+	plain       almanacv1.EventsClient // publishes without request ids, which the first release does not know
+	nodes       int
+	revisions   []string
+	published   []string // see asker
+	idleTimeout time.Duration
 }
 
-func (s *story) ctx() context.Context { return poll.Context(s.t, 50*time.Second) }
+func (s *scenario) ctx() context.Context { return poll.Context(s.t, 50*time.Second) }
 
-func (s *story) must(err error) {
+func (s *scenario) must(err error) {
 	s.t.Helper()
 	if err != nil {
 		s.t.Fatal(err)
@@ -144,7 +144,7 @@ func (s *story) must(err error) {
 }
 
 // put writes a key. In the default keyspace it speaks etcd's API, which all releases have.
-func (s *story) put(keyspace, key, value string) {
+func (s *scenario) put(keyspace, key, value string) {
 	s.t.Helper()
 	if keyspace == "" {
 		r, err := s.etcd.Put(s.ctx(), key, value)
@@ -158,7 +158,7 @@ func (s *story) put(keyspace, key, value string) {
 }
 
 // delete deletes the keys with a prefix.
-func (s *story) delete(keyspace, prefix string) {
+func (s *scenario) delete(keyspace, prefix string) {
 	s.t.Helper()
 	if keyspace == "" {
 		r, err := s.etcd.Delete(s.ctx(), prefix, clientv3.WithPrefix())
@@ -171,12 +171,12 @@ func (s *story) delete(keyspace, prefix string) {
 	s.wrote(d.Revision)
 }
 
-func (s *story) wrote(revision uint64) {
+func (s *scenario) wrote(revision uint64) {
 	s.revisions = append(s.revisions, strconv.FormatUint(revision, 10))
 }
 
 // history writes versions of keys to a keyspace, and compacts a part of them away.
-func (s *story) history(keyspace string) {
+func (s *scenario) history(keyspace string) {
 	s.put(keyspace, "users/ada", "balance 100")
 	s.put(keyspace, "users/bob", "balance 5")
 	s.put(keyspace, "users/ada", "balance 90")
@@ -193,18 +193,18 @@ func (s *story) history(keyspace string) {
 }
 
 // compact hides the first n revisions from the default keyspace's history.
-func (s *story) compact(n int) {
+func (s *scenario) compact(n int) {
 	at, err := strconv.ParseInt(s.revisions[n], 10, 64)
 	s.must(err)
 	_, err = s.etcd.Compact(s.ctx(), at)
 	s.must(err)
 }
 
-func (s *story) end() {
+func (s *scenario) end() {
 	s.put("", revisionsKey, strings.Join(s.revisions, " "))
 }
 
-func (s *story) publish(topic string, events ...client.NewEvent) []client.Published {
+func (s *scenario) publish(topic string, events ...client.NewEvent) []client.Published {
 	s.t.Helper()
 	p, err := s.c.Events.Publish(s.ctx(), topic, events...)
 	s.must(err)
@@ -218,7 +218,7 @@ func event(payload, key string) client.NewEvent {
 }
 
 // subscribe joins a group and returns its next n events.
-func (s *story) subscribe(topic, group string, n int) (*client.Subscription, []*client.Event) {
+func (s *scenario) subscribe(topic, group string, n int) (*client.Subscription, []*client.Event) {
 	s.t.Helper()
 	sub, err := s.c.Events.Subscribe(s.ctx(), client.SubscribeOptions{Topic: topic, Group: group})
 	s.must(err)
@@ -232,7 +232,7 @@ func (s *story) subscribe(topic, group string, n int) (*client.Subscription, []*
 
 // format1 tells of a version that had one keyspace, and events that could only be published,
 // received and acked.
-func (s *story) format1() {
+func (s *scenario) format1() {
 	s.history("")
 	s.compact(3)
 	s.put("", "users/ada", "after the compaction")
@@ -265,7 +265,7 @@ func (s *story) format1() {
 		}
 		for i := range 3 {
 			soon = append(soon, &almanacv1.NewEvent{
-				Payload: []byte("far"), MessageId: fmt.Sprintf("far-%d", i), DueMs: far.UnixMilli(),
+				Payload: []byte("far"), MessageId: fmt.Sprintf("far-%d", i), DueMs: farFuture.UnixMilli(),
 			})
 		}
 		due[7].MessageId = "used-again"
@@ -281,7 +281,7 @@ func (s *story) format1() {
 		})
 		publish(soon...)
 	}
-	s.silence = 25 * time.Second
+	s.idleTimeout = 25 * time.Second
 	s.end()
 }
 
@@ -290,7 +290,7 @@ var sparseGroups = []string{"subscribed", "described", "altered", "reset"}
 
 // emptyPartitions leaves groups with unacked events in a topic of format 1 whose other partitions
 // never had an event.
-func (s *story) emptyPartitions() {
+func (s *scenario) emptyPartitions() {
 	_, err := s.c.Events.CreateTopic(s.ctx(), "sparse", client.TopicOptions{Partitions: 8})
 	s.must(err)
 	publish := func(i int) {
@@ -310,11 +310,11 @@ func (s *story) emptyPartitions() {
 	sub, events := s.subscribe("sparse", sparseGroups[0], 5)
 	s.must(sub.Ack(events[:3]...))
 	s.must(sub.Close(s.ctx()))
-	s.silence = 3 * time.Second
+	s.idleTimeout = 3 * time.Second
 }
 
 // format9 adds transactions over several ranges, guards and users.
-func (s *story) format9() {
+func (s *scenario) format9() {
 	s.format8()
 	_, err := s.c.Events.CreateTopic(s.ctx(), "guarded", client.TopicOptions{Partitions: 2})
 	s.must(err)
@@ -324,7 +324,7 @@ func (s *story) format9() {
 		parts := tx.WithKeyspace("parts")
 		err := errors.Join(parts.Put([]byte("a"), []byte("open")), parts.Put([]byte("z"), []byte("paid")))
 		for _, key := range []string{"a", "z"} {
-			for _, due := range []time.Time{{}, far} {
+			for _, due := range []time.Time{{}, farFuture} {
 				e := event("if "+key+" is open", key)
 				e.Due = due
 				e.OnlyIf = client.Guard{
@@ -341,7 +341,7 @@ func (s *story) format9() {
 	s.wrote(revision)
 	poll.Until(s.t, time.Minute, "the due guards to be decided", func(ctx context.Context) string {
 		for e, err := range s.c.Events.List(ctx, "guarded", client.EventFilter{All: true}, 0) {
-			if err != nil || e.Decided == 0 && e.Position.DueMS != far.UnixMilli() {
+			if err != nil || e.Decided == 0 && e.Position.DueMS != farFuture.UnixMilli() {
 				return fmt.Sprint(e, err)
 			}
 		}
@@ -361,7 +361,7 @@ func (s *story) format9() {
 
 const annsPassword = "correct horse"
 
-func (s *story) format8() {
+func (s *scenario) format8() {
 	chain := uint32(s.nodes)
 	for _, k := range []*almanacv1.KeyspacesCreateRequest{
 		{Name: "orders", Protocol: "chain", Replicas: chain}, {Name: "parts", SplitAt: [][]byte{[]byte("m")}},
@@ -387,7 +387,7 @@ func (s *story) format8() {
 }
 
 // events publishes events to a new topic. Its groups settle some of them.
-func (s *story) events(topic string, o client.TopicOptions) {
+func (s *scenario) events(topic string, o client.TopicOptions) {
 	_, err := s.c.Events.CreateTopic(s.ctx(), topic, o)
 	s.must(err)
 	for group, policy := range map[string]*almanacv1.GroupPolicy{
@@ -412,15 +412,15 @@ func (s *story) events(topic string, o client.TopicOptions) {
 	var pending []client.NewEvent
 	for i := range 6 {
 		e := event(fmt.Sprintf("pending %d", i), fmt.Sprintf("key %d", i%3))
-		e.MessageID, e.Due = fmt.Sprintf("pending-%d", i), far.Add(time.Duration(i)*time.Hour)
+		e.MessageID, e.Due = fmt.Sprintf("pending-%d", i), farFuture.Add(time.Duration(i)*time.Hour)
 		pending = append(pending, e)
 	}
-	pending = append(pending, client.NewEvent{Payload: []byte("has no key"), Due: far})
+	pending = append(pending, client.NewEvent{Payload: []byte("has no key"), Due: farFuture})
 	s.publish(topic, pending...)
 	ref := func(i int) client.EventRef {
 		return client.EventRef{MessageID: pending[i].MessageID, OrderingKey: pending[i].OrderingKey}
 	}
-	for i, to := range []time.Time{far.Add(24 * time.Hour), time.Now()} {
+	for i, to := range []time.Time{farFuture.Add(24 * time.Hour), time.Now()} {
 		_, err := s.c.Events.Reschedule(s.ctx(), topic, ref(i), client.NewEvent{Due: to})
 		s.must(err)
 	}
@@ -431,7 +431,7 @@ func (s *story) events(topic string, o client.TopicOptions) {
 }
 
 // settle has groups ack, refuse and give up events, and leaves others to them.
-func (s *story) settle(topic string) {
+func (s *scenario) settle(topic string) {
 	shared, events := s.subscribe(topic, "shared", 12)
 	s.must(shared.Ack(events[0], events[1], events[4], events[7])) // some of them above events that are not acked
 	s.must(shared.Nack(client.NackOptions{Error: "later", Delay: 3 * time.Second}, events[2]))
@@ -457,7 +457,7 @@ func archive(release string, nodes, i int) string {
 	return filepath.Join("testdata", fmt.Sprintf("%s-%d-%d.tar.gz", release, nodes, i+1))
 }
 
-func answers(release string, nodes int) string {
+func resultsPath(release string, nodes int) string {
 	return filepath.Join("testdata", fmt.Sprintf("%s-%d.txt", release, nodes))
 }
 

@@ -25,19 +25,19 @@ import (
 // there, so nothing answers when today's nodes look for the others where they were.
 const basePort = 8910
 
-// TestOpen opens the directories of every release with today's nodes, which must return the
+// TestNodesOpenDataOfEveryRelease opens the directories of every release with today's nodes, which must return the
 // same results as that release did, and then accept writes.
-func TestOpen(t *testing.T) {
+func TestNodesOpenDataOfEveryRelease(t *testing.T) {
 	for _, r := range releases {
 		for _, nodes := range []int{1, 3} {
 			t.Run(fmt.Sprintf("%s-%d", r.name, nodes), func(t *testing.T) {
 				t.Parallel()
-				want, err := os.ReadFile(answers(r.origin().name, nodes))
+				want, err := os.ReadFile(resultsPath(r.origin().name, nodes))
 				if err != nil {
 					t.Fatal(err)
 				}
 				a := open(t, r.name, nodes)
-				r.origin().ask(a, poll.Context(t, 50*time.Second))
+				r.origin().inspect(a, poll.Context(t, 50*time.Second))
 				poll.Until(t, 10*time.Second, "all nodes and replicas", func(ctx context.Context) string {
 					s, err := a.c.Cluster.Status(ctx)
 					// The stored groups have a backlog and no subscribers, on purpose.
@@ -74,7 +74,7 @@ func compare(t *testing.T, want, got []string) {
 }
 
 // open starts today's nodes on copies of the directories.
-func open(t *testing.T, release string, nodes int) *asker {
+func open(t *testing.T, release string, nodes int) *inspector {
 	t.Helper()
 	ports, err := localcluster.FreePorts(nodes)
 	if err != nil {
@@ -107,7 +107,7 @@ func open(t *testing.T, release string, nodes int) *asker {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	return &asker{t: t, c: c, plain: almanacv1.NewEventsClient(connect(t, o.Endpoints[0]))}
+	return &inspector{t: t, c: c, plain: almanacv1.NewEventsClient(connect(t, o.Endpoints[0]))}
 }
 
 // pack writes the files of a directory to an archive.

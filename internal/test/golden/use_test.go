@@ -13,7 +13,7 @@ import (
 // use writes to every keyspace and publishes to every partition. Every existing group, and a new
 // one, must receive and ack the new events.
 func use(t *testing.T, c *client.Client) {
-	s := &story{t: t, c: c}
+	s := &scenario{t: t, c: c}
 	keyspaces, err := c.Keyspaces.List(s.ctx())
 	s.must(err)
 	for _, k := range keyspaces {
@@ -49,7 +49,7 @@ func use(t *testing.T, c *client.Client) {
 }
 
 // publishEverywhere publishes until each partition has a new event, and returns the payloads.
-func (s *story) publishEverywhere(topic client.Topic) (payloads []string) {
+func (s *scenario) publishEverywhere(topic client.Topic) (payloads []string) {
 	for partitions := map[uint32]bool{}; len(partitions) < int(topic.Partitions); {
 		payload := fmt.Sprint("new ", len(payloads))
 		partitions[s.publish(topic.Name, event(payload, payload))[0].Partition] = true
@@ -59,7 +59,7 @@ func (s *story) publishEverywhere(topic client.Topic) (payloads []string) {
 }
 
 // receive acks the events of a group until it has received all payloads.
-func (s *story) receive(topic, group string, payloads []string) {
+func (s *scenario) receive(topic, group string, payloads []string) {
 	ctx := s.ctx()
 	sub, err := s.c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: topic, Group: group})
 	s.must(err)
@@ -75,7 +75,7 @@ func (s *story) receive(topic, group string, payloads []string) {
 }
 
 // lag returns the number of due events that a group has not acked.
-func (s *story) lag(ctx context.Context, topic, group string) (lag uint64) {
+func (s *scenario) lag(ctx context.Context, topic, group string) (lag uint64) {
 	d, err := s.c.Groups.Describe(ctx, topic, group)
 	s.must(err)
 	for _, p := range d.GetPartitions() {
@@ -88,7 +88,7 @@ func (s *story) lag(ctx context.Context, topic, group string) (lag uint64) {
 // operation a group meets first, it must cover the events that were published there since.
 func TestGroupsRegainLostCursors(t *testing.T) {
 	t.Parallel()
-	s := &story{t: t, c: open(t, "2026-12-25-converted", 1).c}
+	s := &scenario{t: t, c: open(t, "2026-12-25-converted", 1).c}
 	all := uint64(5 + len(s.publishEverywhere(client.Topic{Name: "sparse", Partitions: 8})))
 
 	policy := &almanacv1.GroupPolicy{MaxAttempts: new(uint32(9))}

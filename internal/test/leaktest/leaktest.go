@@ -10,25 +10,25 @@ import (
 	"go.uber.org/goleak"
 )
 
-// patience is how long a goroutine may take to end.
-const patience = time.Minute
+// exitTimeout is how long a goroutine may take to end.
+const exitTimeout = time.Minute
 
 // Main runs the tests of a package and ends the process. Nothing that they started may be left.
 func Main(m *testing.M, ignore ...goleak.Option) {
-	goleak.VerifyTestMain(waiting{m, ignore}, ignore...)
+	goleak.VerifyTestMain(waitingMain{m, ignore}, ignore...)
 }
 
-// waiting runs tests, and then waits for their goroutines to end.
-type waiting struct {
+// waitingMain runs tests, and then waits for their goroutines to end.
+type waitingMain struct {
 	*testing.M
 	ignore []goleak.Option
 }
 
 // Run implements goleak.TestingM.
-func (w waiting) Run() int {
+func (w waitingMain) Run() int {
 	code := w.M.Run()
 	if code == 0 {
-		_ = left(patience, w.ignore...) // goleak looks again, and reports it
+		_ = findLeaks(exitTimeout, w.ignore...) // goleak looks again, and reports it
 	}
 	return code
 }
@@ -36,13 +36,13 @@ func (w waiting) Run() int {
 // None fails a test if any goroutine is left but its own. So no other test may run beside it.
 func None(t testing.TB) {
 	t.Helper()
-	if err := left(patience); err != nil {
+	if err := findLeaks(exitTimeout); err != nil {
 		t.Error(err)
 	}
 }
 
-func left(patience time.Duration, ignore ...goleak.Option) (err error) {
-	for end := time.Now().Add(patience); ; {
+func findLeaks(timeout time.Duration, ignore ...goleak.Option) (err error) {
+	for end := time.Now().Add(timeout); ; {
 		if err = goleak.Find(ignore...); err == nil || time.Now().After(end) {
 			return err
 		}

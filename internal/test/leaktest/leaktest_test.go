@@ -5,11 +5,11 @@ import (
 	"time"
 )
 
-func TestLeft(t *testing.T) {
+func TestLeakCheckWaitsForSlowGoroutines(t *testing.T) {
 	None(t)
 	end := make(chan struct{})
 	go func() { <-end }()
-	if left(0) == nil {
+	if findLeaks(0) == nil {
 		t.Error("a goroutine that stays is not found")
 	}
 	time.AfterFunc(time.Second, func() { close(end) }) // later than goleak waits for

@@ -258,21 +258,21 @@ func (r *EventReport) checkDeliveries(
 	}
 	for _, d := range h.Deliveries {
 		due := d.Position.DueMS
-		asked, tried := attempted[d.EventID]
+		requestedDue, ambiguous := attempted[d.EventID]
 		pubs := published[d.EventID]
-		placed := tried // a publish with an unknown outcome may have put it anywhere
+		placed := ambiguous // a publish with an unknown outcome may have put it anywhere
 		for _, p := range pubs {
 			placed = placed || p.Partition == d.Partition && p.Position == d.Position
 		}
 		switch {
-		case len(pubs) == 0 && !tried:
+		case len(pubs) == 0 && !ambiguous:
 			r.add(Invented, d.EventID, d.Group, "delivered at %v, never published", d.Position)
 		case !placed:
 			r.add(Misplaced, d.EventID, d.Group, "delivered at %d:%v, acknowledged at %d:%v",
 				d.Partition, d.Position, pubs[0].Partition, pubs[0].Position)
 		}
-		if len(pubs) == 0 && tried {
-			due = max(due, asked)
+		if len(pubs) == 0 && ambiguous {
+			due = max(due, requestedDue)
 		}
 		if d.AtMS < due-rules.EarlyMS {
 			r.add(Early, d.EventID, d.Group, "due %d, delivered %d ms before", due, due-d.AtMS)
@@ -286,21 +286,21 @@ func (r *EventReport) checkDeliveries(
 // checkCursors compares each reading of a cursor with the highest reading that ended before
 // this one began. Readings that overlap may be in any order.
 func (r *EventReport) checkCursors(cursors []Cursor) {
-	type place struct {
+	type cursorID struct {
 		topic, group string
 		partition    base.Partition
 	}
-	at := func(c Cursor) place { return place{c.Topic, c.Group, c.Partition} }
-	asked, over := slices.Clone(cursors), slices.Clone(cursors)
-	slices.SortStableFunc(asked, func(a, b Cursor) int { return cmp.Compare(a.Asked, b.Asked) })
-	slices.SortStableFunc(over, func(a, b Cursor) int { return cmp.Compare(a.At, b.At) })
-	highest := make(map[place]Cursor)
-	for _, c := range asked {
-		for len(over) > 0 && over[0].At < c.Asked {
-			if h, ok := highest[at(over[0])]; !ok || over[0].Position.Compare(h.Position) > 0 {
-				highest[at(over[0])] = over[0]
+	at := func(c Cursor) cursorID { return cursorID{c.Topic, c.Group, c.Partition} }
+	byStart, byEnd := slices.Clone(cursors), slices.Clone(cursors)
+	slices.SortStableFunc(byStart, func(a, b Cursor) int { return cmp.Compare(a.Asked, b.Asked) })
+	slices.SortStableFunc(byEnd, func(a, b Cursor) int { return cmp.Compare(a.At, b.At) })
+	highest := make(map[cursorID]Cursor)
+	for _, c := range byStart {
+		for len(byEnd) > 0 && byEnd[0].At < c.Asked {
+			if h, ok := highest[at(byEnd[0])]; !ok || byEnd[0].Position.Compare(h.Position) > 0 {
+				highest[at(byEnd[0])] = byEnd[0]
 			}
-			over = over[1:]
+			byEnd = byEnd[1:]
 		}
 		if h, ok := highest[at(c)]; ok && c.Position.Compare(h.Position) < 0 {
 			r.add(CursorRegression, EventID{Topic: c.Topic}, c.Group,
@@ -321,24 +321,24 @@ func (r *EventReport) checkOrder(h EventHistory, g Group, first map[eventGroup]D
 	for _, c := range h.Cancels {
 		cancelled[c.EventID] = true
 	}
-	type line struct {
+	type orderingKey struct {
 		partition base.Partition
 		key       string
 	}
-	var lines []line // in the order of the history
-	events := make(map[line][]Delivery)
+	var keys []orderingKey // in the order of the history
+	events := make(map[orderingKey][]Delivery)
 	for _, d := range h.Deliveries {
 		if d.Topic != g.Topic || d.Group != g.Name || d.Key == "" || cancelled[d.EventID] ||
 			first[eventGroup{d.EventID, g.Name}] != d {
 			continue
 		}
-		l := line{d.Partition, d.Key}
+		l := orderingKey{d.Partition, d.Key}
 		if events[l] == nil {
-			lines = append(lines, l)
+			keys = append(keys, l)
 		}
 		events[l] = append(events[l], d)
 	}
-	for _, l := range lines {
+	for _, l := range keys {
 		slices.SortStableFunc(events[l], func(a, b Delivery) int { return a.Position.Compare(b.Position) })
 		for i, after := range events[l][1:] {
 			before := events[l][i]

@@ -210,22 +210,22 @@ func step(r register, in Input, out Output) (bool, register) {
 }
 
 func describe(in Input, out Output) string {
-	var call, answer string
+	var call, result string
 	switch in.Op {
 	case Get:
-		call, answer = "get", register{present: out.Present, value: out.Value}.String()
+		call, result = "get", register{present: out.Present, value: out.Value}.String()
 	case Put:
-		call, answer = fmt.Sprintf("put %q", in.Value), "ok"
+		call, result = fmt.Sprintf("put %q", in.Value), "ok"
 	case Delete:
-		call, answer = "delete", fmt.Sprintf("found %v", out.Present)
+		call, result = "delete", fmt.Sprintf("found %v", out.Present)
 	case CompareSwap:
 		expect := register{present: !in.Absent, value: in.Expect}
-		call, answer = fmt.Sprintf("if %v put %q", expect, in.Value), fmt.Sprintf("swapped %v", out.Swapped)
+		call, result = fmt.Sprintf("if %v put %q", expect, in.Value), fmt.Sprintf("swapped %v", out.Swapped)
 	default:
 		call = fmt.Sprintf("operation %d", in.Op)
 	}
 	if out.Unknown {
-		answer = "unknown"
+		result = "unknown"
 	}
-	return call + " → " + answer
+	return call + " → " + result
 }

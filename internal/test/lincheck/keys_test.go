@@ -106,7 +106,7 @@ func TestCheckKeys(t *testing.T) {
 	}
 }
 
-func TestCheckKeysNamesTheKey(t *testing.T) {
+func TestCheckKeysReportsFailingKey(t *testing.T) {
 	good := op(0, Input{Op: Get}, Output{}, 1, 2)
 	bad := op(0, Input{Op: Get}, Output{Present: true, Value: "z"}, 1, 2)
 	good.Input.Key, bad.Input.Key = "a", "b"

@@ -67,33 +67,33 @@ func (t *Transaction) String() string {
 // there at its turn, and one that began after the end of another must come behind it. At first
 // there are no keys.
 func CheckTransactions(history []Transaction) error {
-	all, lost, err := locate(history)
+	all, maybeDeletes, err := resolveUnknown(history)
 	if err != nil {
 		return err
 	}
-	if err := inRealTime(all); err != nil {
+	if err := checkRealTimeOrder(all); err != nil {
 		return err
 	}
 	slices.SortStableFunc(all, func(a, b Transaction) int { return cmp.Compare(a.position(), b.position()) })
-	now := replay{keys: make(map[string]Version), lost: lost}
+	state := replay{keys: make(map[string]Version), maybeDeletes: maybeDeletes}
 	for i := range all {
 		t := &all[i]
 		if i > 0 && t.Revision != 0 && t.Revision == all[i-1].Revision {
 			return fmt.Errorf("%v has the revision of client %d's", t, all[i-1].Client)
 		}
 		for _, f := range t.Finds {
-			if err := now.explain(f); err != nil {
+			if err := state.checkRead(f); err != nil {
 				return fmt.Errorf("%v: %w", t, err)
 			}
 		}
-		now.change(t)
+		state.apply(t)
 	}
 	return nil
 }
 
-// locate gives transactions with an unknown outcome the revision at which others found their
+// resolveUnknown gives transactions with an unknown outcome the revision at which others found their
 // values. It leaves out those of which nobody found any, and returns the deletes of these.
-func locate(history []Transaction) (all []Transaction, lost []Change, err error) {
+func resolveUnknown(history []Transaction) (all []Transaction, maybeDeletes []Change, err error) {
 	type write struct{ key, value string }
 	by, at := make(map[write]int), make(map[int]uint64)
 	for i := range history {
@@ -122,7 +122,7 @@ func locate(history []Transaction) (all []Transaction, lost []Change, err error)
 			if t.Revision, t.Return = at[i], Forever; t.Revision == 0 {
 				for _, c := range t.Changes {
 					if c.Delete {
-						lost = append(lost, c)
+						maybeDeletes = append(maybeDeletes, c)
 					}
 				}
 				continue
@@ -130,11 +130,11 @@ func locate(history []Transaction) (all []Transaction, lost []Change, err error)
 		}
 		all = append(all, t)
 	}
-	return all, lost, nil
+	return all, maybeDeletes, nil
 }
 
-// inRealTime says whether each transaction comes behind those that had ended before it began.
-func inRealTime(all []Transaction) error {
+// checkRealTimeOrder says whether each transaction comes behind those that had ended before it began.
+func checkRealTimeOrder(all []Transaction) error {
 	begun, ended := make([]*Transaction, len(all)), make([]*Transaction, len(all))
 	for i := range all {
 		begun[i], ended[i] = &all[i], &all[i]
@@ -157,40 +157,40 @@ func inRealTime(all []Transaction) error {
 
 // replay is the state at a point of the order.
 type replay struct {
-	keys map[string]Version
-	lost []Change // deletes that may have been done at any time
+	keys         map[string]Version
+	maybeDeletes []Change // deletes that may have been done at any time
 }
 
-// explain says whether a transaction found what is there.
-func (r *replay) explain(f Find) error {
-	var there []Version
+// checkRead says whether a transaction found what is there.
+func (r *replay) checkRead(f Find) error {
+	var want []Version
 	if f.To == "" {
 		if v, ok := r.keys[f.From]; ok {
-			there = []Version{v}
+			want = []Version{v}
 		}
 	} else {
 		for _, v := range r.keys {
 			if v.Key >= f.From && v.Key < f.To {
-				there = append(there, v)
+				want = append(want, v)
 			}
 		}
-		slices.SortFunc(there, func(a, b Version) int { return cmp.Compare(a.Key, b.Key) })
+		slices.SortFunc(want, func(a, b Version) int { return cmp.Compare(a.Key, b.Key) })
 	}
-	there = slices.DeleteFunc(there, func(v Version) bool {
-		gone := slices.ContainsFunc(r.lost, func(c Change) bool { return c.deletes(v.Key) }) &&
+	want = slices.DeleteFunc(want, func(v Version) bool {
+		gone := slices.ContainsFunc(r.maybeDeletes, func(c Change) bool { return c.deletes(v.Key) }) &&
 			!slices.ContainsFunc(f.Found, func(found Version) bool { return found.Key == v.Key })
 		if gone {
 			delete(r.keys, v.Key) // and it stays so until somebody writes it
 		}
 		return gone
 	})
-	if !slices.Equal(f.Found, there) {
-		return fmt.Errorf("from %q to %q it found %v, and there is %v", f.From, f.To, f.Found, there)
+	if !slices.Equal(f.Found, want) {
+		return fmt.Errorf("from %q to %q it found %v, and there is %v", f.From, f.To, f.Found, want)
 	}
 	return nil
 }
 
-func (r *replay) change(t *Transaction) {
+func (r *replay) apply(t *Transaction) {
 	for _, c := range t.Changes {
 		if c.Delete {
 			maps.DeleteFunc(r.keys, func(key string, _ Version) bool { return c.deletes(key) })

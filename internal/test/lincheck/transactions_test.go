@@ -120,7 +120,7 @@ func TestCheckTransactions(t *testing.T) {
 }
 
 // A write of one key is a transaction too, unless it did nothing.
-func TestWritesAreTransactions(t *testing.T) {
+func TestSingleKeyWritesConvertToTransactions(t *testing.T) {
 	for _, x := range []struct {
 		in  Input
 		out Output
@@ -190,7 +190,7 @@ func right(r *rand.Rand) (history []Transaction) {
 	return history
 }
 
-func TestRightTransactionsAreAccepted(t *testing.T) {
+func TestCheckTransactionsAcceptsSerializableHistories(t *testing.T) {
 	for seed := range uint64(1000) {
 		if err := CheckTransactions(right(rand.New(rand.NewPCG(seed, 0)))); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)

@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// pure says whether a package must be pure: words, machines and the oracle.
-func pure(dir string) bool {
-	f := floorOf(dir)
-	return f == words || f == machine || dir == "internal/cluster/oracle"
+// mustBePure says whether a package must be pure: words, machines and the oracle.
+func mustBePure(dir string) bool {
+	f := layerOf(dir)
+	return f == core || f == statemachine || dir == "internal/cluster/oracle"
 }
 
 // impureImports are packages that pure packages may not import.
@@ -40,7 +40,7 @@ var impureAllowed = map[string]string{
 func Purity(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
-		if !pure(f.Dir) {
+		if !mustBePure(f.Dir) {
 			continue
 		}
 		report := func(n ast.Node, what string) {
@@ -49,7 +49,7 @@ func Purity(t *Tree) []Violation {
 			}
 		}
 		for i, p := range f.Imports() {
-			if slices.ContainsFunc(impureImports, func(banned string) bool { return under(p, banned) }) {
+			if slices.ContainsFunc(impureImports, func(banned string) bool { return isUnder(p, banned) }) {
 				report(f.AST.Imports[i], p)
 			}
 		}
@@ -63,7 +63,7 @@ func Purity(t *Tree) []Violation {
 			case *ast.ChanType:
 				report(n, "channel")
 			case *ast.SelectorExpr:
-				if p, name := selected(names, n); slices.Contains(impureCalls[p], name) {
+				if p, name := qualifiedName(names, n); slices.Contains(impureCalls[p], name) {
 					report(n, p+"."+name)
 				}
 			}
@@ -73,17 +73,17 @@ func Purity(t *Tree) []Violation {
 	return out
 }
 
-// outsideImports give access to disk, network and randomness. Callers pass these to the floors from
+// injectedImports give access to disk, network and randomness. Callers pass these to the floors from
 // disk to route.
-var outsideImports = []string{"os", "net", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log"}
+var injectedImports = []string{"os", "net", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log"}
 
-// outsideCalls read the time or sleep without the clock that callers pass to the floors from disk
+// injectedCalls read the time or sleep without the clock that callers pass to the floors from disk
 // to route. Timers that only wake a goroutine are fine, and so is the time left until a context's
 // deadline.
-var outsideCalls = map[string][]string{"time": {"Now", "Since", "Sleep"}}
+var injectedCalls = map[string][]string{"time": {"Now", "Since", "Sleep"}}
 
-// outsideAllowed are the exceptions, each with its reason.
-var outsideAllowed = map[string]string{
+// injectionExceptions are the exceptions, each with its reason.
+var injectionExceptions = map[string]string{
 	"internal/network/transport net":          "the gRPC transport opens sockets",
 	"internal/network/transport math/rand/v2": "the default of the randomness that it is given",
 	"internal/network/transport time.Now":     "sockets live in real time",
@@ -110,28 +110,28 @@ var outsideAllowed = map[string]string{
 	"internal/network/tlsconn net":            "it encrypts connections",
 }
 
-// Outside checks that the floors from disk to route use only the clock, randomness, network and
+// Injection checks that the floors from disk to route use only the clock, randomness, network and
 // disk that their callers pass to them. So one seed decides a test of a whole cluster.
-func Outside(t *Tree) []Violation {
+func Injection(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
-		if floor := floorOf(f.Dir); floor < disk || floor > route || pure(f.Dir) {
+		if layer := layerOf(f.Dir); layer < disk || layer > route || mustBePure(f.Dir) {
 			continue
 		}
 		report := func(n ast.Node, what string) {
-			if outsideAllowed[f.Dir+" "+what] == "" {
+			if injectionExceptions[f.Dir+" "+what] == "" {
 				out = append(out, t.at(n, "%s takes %s itself instead of from outside", f.Dir, what))
 			}
 		}
 		for i, p := range f.Imports() {
-			if slices.Contains(outsideImports, p) {
+			if slices.Contains(injectedImports, p) {
 				report(f.AST.Imports[i], p)
 			}
 		}
 		names := packageNames(f)
 		ast.Inspect(f.AST, func(n ast.Node) bool {
 			if sel, ok := n.(*ast.SelectorExpr); ok {
-				if p, name := selected(names, sel); slices.Contains(outsideCalls[p], name) {
+				if p, name := qualifiedName(names, sel); slices.Contains(injectedCalls[p], name) {
 					report(n, p+"."+name)
 				}
 			}
@@ -158,18 +158,18 @@ var panicsAllowed = map[string]string{
 		"nothing in it",
 }
 
-// endings are functions that end the process.
-var endings = map[string][]string{
+// exitCalls are functions that end the process.
+var exitCalls = map[string][]string{
 	"os":  {"Exit"},
 	"log": {"Fatal", "Fatalf", "Fatalln", "Panic", "Panicf", "Panicln"},
 }
 
-// Ends checks that only cmd/ ends the process, and that code panics only for a broken
+// Exits checks that only cmd/ ends the process, and that code panics only for a broken
 // invariant.
-func Ends(t *Tree) []Violation {
+func Exits(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
-		if under(f.Dir, "cmd") || under(f.Dir, "internal/core/invariant") {
+		if isUnder(f.Dir, "cmd") || isUnder(f.Dir, "internal/core/invariant") {
 			continue
 		}
 		names := packageNames(f)
@@ -186,7 +186,7 @@ func Ends(t *Tree) []Violation {
 						out = append(out, t.at(n, "panics: return an error, or use internal/core/invariant"))
 					}
 				case *ast.SelectorExpr:
-					if p, name := selected(names, fun); slices.Contains(endings[p], name) {
+					if p, name := qualifiedName(names, fun); slices.Contains(exitCalls[p], name) {
 						out = append(out, t.at(n, "calls %s.%s: only cmd/ ends the process", p, name))
 					}
 				}
@@ -219,13 +219,13 @@ func Seeds(t *Tree) []Violation {
 func (t *Tree) testsUse(message string, forbidden func(f *File, pkg, name string) bool) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
-		if !f.Test && floorOf(f.Dir) != tests {
+		if !f.Test && layerOf(f.Dir) != tests {
 			continue
 		}
 		names := packageNames(f)
 		ast.Inspect(f.AST, func(n ast.Node) bool {
 			if sel, ok := n.(*ast.SelectorExpr); ok {
-				if pkg, name := selected(names, sel); forbidden(f, pkg, name) {
+				if pkg, name := qualifiedName(names, sel); forbidden(f, pkg, name) {
 					out = append(out, t.at(n, "%s", message))
 				}
 			}
@@ -252,9 +252,9 @@ func packageNames(f *File) map[string]string {
 	return names
 }
 
-// selected returns the import path and the name in an expression such as time.Now. The path is
+// qualifiedName returns the import path and the name in an expression such as time.Now. The path is
 // empty if the expression is not on a package.
-func selected(names map[string]string, sel *ast.SelectorExpr) (pkg, name string) {
+func qualifiedName(names map[string]string, sel *ast.SelectorExpr) (pkg, name string) {
 	if x, ok := sel.X.(*ast.Ident); ok {
 		return names[x.Name], sel.Sel.Name
 	}

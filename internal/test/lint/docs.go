@@ -59,13 +59,13 @@ func PackageNames(t *Tree) []Violation {
 func Documentation(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
-		if floorOf(f.Dir) == tests {
+		if layerOf(f.Dir) == tests {
 			continue
 		}
 		for _, decl := range f.AST.Decls {
 			switch d := decl.(type) {
 			case *ast.FuncDecl:
-				if d.Doc == nil && d.Name.IsExported() && exportedReceiver(d) && !wellKnown(d) {
+				if d.Doc == nil && d.Name.IsExported() && exportedReceiver(d) && !isWellKnownMethod(d) {
 					out = append(out, t.at(d, "%s has no doc comment", funcName(d)))
 				}
 			case *ast.GenDecl:
@@ -77,7 +77,7 @@ func Documentation(t *Tree) []Violation {
 }
 
 func (t *Tree) undocumented(d *ast.GenDecl) []Violation {
-	if d.Doc != nil || d.Tok == token.IMPORT || enumeration(d) {
+	if d.Doc != nil || d.Tok == token.IMPORT || isEnumeration(d) {
 		return nil
 	}
 	var out []Violation
@@ -99,8 +99,8 @@ func (t *Tree) undocumented(d *ast.GenDecl) []Violation {
 	return out
 }
 
-// enumeration says whether d lists constants of a named type.
-func enumeration(d *ast.GenDecl) bool {
+// isEnumeration says whether d lists constants of a named type.
+func isEnumeration(d *ast.GenDecl) bool {
 	if d.Tok != token.CONST || len(d.Specs) == 0 {
 		return false
 	}
@@ -112,6 +112,6 @@ func exportedReceiver(fn *ast.FuncDecl) bool {
 	return fn.Recv == nil || len(fn.Recv.List) == 0 || ast.IsExported(typeName(fn.Recv.List[0].Type))
 }
 
-func wellKnown(fn *ast.FuncDecl) bool {
+func isWellKnownMethod(fn *ast.FuncDecl) bool {
 	return fn.Recv != nil && slices.Contains([]string{"String", "Error", "Unwrap"}, fn.Name.Name)
 }

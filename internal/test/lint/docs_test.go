@@ -59,8 +59,8 @@ func TestEveryPackageIsOnTheMap(t *testing.T) {
 		}
 	}
 	for dir := range exists {
-		if floor := floorOf(dir); floor <= lab && !listed[dir] ||
-			under(dir, "internal/test") && path.Dir(dir) == "internal/test" && !listed[dir] {
+		if layer := layerOf(dir); layer <= harness && !listed[dir] ||
+			isUnder(dir, "internal/test") && path.Dir(dir) == "internal/test" && !listed[dir] {
 			t.Errorf("ARCHITECTURE.md does not list %s", dir)
 		}
 	}

@@ -40,7 +40,7 @@ func Fuzzed(t *Tree) []Violation {
 	}
 	var out []Violation
 	for _, f := range t.product() {
-		if floorOf(f.Dir) == tests {
+		if layerOf(f.Dir) == tests {
 			continue
 		}
 		for _, decl := range f.AST.Decls {
@@ -95,7 +95,7 @@ func (t *Tree) strayParsers(f *File, fn *ast.FuncDecl) []Violation {
 	names := packageNames(f)
 	ast.Inspect(fn, func(n ast.Node) bool {
 		if sel, ok := n.(*ast.SelectorExpr); ok {
-			if p, name := selected(names, sel); slices.Contains(parsers[p], name) {
+			if p, name := qualifiedName(names, sel); slices.Contains(parsers[p], name) {
 				out = append(out, t.at(n, "%s calls %s.%s and is not named as a decoder is", funcName(fn), p, name))
 			}
 		}

@@ -9,36 +9,36 @@ import (
 // The floors, in the order of ARCHITECTURE.md's table. Each has a folder, and a package may import
 // the folders above its own in that table, and packages beside it that beside lists.
 const (
-	words = iota
-	machine
+	core = iota
+	statemachine
 	disk
 	network
 	cluster
 	route
-	face
+	gateway
 	server
-	lab
-	command
-	outside // api and client see nothing of the rest
-	tests   // only tests import these
-	none
+	harness
+	cmd
+	public // api and client see nothing of the rest
+	tests  // only tests import these
+	noLayer
 )
 
 var folders = [...]string{
-	words:   "internal/core",
-	machine: "internal/statemachine",
-	disk:    "internal/disk",
-	network: "internal/network",
-	cluster: "internal/cluster",
-	route:   "internal/route",
-	face:    "internal/gateway",
-	server:  "internal/server",
-	lab:     "internal/harness",
-	command: "cmd",
+	core:         "internal/core",
+	statemachine: "internal/statemachine",
+	disk:         "internal/disk",
+	network:      "internal/network",
+	cluster:      "internal/cluster",
+	route:        "internal/route",
+	gateway:      "internal/gateway",
+	server:       "internal/server",
+	harness:      "internal/harness",
+	cmd:          "cmd",
 }
 
-// beside lists, for each package, the packages in the same folder that it may import.
-var beside = map[string][]string{
+// siblingImports lists, for each package, the packages in the same folder that it may import.
+var siblingImports = map[string][]string{
 	"core/fault":   {"base"},
 	"core/keys":    {"base"},
 	"core/observe": {"base"},
@@ -87,32 +87,32 @@ var beside = map[string][]string{
 	"server/config":  {"node"},
 }
 
-// floorOf returns a package's floor; dir is from the module's root.
-func floorOf(dir string) int {
+// layerOf returns a package's floor; dir is from the module's root.
+func layerOf(dir string) int {
 	switch {
-	case under(dir, "api") || under(dir, "client"):
-		return outside
-	case under(dir, "internal/test") || under(dir, "specs") || under(dir, "internal") && strings.HasSuffix(dir, "test"):
+	case isUnder(dir, "api") || isUnder(dir, "client"):
+		return public
+	case isUnder(dir, "internal/test") || isUnder(dir, "specs") || isUnder(dir, "internal") && strings.HasSuffix(dir, "test"):
 		return tests
 	}
-	for floor, folder := range folders {
-		if under(dir, folder) {
-			return floor
+	for layer, folder := range folders {
+		if isUnder(dir, folder) {
+			return layer
 		}
 	}
-	return none
+	return noLayer
 }
 
-// Floors checks every import of the module's own packages. Tests may import any package. Only
+// Layers checks every import of the module's own packages. Tests may import any package. Only
 // tests may import packages that exist for tests.
-func Floors(t *Tree) []Violation {
+func Layers(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
-		from := floorOf(f.Dir)
-		if from == none {
+		from := layerOf(f.Dir)
+		if from == noLayer {
 			out = append(out, t.at(f.AST, "package %s stands in no folder of ARCHITECTURE.md's table", f.Dir))
 		}
-		if f.Test || from == tests || from == none {
+		if f.Test || from == tests || from == noLayer {
 			continue
 		}
 		for i, p := range f.Imports() {
@@ -129,27 +129,27 @@ func Floors(t *Tree) []Violation {
 
 // mayImport says whether product code in package from may import package to of this module.
 func mayImport(from, to string) bool {
-	a, b := floorOf(from), floorOf(to)
+	a, b := layerOf(from), layerOf(to)
 	switch {
-	case b == tests || b == none:
+	case b == tests || b == noLayer:
 		return false
-	case a == outside:
-		return under(to, "api") || under(from, "client") && under(to, "client")
-	case under(to, "api"):
+	case a == public:
+		return isUnder(to, "api") || isUnder(from, "client") && isUnder(to, "client")
+	case isUnder(to, "api"):
 		return a >= network
-	case under(to, "client"):
-		return a >= lab
-	case a == b && a != command:
-		return slices.Contains(beside[strings.TrimPrefix(from, "internal/")], path.Base(to))
+	case isUnder(to, "client"):
+		return a >= harness
+	case a == b && a != cmd:
+		return slices.Contains(siblingImports[strings.TrimPrefix(from, "internal/")], path.Base(to))
 	}
 	return b <= a
 }
 
-func under(dir, root string) bool { return dir == root || strings.HasPrefix(dir, root+"/") }
+func isUnder(dir, root string) bool { return dir == root || strings.HasPrefix(dir, root+"/") }
 
-// homes lists the packages that may import a library. The rest of the product uses it only
+// libraryImporters lists the packages that may import a library. The rest of the product uses it only
 // through them.
-var homes = map[string][]string{
+var libraryImporters = map[string][]string{
 	"go.etcd.io/raft/v3":                {"internal/statemachine/raft"},
 	"github.com/cockroachdb/pebble":     {"internal/disk/engine", "internal/disk/journal"},
 	"go.etcd.io/etcd":                   {"internal/gateway/etcd", "internal/harness/workload"},
@@ -166,17 +166,17 @@ var homes = map[string][]string{
 func Libraries(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
-		if floorOf(f.Dir) == tests {
+		if layerOf(f.Dir) == tests {
 			continue
 		}
 		for i, p := range f.Imports() {
-			if floorOf(f.Dir) == words && strings.Contains(strings.Split(p, "/")[0], ".") &&
+			if layerOf(f.Dir) == core && strings.Contains(strings.Split(p, "/")[0], ".") &&
 				!strings.HasPrefix(p, Module+"/") {
 				out = append(out, t.at(f.AST.Imports[i], "words import %q, which is not of the standard library", p))
 			}
-			for lib, allowed := range homes {
-				if under(p, lib) && !slices.ContainsFunc(allowed, func(home string) bool {
-					return under(f.Dir, home)
+			for lib, allowed := range libraryImporters {
+				if isUnder(p, lib) && !slices.ContainsFunc(allowed, func(importer string) bool {
+					return isUnder(f.Dir, importer)
 				}) {
 					out = append(out, t.at(f.AST.Imports[i], "%s imports %q, whose home is %s",
 						f.Dir, path.Clean(p), strings.Join(allowed, ", ")))

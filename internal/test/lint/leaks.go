@@ -12,17 +12,17 @@ var leaksAllowed = map[string]string{
 // Leaks checks that the tests of the floors from disk up look for leaked goroutines. Those of
 // commands end with their process.
 func Leaks(t *Tree) []Violation {
-	looks := make(map[string]bool)
+	checked := make(map[string]bool)
 	for _, f := range t.Files {
-		looks[f.Dir] = looks[f.Dir] || f.Test && slices.Contains(f.Imports(), Module+"/internal/test/leaktest")
+		checked[f.Dir] = checked[f.Dir] || f.Test && slices.Contains(f.Imports(), Module+"/internal/test/leaktest")
 	}
 	var out []Violation
 	for _, f := range t.Files {
-		if floor := floorOf(f.Dir); !f.Test || looks[f.Dir] || floor < disk || floor >= command ||
+		if layer := layerOf(f.Dir); !f.Test || checked[f.Dir] || layer < disk || layer >= cmd ||
 			leaksAllowed[f.Dir] != "" {
 			continue
 		}
-		looks[f.Dir] = true // once is enough
+		checked[f.Dir] = true // once is enough
 		out = append(out, t.at(f.AST, "the tests of %s don't look for goroutines left behind: call leaktest.Main",
 			f.Dir))
 	}

@@ -63,12 +63,12 @@ type Rule struct {
 // All returns every rule.
 func All() []Rule {
 	return []Rule{
-		{"floors", Floors},
+		{"floors", Layers},
 		{"libraries stay at home", Libraries},
 		{"few know a protocol", Protocols},
 		{"purity", Purity},
-		{"taken from outside", Outside},
-		{"no sudden ends", Ends},
+		{"taken from outside", Injection},
+		{"no sudden ends", Exits},
 		{"no sleeping tests", Sleeps},
 		{"property tests are seeded", Seeds},
 		{"decoders are fuzzed", Fuzzed},

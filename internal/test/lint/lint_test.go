@@ -10,11 +10,11 @@ import (
 	"testing/fstest"
 )
 
-// plant is a tree of files: path to source. Load adds a package clause and a package comment to
+// sourceFiles is a tree of files: path to source. Load adds a package clause and a package comment to
 // sources without one.
-type plant map[string]string
+type sourceFiles map[string]string
 
-func (p plant) load(t *testing.T) *Tree {
+func (p sourceFiles) load(t *testing.T) *Tree {
 	t.Helper()
 	m := fstest.MapFS{}
 	for path, src := range p {
@@ -46,202 +46,202 @@ func TestPlanted(t *testing.T) {
 	for _, tc := range []struct {
 		name  string
 		rule  func(*Tree) []Violation
-		files plant
+		files sourceFiles
 		want  string // part of the only violation; "" for none
 	}{
-		{"down", Floors, plant{"internal/route/router/a.go": imports("internal/cluster/replica", "internal/core/base")},
+		{"down", Layers, sourceFiles{"internal/route/router/a.go": imports("internal/cluster/replica", "internal/core/base")},
 			""},
-		{"up", Floors, plant{"internal/cluster/replica/a.go": imports("internal/route/router")},
+		{"up", Layers, sourceFiles{"internal/cluster/replica/a.go": imports("internal/route/router")},
 			"may not import internal/route/router"},
-		{"from words up", Floors, plant{"internal/core/base/a.go": imports("internal/statemachine/mvcc")},
+		{"from words up", Layers, sourceFiles{"internal/core/base/a.go": imports("internal/statemachine/mvcc")},
 			"may not import internal/statemachine/mvcc"},
-		{"beside", Floors, plant{"internal/cluster/scheduler/a.go": imports("internal/cluster/oracle")},
+		{"beside", Layers, sourceFiles{"internal/cluster/scheduler/a.go": imports("internal/cluster/oracle")},
 			"internal/cluster/scheduler may not import internal/cluster/oracle"},
-		{"beside by the list", Floors,
-			plant{"internal/cluster/replica/a.go": imports("internal/cluster/scheduler")}, ""},
-		{"words among themselves", Floors, plant{"internal/core/clock/a.go": imports("internal/core/base")},
+		{"beside by the list", Layers,
+			sourceFiles{"internal/cluster/replica/a.go": imports("internal/cluster/scheduler")}, ""},
+		{"words among themselves", Layers, sourceFiles{"internal/core/clock/a.go": imports("internal/core/base")},
 			"may not import internal/core/base"},
-		{"no floor", Floors, plant{"internal/stuff/a.go": "var x int"}, "stands in no folder"},
-		{"import of no floor", Floors, plant{"internal/server/node/a.go": imports("internal/stuff")},
+		{"no floor", Layers, sourceFiles{"internal/stuff/a.go": "var x int"}, "stands in no folder"},
+		{"import of no floor", Layers, sourceFiles{"internal/server/node/a.go": imports("internal/stuff")},
 			"may not import internal/stuff"},
-		{"test package", Floors, plant{"internal/server/node/a.go": imports("internal/test/simtest")},
+		{"test package", Layers, sourceFiles{"internal/server/node/a.go": imports("internal/test/simtest")},
 			"may not import internal/test/simtest"},
-		{"test package in a test", Floors,
-			plant{"internal/server/node/a_test.go": imports("internal/test/simtest")}, ""},
-		{"tests among themselves", Floors,
-			plant{"internal/test/simtest/a.go": imports("internal/test/lincheck", "internal/server/node")}, ""},
-		{"package testing", Floors, plant{"internal/server/node/a.go": `import _ "testing"`}, `imports "testing"`},
-		{"package testing in a test", Floors, plant{"internal/server/node/a_test.go": `import _ "testing"`}, ""},
-		{"gateway", Floors, plant{"internal/gateway/etcd/a.go": imports("internal/route/router")}, ""},
-		{"gateways apart", Floors, plant{"internal/gateway/etcd/a.go": imports("internal/gateway/grpc")},
+		{"test package in a test", Layers,
+			sourceFiles{"internal/server/node/a_test.go": imports("internal/test/simtest")}, ""},
+		{"tests among themselves", Layers,
+			sourceFiles{"internal/test/simtest/a.go": imports("internal/test/lincheck", "internal/server/node")}, ""},
+		{"package testing", Layers, sourceFiles{"internal/server/node/a.go": `import _ "testing"`}, `imports "testing"`},
+		{"package testing in a test", Layers, sourceFiles{"internal/server/node/a_test.go": `import _ "testing"`}, ""},
+		{"gateway", Layers, sourceFiles{"internal/gateway/etcd/a.go": imports("internal/route/router")}, ""},
+		{"gateways apart", Layers, sourceFiles{"internal/gateway/etcd/a.go": imports("internal/gateway/grpc")},
 			"may not import internal/gateway/grpc"},
-		{"api from below", Floors, plant{"internal/statemachine/mvcc/a.go": imports("api/almanac/v1")},
+		{"api from below", Layers, sourceFiles{"internal/statemachine/mvcc/a.go": imports("api/almanac/v1")},
 			"may not import api/almanac/v1"},
-		{"api from a face", Floors, plant{"internal/gateway/events/a.go": imports("api/almanac/v1")}, ""},
-		{"api looks inside", Floors, plant{"api/almanac/v1/a.go": imports("internal/core/base")},
+		{"api from a face", Layers, sourceFiles{"internal/gateway/events/a.go": imports("api/almanac/v1")}, ""},
+		{"api looks inside", Layers, sourceFiles{"api/almanac/v1/a.go": imports("internal/core/base")},
 			"may not import internal/core/base"},
-		{"client looks inside", Floors, plant{"client/a.go": imports("internal/core/fault")},
+		{"client looks inside", Layers, sourceFiles{"client/a.go": imports("internal/core/fault")},
 			"may not import internal/core/fault"},
-		{"client", Floors, plant{"client/a.go": imports("api/almanac/v1")}, ""},
-		{"client from a face", Floors, plant{"internal/gateway/admin/a.go": imports("client")},
+		{"client", Layers, sourceFiles{"client/a.go": imports("api/almanac/v1")}, ""},
+		{"client from a face", Layers, sourceFiles{"internal/gateway/admin/a.go": imports("client")},
 			"may not import client"},
-		{"client from the command", Floors, plant{"cmd/almanac/a.go": imports("client")}, ""},
+		{"client from the command", Layers, sourceFiles{"cmd/almanac/a.go": imports("client")}, ""},
 
-		{"words and a library", Libraries, plant{"internal/core/base/a.go": `import _ "github.com/google/btree"`},
+		{"words and a library", Libraries, sourceFiles{"internal/core/base/a.go": `import _ "github.com/google/btree"`},
 			"not of the standard library"},
-		{"words and the standard library", Libraries, plant{"internal/core/base/a.go": `import _ "encoding/hex"`}, ""},
-		{"library away", Libraries, plant{"internal/cluster/replica/a.go": `import _ "go.etcd.io/raft/v3/raftpb"`},
+		{"words and the standard library", Libraries, sourceFiles{"internal/core/base/a.go": `import _ "encoding/hex"`}, ""},
+		{"library away", Libraries, sourceFiles{"internal/cluster/replica/a.go": `import _ "go.etcd.io/raft/v3/raftpb"`},
 			"whose home is internal/statemachine/raft"},
 		{"library at home", Libraries,
-			plant{"internal/statemachine/raft/a.go": `import _ "go.etcd.io/raft/v3/raftpb"`}, ""},
+			sourceFiles{"internal/statemachine/raft/a.go": `import _ "go.etcd.io/raft/v3/raftpb"`}, ""},
 		{"library in a test", Libraries,
-			plant{"internal/cluster/replica/a_test.go": `import _ "pgregory.net/rapid"`}, ""},
+			sourceFiles{"internal/cluster/replica/a_test.go": `import _ "pgregory.net/rapid"`}, ""},
 
 		{"a machine of the factory", Protocols,
-			plant{"internal/server/node/a.go": imports("internal/statemachine/chain")}, ""},
-		{"a machine of its host", Protocols, plant{
+			sourceFiles{"internal/server/node/a.go": imports("internal/statemachine/chain")}, ""},
+		{"a machine of its host", Protocols, sourceFiles{
 			"internal/cluster/replica/a.go": imports("internal/statemachine/raft"),
 		}, "internal/cluster/replica imports a protocol"},
-		{"a protocol named above its machine", Protocols, plant{
+		{"a protocol named above its machine", Protocols, sourceFiles{
 			"internal/route/router/a.go": "var x = base.ProtocolChain",
 		}, "internal/route/router names ProtocolChain"},
 		{"a protocol named by a face", Protocols,
-			plant{"internal/gateway/grpcapi/a.go": "var x = base.ProtocolChain"}, ""},
+			sourceFiles{"internal/gateway/grpcapi/a.go": "var x = base.ProtocolChain"}, ""},
 		{"a protocol named by a test", Protocols,
-			plant{"internal/route/router/a_test.go": "var x = base.ProtocolChain"}, ""},
+			sourceFiles{"internal/route/router/a_test.go": "var x = base.ProtocolChain"}, ""},
 
-		{"pure now", Purity, plant{"internal/statemachine/mvcc/a.go": "import \"time\"\nvar x = time.Now()"},
+		{"pure now", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": "import \"time\"\nvar x = time.Now()"},
 			"has no time.Now"},
-		{"pure now renamed", Purity, plant{"internal/statemachine/mvcc/a.go": "import t \"time\"\nvar x = t.Now"},
+		{"pure now renamed", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": "import t \"time\"\nvar x = t.Now"},
 			"has no time.Now"},
-		{"pure duration", Purity, plant{"internal/statemachine/mvcc/a.go": "import \"time\"\nvar x = time.Second"}, ""},
-		{"pure sleep", Purity, plant{"internal/core/base/a.go": "import \"time\"\nfunc f() { time.Sleep(1) }"},
+		{"pure duration", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": "import \"time\"\nvar x = time.Second"}, ""},
+		{"pure sleep", Purity, sourceFiles{"internal/core/base/a.go": "import \"time\"\nfunc f() { time.Sleep(1) }"},
 			"has no time.Sleep"},
-		{"pure go", Purity, plant{"internal/statemachine/raft/a.go": "func f() { go f() }"}, "has no go statement"},
-		{"pure select", Purity, plant{"internal/statemachine/raft/a.go": "func f() { select {} }"}, "has no select"},
-		{"pure channel", Purity, plant{"internal/statemachine/raft/a.go": "type c chan int"}, "has no channel"},
-		{"pure lock", Purity, plant{"internal/statemachine/mvcc/a.go": `import _ "sync"`}, "has no sync"},
-		{"pure atomic", Purity, plant{"internal/cluster/oracle/a.go": `import _ "sync/atomic"`}, "has no sync/atomic"},
-		{"clock's lock", Purity, plant{"internal/core/clock/a.go": `import _ "sync"`}, ""},
-		{"pure random", Purity, plant{"internal/statemachine/raft/a.go": `import _ "math/rand/v2"`},
+		{"pure go", Purity, sourceFiles{"internal/statemachine/raft/a.go": "func f() { go f() }"}, "has no go statement"},
+		{"pure select", Purity, sourceFiles{"internal/statemachine/raft/a.go": "func f() { select {} }"}, "has no select"},
+		{"pure channel", Purity, sourceFiles{"internal/statemachine/raft/a.go": "type c chan int"}, "has no channel"},
+		{"pure lock", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": `import _ "sync"`}, "has no sync"},
+		{"pure atomic", Purity, sourceFiles{"internal/cluster/oracle/a.go": `import _ "sync/atomic"`}, "has no sync/atomic"},
+		{"clock's lock", Purity, sourceFiles{"internal/core/clock/a.go": `import _ "sync"`}, ""},
+		{"pure random", Purity, sourceFiles{"internal/statemachine/raft/a.go": `import _ "math/rand/v2"`},
 			"has no math/rand/v2"},
-		{"pure file", Purity, plant{"internal/core/keys/a.go": `import _ "os"`}, "has no os"},
-		{"pure socket", Purity, plant{"internal/core/keys/a.go": `import _ "net/http"`}, "has no net/http"},
-		{"pure context", Purity, plant{"internal/statemachine/mvcc/a.go": `import _ "context"`}, "has no context"},
-		{"pure test", Purity, plant{"internal/statemachine/mvcc/a_test.go": `import _ "os"`}, ""},
-		{"host", Purity, plant{"internal/cluster/scheduler/a.go": "import _ \"sync\"\nfunc f() { go f() }"}, ""},
+		{"pure file", Purity, sourceFiles{"internal/core/keys/a.go": `import _ "os"`}, "has no os"},
+		{"pure socket", Purity, sourceFiles{"internal/core/keys/a.go": `import _ "net/http"`}, "has no net/http"},
+		{"pure context", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": `import _ "context"`}, "has no context"},
+		{"pure test", Purity, sourceFiles{"internal/statemachine/mvcc/a_test.go": `import _ "os"`}, ""},
+		{"host", Purity, sourceFiles{"internal/cluster/scheduler/a.go": "import _ \"sync\"\nfunc f() { go f() }"}, ""},
 
-		{"own clock", Outside, plant{"internal/cluster/scheduler/a.go": "import \"time\"\nvar x = time.Now()"},
+		{"own clock", Injection, sourceFiles{"internal/cluster/scheduler/a.go": "import \"time\"\nvar x = time.Now()"},
 			"takes time.Now itself"},
-		{"own file", Outside, plant{"internal/cluster/store/a.go": `import _ "os"`}, "takes os itself"},
-		{"own randomness", Outside, plant{"internal/cluster/scheduler/a.go": `import _ "math/rand/v2"`},
+		{"own file", Injection, sourceFiles{"internal/cluster/store/a.go": `import _ "os"`}, "takes os itself"},
+		{"own randomness", Injection, sourceFiles{"internal/cluster/scheduler/a.go": `import _ "math/rand/v2"`},
 			"takes math/rand/v2 itself"},
-		{"the disk floor", Outside, plant{"internal/disk/engine/a.go": `import _ "os"`}, ""},
-		{"a face", Outside, plant{"internal/gateway/admin/a.go": `import _ "net"`}, ""},
+		{"the disk floor", Injection, sourceFiles{"internal/disk/engine/a.go": `import _ "os"`}, ""},
+		{"a face", Injection, sourceFiles{"internal/gateway/admin/a.go": `import _ "net"`}, ""},
 
-		{"panic", Ends, plant{"internal/server/node/a.go": "func f() { panic(1) }"}, "panics"},
-		{"panic in a method", Ends, plant{
+		{"panic", Exits, sourceFiles{"internal/server/node/a.go": "func f() { panic(1) }"}, "panics"},
+		{"panic in a method", Exits, sourceFiles{
 			"internal/statemachine/raft/logger.go": "type logger struct{}\nfunc (l *logger) other() { panic(1) }",
 		}, "panics"},
-		{"panic by the list", Ends, plant{
+		{"panic by the list", Exits, sourceFiles{
 			"internal/statemachine/raft/logger.go": "type logger struct{}\nfunc (l *logger) broken() { panic(1) }",
 		}, ""},
-		{"invariant", Ends, plant{"internal/core/invariant/a.go": "func f() { panic(1) }"}, ""},
-		{"panic in a test", Ends, plant{"internal/server/node/a_test.go": "func f() { panic(1) }"}, ""},
-		{"exit", Ends, plant{"internal/server/node/a.go": "import \"os\"\nfunc f() { os.Exit(1) }"}, "os.Exit"},
-		{"exit in cmd", Ends, plant{"cmd/almanac/a.go": "import \"os\"\nfunc f() { os.Exit(1) }"}, ""},
-		{"fatal", Ends, plant{"client/a.go": "import \"log\"\nfunc f() { log.Fatalf(\"\") }"}, "log.Fatalf"},
+		{"invariant", Exits, sourceFiles{"internal/core/invariant/a.go": "func f() { panic(1) }"}, ""},
+		{"panic in a test", Exits, sourceFiles{"internal/server/node/a_test.go": "func f() { panic(1) }"}, ""},
+		{"exit", Exits, sourceFiles{"internal/server/node/a.go": "import \"os\"\nfunc f() { os.Exit(1) }"}, "os.Exit"},
+		{"exit in cmd", Exits, sourceFiles{"cmd/almanac/a.go": "import \"os\"\nfunc f() { os.Exit(1) }"}, ""},
+		{"fatal", Exits, sourceFiles{"client/a.go": "import \"log\"\nfunc f() { log.Fatalf(\"\") }"}, "log.Fatalf"},
 
-		{"sleeping test", Sleeps, plant{
+		{"sleeping test", Sleeps, sourceFiles{
 			"internal/server/node/a_test.go": "import \"time\"\nfunc f() { time.Sleep(1) }",
 		}, "sleeps"},
 		{"sleeping test package", Sleeps,
-			plant{"internal/test/simtest/a.go": "import \"time\"\nfunc f() { time.Sleep(1) }"}, "sleeps"},
-		{"unseeded property", Seeds, plant{
+			sourceFiles{"internal/test/simtest/a.go": "import \"time\"\nfunc f() { time.Sleep(1) }"}, "sleeps"},
+		{"unseeded property", Seeds, sourceFiles{
 			"internal/core/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Check",
 		}, "random seed"},
-		{"generator", Seeds, plant{"internal/core/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Int"},
+		{"generator", Seeds, sourceFiles{"internal/core/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Int"},
 			""},
-		{"waiting test", Sleeps, plant{
+		{"waiting test", Sleeps, sourceFiles{
 			"internal/server/node/a_test.go": "import \"time\"\nfunc f() { <-time.After(1) }",
 		}, ""},
 
-		{"decoder", Fuzzed, plant{"internal/network/wire/a.go": "func decodeX(b []byte) {}"},
+		{"decoder", Fuzzed, sourceFiles{"internal/network/wire/a.go": "func decodeX(b []byte) {}"},
 			"decodeX decodes and has no fuzz target"},
-		{"tested decoder", Fuzzed, plant{
+		{"tested decoder", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":      "func decodeX(b []byte) {}",
 			"internal/network/wire/a_test.go": "func TestX() { decodeX(nil) }",
 		}, "no fuzz target"},
-		{"fuzzed decoder", Fuzzed, plant{
+		{"fuzzed decoder", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":      "func decodeX(b []byte) {}",
 			"internal/network/wire/a_test.go": "func FuzzX() { decodeX(nil) }",
 		}, ""},
-		{"fuzzed elsewhere", Fuzzed, plant{
+		{"fuzzed elsewhere", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":   "func ParseX(s string) {}",
 			"internal/core/keys/a_test.go": "func FuzzX() { ParseX(``) }",
 		}, "no fuzz target"},
-		{"decoding method", Fuzzed, plant{
+		{"decoding method", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":      "type X int\nfunc (*X) Decode(b []byte) {}",
 			"internal/network/wire/a_test.go": "func FuzzX() { x.Decode(nil) }",
 		}, "(*X).Decode decodes"},
-		{"fuzzed method", Fuzzed, plant{
+		{"fuzzed method", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":      "type X int\nfunc (*X) Decode(b []byte) {}",
 			"internal/network/wire/a_test.go": "func FuzzX() { x.Decode(nil) }",
 			"internal/network/wire/b_test.go": "var x X",
 		}, ""},
-		{"decoder of a part", Fuzzed, plant{"internal/network/wire/a.go": "func decodePart(r *codec.Reader) {}"}, ""},
-		{"stray parser", Fuzzed, plant{
+		{"decoder of a part", Fuzzed, sourceFiles{"internal/network/wire/a.go": "func decodePart(r *codec.Reader) {}"}, ""},
+		{"stray parser", Fuzzed, sourceFiles{
 			"internal/server/node/a.go": "import \"encoding/json\"\nfunc load(b []byte) { json.Unmarshal(b, nil) }",
 		}, "load calls encoding/json.Unmarshal"},
-		{"the reader's parser", Fuzzed, plant{
+		{"the reader's parser", Fuzzed, sourceFiles{
 			"internal/core/codec/a.go": "import \"encoding/binary\"\nfunc (r *Reader) number() { binary.Uvarint(nil) }",
 		}, ""},
-		{"numbers of a test package", Fuzzed, plant{
+		{"numbers of a test package", Fuzzed, sourceFiles{
 			"internal/test/simtest/a.go": "import \"encoding/json\"\nfunc load(b []byte) { json.Unmarshal(b, nil) }",
 		}, ""},
 
-		{"leaky suite", Leaks, plant{"internal/cluster/store/a_test.go": "var x int"}, "goroutines left behind"},
-		{"suite that looks", Leaks, plant{
+		{"leaky suite", Leaks, sourceFiles{"internal/cluster/store/a_test.go": "var x int"}, "goroutines left behind"},
+		{"suite that looks", Leaks, sourceFiles{
 			"internal/cluster/store/a_test.go": "var x int",
 			"internal/cluster/store/b_test.go": `import _ "github.com/almanacdb/almanac/internal/test/leaktest"`,
 		}, ""},
-		{"pure suite", Leaks, plant{"internal/statemachine/mvcc/a_test.go": "var x int"}, ""},
+		{"pure suite", Leaks, sourceFiles{"internal/statemachine/mvcc/a_test.go": "var x int"}, ""},
 
-		{"no package comment", PackageComments, plant{"internal/server/node/a.go": "package node"},
+		{"no package comment", PackageComments, sourceFiles{"internal/server/node/a.go": "package node"},
 			"has no package comment"},
-		{"two package comments", PackageComments, plant{
+		{"two package comments", PackageComments, sourceFiles{
 			"internal/server/node/a.go": "var x int", "internal/server/node/b.go": "var y int",
 		}, "second package comment"},
 		{"one package comment", PackageComments,
-			plant{"internal/server/node/a.go": "var x int", "internal/server/node/b.go": "package node"}, ""},
+			sourceFiles{"internal/server/node/a.go": "var x int", "internal/server/node/b.go": "package node"}, ""},
 		{"a comment that wanders", PackageComments,
-			plant{"internal/server/node/a.go": "// This is a node.\npackage node"}, "does not begin with"},
+			sourceFiles{"internal/server/node/a.go": "// This is a node.\npackage node"}, "does not begin with"},
 		{"command's comment", PackageComments,
-			plant{"cmd/almanac/main.go": "// Command almanac runs a node.\npackage main"}, ""},
+			sourceFiles{"cmd/almanac/main.go": "// Command almanac runs a node.\npackage main"}, ""},
 
-		{"util", PackageNames, plant{"internal/server/node/a.go": "// Package util is it.\npackage util"},
+		{"util", PackageNames, sourceFiles{"internal/server/node/a.go": "// Package util is it.\npackage util"},
 			"says nothing"},
-		{"types", PackageNames, plant{"internal/server/node/types/a_test.go": "package types"}, "says nothing"},
+		{"types", PackageNames, sourceFiles{"internal/server/node/types/a_test.go": "package types"}, "says nothing"},
 
-		{"func", Documentation, plant{"internal/server/node/a.go": "func F() {}"}, "F has no doc comment"},
-		{"type", Documentation, plant{"internal/server/node/a.go": "type T int"}, "T has no doc comment"},
-		{"method", Documentation, plant{
+		{"func", Documentation, sourceFiles{"internal/server/node/a.go": "func F() {}"}, "F has no doc comment"},
+		{"type", Documentation, sourceFiles{"internal/server/node/a.go": "type T int"}, "T has no doc comment"},
+		{"method", Documentation, sourceFiles{
 			"internal/server/node/a.go": "// T is.\ntype T[X any] int\nfunc (t *T[X]) M() {}",
 		}, "(*T).M has no doc comment"},
 		{"method of an unexported type", Documentation,
-			plant{"internal/server/node/a.go": "type t int\nfunc (t) M() {}"}, ""},
-		{"string", Documentation, plant{
+			sourceFiles{"internal/server/node/a.go": "type t int\nfunc (t) M() {}"}, ""},
+		{"string", Documentation, sourceFiles{
 			"internal/server/node/a.go": "// T is.\ntype T int\nfunc (T) String() string { return \"\" }",
 		}, ""},
-		{"variable", Documentation, plant{"internal/server/node/a.go": "var V int"}, "V has no doc comment"},
+		{"variable", Documentation, sourceFiles{"internal/server/node/a.go": "var V int"}, "V has no doc comment"},
 		{"variable in a group", Documentation,
-			plant{"internal/server/node/a.go": "var (\n\t// V is.\n\tV int\n\tW int\n)"}, "W has no doc comment"},
+			sourceFiles{"internal/server/node/a.go": "var (\n\t// V is.\n\tV int\n\tW int\n)"}, "W has no doc comment"},
 		{"commented group", Documentation,
-			plant{"internal/server/node/a.go": "// These are.\nvar (\n\tV int\n\tW int\n)"}, ""},
+			sourceFiles{"internal/server/node/a.go": "// These are.\nvar (\n\tV int\n\tW int\n)"}, ""},
 		{"enumeration", Documentation,
-			plant{"internal/server/node/a.go": "// T is.\ntype T int\nconst (\n\tA T = iota\n\tB\n)"}, ""},
-		{"constant", Documentation, plant{"internal/server/node/a.go": "const A = 1"}, "A has no doc comment"},
-		{"unexported", Documentation, plant{"internal/server/node/a.go": "func f() {}\ntype t int\nvar v int"}, ""},
+			sourceFiles{"internal/server/node/a.go": "// T is.\ntype T int\nconst (\n\tA T = iota\n\tB\n)"}, ""},
+		{"constant", Documentation, sourceFiles{"internal/server/node/a.go": "const A = 1"}, "A has no doc comment"},
+		{"unexported", Documentation, sourceFiles{"internal/server/node/a.go": "func f() {}\ntype t int\nvar v int"}, ""},
 	} {
 		got := tc.rule(tc.files.load(t))
 		switch {
@@ -253,8 +253,8 @@ func TestPlanted(t *testing.T) {
 	}
 }
 
-func TestLoadLeavesOut(t *testing.T) {
-	tree := plant{
+func TestLoadSkipsTestdataAndNestedModules(t *testing.T) {
+	tree := sourceFiles{
 		"internal/server/node/a.go":          "var x int",
 		"internal/server/node/testdata/b.go": "this is no Go",
 		"tools/go.mod":                       "module x",
@@ -266,15 +266,15 @@ func TestLoadLeavesOut(t *testing.T) {
 	}
 }
 
-func TestViolationSaysWhere(t *testing.T) {
-	got := Ends(plant{"internal/server/node/a.go": "\nfunc f() { panic(1) }"}.load(t))
+func TestViolationIncludesPosition(t *testing.T) {
+	got := Exits(sourceFiles{"internal/server/node/a.go": "\nfunc f() { panic(1) }"}.load(t))
 	if len(got) != 1 || !strings.HasPrefix(got[0].String(), "internal/server/node/a.go:4: ") {
 		t.Errorf("%v", got)
 	}
 }
 
 // If a package or a function that may panic is removed, its row in the tables must go too.
-func TestTablesListWhatExists(t *testing.T) {
+func TestTablesHaveNoStaleEntries(t *testing.T) {
 	exists := make(map[string]bool)
 	for _, f := range source(t).Files {
 		exists[f.Dir] = true
@@ -283,12 +283,12 @@ func TestTablesListWhatExists(t *testing.T) {
 		}
 	}
 	var listed []string
-	for name, others := range beside {
+	for name, others := range siblingImports {
 		for _, other := range append(others, path.Base(name)) {
 			listed = append(listed, "internal/"+path.Join(path.Dir(name), other))
 		}
 	}
-	for _, dirs := range homes {
+	for _, dirs := range libraryImporters {
 		listed = append(listed, dirs...)
 	}
 	listed = slices.AppendSeq(listed, maps.Keys(leaksAllowed))

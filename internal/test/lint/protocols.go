@@ -2,9 +2,9 @@ package lint
 
 import "go/ast"
 
-// protocols lists who may name a protocol: those that write records, those that read or check them,
+// protocolAware lists who may name a protocol: those that write records, those that read or check them,
 // and the faces. All others treat ranges alike.
-var protocols = map[string]bool{
+var protocolAware = map[string]bool{
 	"internal/core/base":                true,
 	"internal/core/codec":               true,
 	"internal/statemachine/replication": true,
@@ -27,17 +27,17 @@ var protocols = map[string]bool{
 func Protocols(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
-		if f.Test || f.Generated || floorOf(f.Dir) == tests {
+		if f.Test || f.Generated || layerOf(f.Dir) == tests {
 			continue
 		}
 		for i, p := range f.Imports() {
-			machine := p == Module+"/internal/statemachine/raft" || p == Module+"/internal/statemachine/chain"
-			if machine && f.Dir != "internal/server/node" {
+			isProtocol := p == Module+"/internal/statemachine/raft" || p == Module+"/internal/statemachine/chain"
+			if isProtocol && f.Dir != "internal/server/node" {
 				out = append(out, t.at(f.AST.Imports[i],
 					"%s imports a protocol; effect is the language of all machines", f.Dir))
 			}
 		}
-		if protocols[f.Dir] {
+		if protocolAware[f.Dir] {
 			continue
 		}
 		ast.Inspect(f.AST, func(n ast.Node) bool {

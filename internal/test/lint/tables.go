@@ -34,11 +34,11 @@ func InsertTable(page, heading, table string) (string, error) {
 	return page[:first] + table + page[last:], nil
 }
 
-var flagName = regexp.MustCompile(`--[a-z][a-z-]*`)
+var flagName = regexp.MustCompile("`?(--[a-z][a-z-]*)`?")
 
 // Row returns a line of a table. Flags become code.
 func Row(cells ...string) string {
-	return "| " + flagName.ReplaceAllString(strings.Join(cells, " | "), "`$0`") + " |\n"
+	return "| " + flagName.ReplaceAllString(strings.Join(cells, " | "), "`$1`") + " |\n"
 }
 
 // Constant returns the value of a constant whose expression has only literals.

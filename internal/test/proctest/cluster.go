@@ -81,12 +81,12 @@ func (c *Cluster) Form() {
 	}
 	c.Healthy(len(c.Nodes))
 	if *Protocol != "raft" {
-		c.replicate()
+		c.applyProtocol()
 	}
 }
 
-// replicate lets the default keyspace replicate as the flag says.
-func (c *Cluster) replicate() {
+// applyProtocol lets the default keyspace replicate as the flag says.
+func (c *Cluster) applyProtocol() {
 	c.t.Helper()
 	poll.Until(c.t, 30*time.Second, "keys that replicate by "+*Protocol, func(ctx context.Context) string {
 		r, err := c.Client.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", Protocol: Protocol})
@@ -177,7 +177,7 @@ func (c *Cluster) At(address string) *localcluster.Node {
 }
 
 // Kill kills a node like kill -9 and checks that it is gone.
-func (c *Cluster) Kill(n *localcluster.Node, why string) {
+func (c *Cluster) Kill(n *localcluster.Node, reason string) {
 	c.t.Helper()
 	pid := n.PID()
 	n.Kill()
@@ -185,7 +185,7 @@ func (c *Cluster) Kill(n *localcluster.Node, why string) {
 	if pid == 0 || n.Running() || n.Answers() || !errors.Is(err, syscall.ESRCH) {
 		c.t.Fatalf("node %d, pid %d, lives on after kill -9 (%v)", n.Index, pid, err)
 	}
-	c.t.Logf("%s kill -9 of node %d (%s): pid %d is gone", Clock(), n.Index, why, pid)
+	c.t.Logf("%s kill -9 of node %d (%s): pid %d is gone", Clock(), n.Index, reason, pid)
 }
 
 // Terminate stops a node with SIGTERM and returns how long that took.

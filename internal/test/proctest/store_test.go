@@ -6,7 +6,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-func TestSurelyNotDoneFollowsTheManual(t *testing.T) {
+func TestSurelyNotDoneMatchesDocumentedReasons(t *testing.T) {
 	for reason, want := range map[client.Reason]bool{
 		client.ReasonDeadline: true, client.ReasonCancelled: true, client.ReasonConflict: true,
 		client.ReasonDiskFull:        true,

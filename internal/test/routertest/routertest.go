@@ -61,8 +61,8 @@ type Cluster struct {
 
 // delay keeps back messages between the nodes.
 type delay struct {
-	holds func(*wire.Call) bool
-	over  chan struct{}
+	holds    func(*wire.Call) bool
+	released chan struct{}
 }
 
 // Delay keeps back the calls between the nodes that holds chooses, until release is called.
@@ -71,7 +71,7 @@ func (c *Cluster) Delay(holds func(*wire.Call) bool) (release func()) {
 	c.delay.Store(d)
 	return sync.OnceFunc(func() {
 		c.delay.Store(nil)
-		close(d.over)
+		close(d.released)
 	})
 }
 
@@ -106,23 +106,23 @@ func (b heldBatch) Commit(sync bool) error {
 }
 
 // New starts a cluster whose default keyspace is cut at some keys, which rise.
-func New(t testing.TB, cuts ...string) *Cluster {
+func New(t testing.TB, splitKeys ...string) *Cluster {
 	t.Helper()
-	return NewAt(t, command.Level, cuts...)
+	return NewAt(t, command.Level, splitKeys...)
 }
 
 // NewAt starts a cluster whose nodes know that all support the features of a level, and no later
 // ones.
-func NewAt(t testing.TB, level uint32, cuts ...string) *Cluster {
+func NewAt(t testing.TB, level uint32, splitKeys ...string) *Cluster {
 	t.Helper()
 	c := &Cluster{level: level, Recovered: make(chan observe.Recovery)}
 	system := catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0,
 		[]base.NodeID{1})
 	rest := keys.KeyspaceSpan(base.DefaultKeyspace)
-	for i := range len(cuts) + 1 {
+	for i := range len(splitKeys) + 1 {
 		span := rest
-		if i < len(cuts) {
-			span.End = keys.User(base.DefaultKeyspace, []byte(cuts[i]))
+		if i < len(splitKeys) {
+			span.End = keys.User(base.DefaultKeyspace, []byte(splitKeys[i]))
 		}
 		rest.Start = span.End
 		c.Ranges = append(c.Ranges, catalogue.NewRange(base.DefaultRange+base.RangeID(i), span, base.DefaultKeyspace, 0,
@@ -155,12 +155,12 @@ func NewAt(t testing.TB, level uint32, cuts ...string) *Cluster {
 	if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, records); err != nil {
 		t.Fatal(err)
 	}
-	c.lease()
+	c.grantLeases()
 	return c
 }
 
-// lease lets chains answer reads at once, as placement does.
-func (c *Cluster) lease() {
+// grantLeases lets chains answer reads at once, as placement does.
+func (c *Cluster) grantLeases() {
 	for i := range c.Ranges {
 		s := c.stores[c.Ranges[i].Replicas[0].Node-1]
 		for c.Ranges[i].Protocol == base.ProtocolChain && !s.Replica(c.Ranges[i].Range).Place.Active {
@@ -275,7 +275,7 @@ func (l *link) Send(to base.NodeID, _ transport.Class, msgs ...wire.Message) boo
 	}
 	l.work.Go(func() {
 		if held {
-			<-d.over
+			<-d.released
 		}
 		if msgs, err := wire.DecodeMessages(frame); err == nil {
 			l.cluster.peers[to-1].Receive(l.from, msgs)

@@ -37,10 +37,10 @@ var code = []byte{
 }
 
 const (
-	offsetRef  = 29 // where code contains the address of the offset, relative to the next byte
-	offsetWord = 64 // position of the offset, relative to the start of code
-	roomNeeded = offsetWord + 8
-	jumpLen    = 5
+	offsetRef   = 29 // where code contains the address of the offset, relative to the next byte
+	offsetWord  = 64 // position of the offset, relative to the start of code
+	spaceNeeded = offsetWord + 8
+	jumpLen     = 5
 )
 
 // Set makes the wall clock of a process show the true time plus offset, until the process ends
@@ -59,12 +59,12 @@ func Set(pid int, offset time.Duration) error {
 
 // vdso is a process's private copy of the kernel's shared object.
 type vdso struct {
-	pid   int
-	mem   *os.File
-	start uint64 // address of the first byte
-	image []byte
-	entry int // position of clock_gettime
-	place int // position of our code
+	pid       int
+	mem       *os.File
+	start     uint64 // address of the first byte
+	image     []byte
+	entry     int // position of clock_gettime
+	codeStart int // position of our code
 }
 
 func open(pid int) (*vdso, error) {
@@ -120,11 +120,11 @@ func (v *vdso) read() error {
 	if v.entry <= 0 || v.entry+jumpLen > len(v.image) {
 		return errors.New("its vDSO has no clock_gettime")
 	}
-	v.place = (len(v.image) - roomNeeded) &^ 63
+	v.codeStart = (len(v.image) - spaceNeeded) &^ 63
 	if v.patched() {
 		return nil
 	}
-	for _, b := range v.image[v.place:] {
+	for _, b := range v.image[v.codeStart:] {
 		if b != 0 {
 			return errors.New("its vDSO has no room at its end")
 		}
@@ -132,19 +132,19 @@ func (v *vdso) read() error {
 	return nil
 }
 
-func (v *vdso) patched() bool { return bytes.HasPrefix(v.image[v.place:], code[:offsetRef]) }
+func (v *vdso) patched() bool { return bytes.HasPrefix(v.image[v.codeStart:], code[:offsetRef]) }
 
 func (v *vdso) set(offset time.Duration) error {
-	if err := v.write(v.place+offsetWord, binary.LittleEndian.AppendUint64(nil, uint64(offset))); err != nil ||
+	if err := v.write(v.codeStart+offsetWord, binary.LittleEndian.AppendUint64(nil, uint64(offset))); err != nil ||
 		v.patched() {
 		return err
 	}
 	ours := bytes.Clone(code)
 	binary.LittleEndian.PutUint32(ours[offsetRef:], offsetWord-(offsetRef+4))
-	if err := v.write(v.place, ours); err != nil {
+	if err := v.write(v.codeStart, ours); err != nil {
 		return err
 	}
-	jump := binary.LittleEndian.AppendUint32([]byte{0xe9}, uint32(int32(v.place-(v.entry+jumpLen))))
+	jump := binary.LittleEndian.AppendUint32([]byte{0xe9}, uint32(int32(v.codeStart-(v.entry+jumpLen))))
 	return v.whileOutside(v.entry, jumpLen, func() error { return v.write(v.entry, jump) })
 }
 

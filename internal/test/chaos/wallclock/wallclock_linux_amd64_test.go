@@ -85,7 +85,7 @@ func TestSet(t *testing.T) {
 	}
 }
 
-func TestSetOfNoProcess(t *testing.T) {
+func TestSetFailsForMissingProcess(t *testing.T) {
 	if err := Set(1<<22+1, time.Second); err == nil {
 		t.Error("a process that does not exist has a clock")
 	}
