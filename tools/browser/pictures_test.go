@@ -165,5 +165,5 @@ func TestPictures(t *testing.T) {
 			}
 		}
 	}
-	w.flawless()
+	w.checkNoBrowserErrors()
 }

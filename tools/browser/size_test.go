@@ -148,7 +148,7 @@ func TestSize(t *testing.T) {
 	w.shows("#topics", "topic-0001")
 	t.Logf("%d tabs are open: nodes use %.1f %% of a core", len(tabs)+1, busy(func(context.Context) {}))
 	t.Logf("%d writes a second, and %d before", writes(), alone)
-	w.flawless()
+	w.checkNoBrowserErrors()
 }
 
 // cpuSeconds returns the total CPU time of all nodes, in seconds.
