@@ -161,7 +161,7 @@ func TestTopicPolicy(t *testing.T) {
 		"more replicas than in chains": {Name: "t", Protocol: base.ProtocolChain, Replicas: new(base.MaxChain + 1)},
 	} {
 		if _, err := p.do(&wire.PlacementRequest{AlterTopic: req}); fault.KindOf(err) != fault.Invalid ||
-			!strings.Contains(err.Error(), "a topic can't") {
+			!strings.Contains(err.Error(), "a topic") {
 			t.Errorf("%s: %v", what, err)
 		}
 	}

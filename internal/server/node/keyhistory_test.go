@@ -72,8 +72,9 @@ func TestHistoryOfAKeyOverHTTP(t *testing.T) {
 		}
 	}
 	for query, want := range map[string]string{
-		"history=2": `"deleted":true,`, "history=0": "use the number of versions", "history=1001": "above 1000",
-		"history=2&from=1": "unknown parameter", "history=9&before=1": "no revision that a write had",
+		"history=2": `"deleted":true,`, "history=0": "use the number of versions",
+		"history=1001":     "exceeds the maximum of 1000",
+		"history=2&from=1": "unknown parameter", "history=9&before=1": "is not a valid revision",
 	} {
 		_, body, err := ask(ctx, n, http.MethodGet, "/v1/kv/default/k?"+query)
 		if err != nil || !strings.Contains(body, want) || want[0] == '"' && strings.Count(body, "\n") != 2 {

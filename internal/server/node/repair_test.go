@@ -217,7 +217,7 @@ func TestStatusReportsLostReplicas(t *testing.T) {
 	lose(2)
 	lose(1)
 	nodes[1], nodes[2] = start(t, options[1]), start(t, options[2])
-	says(nodes[0], "range 1 is lost for good")
+	says(nodes[0], "range 1 is permanently lost")
 	says(nodes[2], "nodes 2 and 3 have lost")
 	for _, n := range nodes[1:] {
 		if held := memberOf(n).store.Replicas(); len(held) > 0 {

@@ -80,7 +80,7 @@ func TestRemovedCAIsDistrustedDespiteOtherCertificateProblems(t *testing.T) {
 		t.Fatal("the node does not follow ca.crt")
 	}
 	copyFiles(t, before.Path, newRoot, "ca.crt")
-	wantProblems("ca.key is not the key of a CA", "comes from no CA")
+	wantProblems("ca.key is not the key of a CA", "was not issued by any CA")
 
 	// With a valid certificate, the stale ca.key is reported and does not prevent a restart.
 	stop(n)

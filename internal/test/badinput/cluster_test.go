@@ -53,7 +53,7 @@ func TestNodeIgnoresJoinOfAnotherCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer moved.KillAll()
-	awaitLog(t, moved.Nodes[0], "belongs to another cluster")
+	awaitLog(t, moved.Nodes[0], "belongs to a different cluster")
 	awaitLog(t, moved.Nodes[0], "remedy")
 	unharmed(t, moved.Nodes[0], shell{moved.Endpoints()})
 }

@@ -46,7 +46,7 @@ func TestUnwritableDataDirectory(t *testing.T) {
 		t.Skipf("cannot make a file system read-only: %v", err)
 	}
 	for _, dir := range []string{disk + "/data", disk + "/new", "/proc/new/data"} {
-		shell{}.refused(t, exitError, "internal", "this user may", "", "start", "--data-dir", dir,
+		shell{}.refused(t, exitError, "internal", "that this user has", "", "start", "--data-dir", dir,
 			"--listen", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--http", "127.0.0.1:0", "--memory", "128MiB")
 	}
 }
@@ -101,7 +101,7 @@ func onDisks(t *testing.T, nodes int) (c *localcluster.Cluster, disks []string, 
 func refusedForSpace(t *testing.T, what string, err error) {
 	t.Helper()
 	var e *client.Error
-	if !errors.As(err, &e) || e.Reason != client.ReasonDiskFull || !strings.Contains(e.Remedy, "free space") {
+	if !errors.As(err, &e) || e.Reason != client.ReasonDiskFull || !strings.Contains(e.Remedy, "free up space") {
 		t.Errorf("%s: %v", what, err)
 	}
 }
@@ -126,12 +126,12 @@ func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 	})
 	_, err := cl.KV.Put(t.Context(), []byte("k"), []byte("1"))
 	refusedForSpace(t, "put", err)
-	s.refused(t, exitError, "disk_full", "free space", "", "kv", "put", "k", "1")
-	s.refused(t, exitError, "disk_full", "free space", "", "event", "publish", "t", "x")
+	s.refused(t, exitError, "disk_full", "free up space", "", "kv", "put", "k", "1")
+	s.refused(t, exitError, "disk_full", "free up space", "", "event", "publish", "t", "x")
 	s.ok(t, "kv", "del", "needless")
 	unharmed(t, n, s)
 	poll.True(t, "cluster status says so", func() bool {
-		return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare")
+		return strings.Contains(s.ok(t, "cluster", "status"), "low on disk space")
 	})
 	for path, says := range map[string]string{"/healthz": "in reserve", "/metrics": "almanac_node_disk_scarce 1"} {
 		resp, err := http.Get("http://" + n.HTTP + path)
@@ -303,7 +303,7 @@ func TestOneFullDiskOfThree(t *testing.T) {
 		t.Errorf("through the full node: %s", out)
 	}
 	poll.True(t, "cluster status says so", func() bool {
-		return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare")
+		return strings.Contains(s.ok(t, "cluster", "status"), "low on disk space")
 	})
 	for i, n := range c.Nodes {
 		if !n.Running() {
@@ -312,7 +312,7 @@ func TestOneFullDiskOfThree(t *testing.T) {
 	}
 	release()
 	poll.True(t, "the node is well again", func() bool {
-		return !strings.Contains(s.ok(t, "cluster", "status"), "no space to spare")
+		return !strings.Contains(s.ok(t, "cluster", "status"), "low on disk space")
 	})
 	// The node has the data that was written meanwhile, so another node may fail.
 	c.Nodes[(leader+1)%3].Kill()

@@ -30,12 +30,12 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 		{"delete no group", "not_found", `"none"`, "group|delete|t|--group|none"},
 		{"group exists", "already_exists", "group alter", "group|create|t|--group|g"},
 		{"group of no topic", "not_found", "topic create", "group|create|nope|--group|g"},
-		{"start in the future", "invalid_argument", "still to come", "group|create|t|--group|h|--start|" + year},
+		{"start in the future", "invalid_argument", "in the future", "group|create|t|--group|h|--start|" + year},
 		{"start at a position of no partition", "invalid_argument", "has 2", "group|create|t|--group|h|--start|5-1"},
 		{"subscribe from a position of no partition", "invalid_argument", "has 2",
 			"event|subscribe|t|--group|h|--start|5-1"},
-		{"reset into the future", "invalid_argument", "still to come", "group|reset|t|--group|g|--to|" + year},
-		{"dry reset into the future", "invalid_argument", "still to come",
+		{"reset into the future", "invalid_argument", "in the future", "group|reset|t|--group|g|--to|" + year},
+		{"dry reset into the future", "invalid_argument", "in the future",
 			"group|reset|t|--group|g|--dry-run|--to|" + year},
 		{"reset to a position of no partition", "invalid_argument", "partition", "group|reset|t|--group|g|--to|5-1"},
 		{"no window", "invalid_argument", "window", "group|alter|t|--group|g|--window|0"},
@@ -53,7 +53,7 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 		{"replay of no topic", "not_found", "topic create", "event|replay|nope"},
 		{"replay of no partition", "invalid_argument", "0 to 1", "event|replay|t|--partition|2"},
 		{"token of another topic", "invalid_argument", "without a token", "event|replay|t|--token|6301000000"},
-		{"token of nothing", "invalid_argument", "begin anew", "event|replay|t|--token|ffff"},
+		{"token of nothing", "invalid_argument", "start from the beginning", "event|replay|t|--token|ffff"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			s.refused(t, exitError, test.reason, test.says, "", strings.Split(test.args, "|")...)
@@ -132,8 +132,8 @@ func TestMisbehavingGroupMembers(t *testing.T) {
 		nack *almanacv1.Nack
 		says string
 	}{
-		{"no attempts", &almanacv1.Nack{Positions: here}, "attempts"},
-		{"attempt 0", &almanacv1.Nack{Positions: here, Attempts: []uint32{0}}, "attempt 0"},
+		{"no attempts", &almanacv1.Nack{Positions: here}, "0 attempt numbers"},
+		{"attempt 0", &almanacv1.Nack{Positions: here, Attempts: []uint32{0}}, "non-zero number"},
 		{"negative delay", &almanacv1.Nack{Positions: here, Attempts: []uint32{1}, DelayMs: -1}, "delay"},
 		{"long delay", &almanacv1.Nack{Positions: here, Attempts: []uint32{1}, DelayMs: 1 << 50}, "delay"},
 		{"no partition", &almanacv1.Nack{Partition: 1, Positions: here, Attempts: []uint32{1}}, "no partition 1"},

@@ -154,7 +154,7 @@ func TestIdleConnections(t *testing.T) {
 			each, address, time.Since(began).Round(time.Millisecond))
 	}
 	check()
-	wantLogged(t, n, "they sent nothing, or there were too many")
+	wantLogged(t, n, "were idle or exceeded the connection limit")
 	unharmed(t, n, s)
 }
 

@@ -180,7 +180,7 @@ func TestUnreadStreamsAreClosed(t *testing.T) {
 	conn := plain(t, n.Address())
 	sub := subscribeUnread(t, conn, "unread")
 	poll.True(t, "the subscription's end", func() bool {
-		return l.has("it took nothing of a stream") && l.has("closed=1")
+		return l.has("the client stopped reading a stream") && l.has("closed=1")
 	})
 	stream := rangesUnread(t, plain(t, n.Address()))
 	poll.True(t, "the KV stream's end", func() bool { return l.has("closed=2") && l.has("address=127.0.0.1:") })
@@ -245,6 +245,7 @@ func TestStalledCallsCloseTheirConnection(t *testing.T) {
 		}
 	}
 	poll.True(t, "the log tells", func() bool {
-		return l.has("it sent no message for a call that it began") && l.has("it took nothing of an answer")
+		return l.has("the client started a call but did not send its request") &&
+			l.has("the client stopped reading a response")
 	})
 }

@@ -102,7 +102,7 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 			}
 			// One of its ranges at least was not read yet when the first chunk came.
 			if lost := strings.Contains(errOut.String(),
-				"begins again"); lost != (f.name == aNodeIsKilled && step.path == "/load/chunks/") {
+				"restarting the backup"); lost != (f.name == aNodeIsKilled && step.path == "/load/chunks/") {
 				t.Errorf("%s: another moment was necessary: %v", what, lost)
 			}
 			if err == nil {

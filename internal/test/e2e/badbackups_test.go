@@ -46,8 +46,8 @@ func TestBackupFailsFastWithoutQuorum(t *testing.T) {
 	id := carts[0].GetRangeId()
 	only := c.Leader(base.RangeID(id))
 	c.Kill(only, "it has the only replica")
-	fails(fmt.Sprintf("leads range %d ", id), "--without carts ")
-	c.ok("backup", "create", dir, "--without", "carts")
+	fails(fmt.Sprintf("range %d has no reachable leader", id), "--exclude carts ")
+	c.ok("backup", "create", dir, "--exclude", "carts")
 
 	for _, n := range c.Nodes {
 		if n != only {
@@ -56,7 +56,8 @@ func TestBackupFailsFastWithoutQuorum(t *testing.T) {
 		}
 	}
 	dir += "2"
-	fails("range 1 has no leader with a majority") // the error is another one if its leader still had a lease
+	// The error would differ if the leader of the system range still had a lease.
+	fails("range 1 has no leader that can reach a majority")
 }
 
 // A partly restored default keyspace cannot be backed up. The command fails quickly and explains
@@ -73,10 +74,10 @@ func TestBackupRejectsPartlyRestoredKeyspace(t *testing.T) {
 		t.Fatal("the restore succeeds with corrupt chunks")
 	}
 	if a := c.cli("backup", "create", dir); a.code == 0 || !strings.Contains(a.err, "is being restored") ||
-		!strings.Contains(a.err, "--without default ") {
+		!strings.Contains(a.err, "--exclude default ") {
 		t.Errorf("%s%s", a.out, a.err)
 	}
-	c.ok("backup", "create", dir, "--without", "default")
+	c.ok("backup", "create", dir, "--exclude", "default")
 }
 
 // A restore rejects a backup whose timestamp is ahead of the cluster's clocks, because later writes
@@ -96,13 +97,13 @@ func TestRestoreRejectsFutureTimestampOrFormat(t *testing.T) {
 	for _, flags := range [][]string{nil, {"--dry-run"}, {"--at", fmt.Sprint(now)}} {
 		a := c.cli(append([]string{"restore", dir, "--keyspace", "shop=again"}, flags...)...)
 		if a.code == 0 || !strings.Contains(a.err, "(future_revision)") ||
-			!strings.Contains(a.err, "which this cluster reaches in ") {
+			!strings.Contains(a.err, "ahead of this cluster's current revision") {
 			t.Errorf("%q: %s%s", flags, a.out, a.err)
 		}
 	}
 	change(t, dir, func(m *archive.Manifest) { m.Format++ })
 	if a := c.cli("restore", dir, "--keyspace", "shop=again"); a.code == 0 ||
-		!strings.Contains(a.err, "use the version that made the backup") {
+		!strings.Contains(a.err, "use the version that created the backup") {
 		t.Errorf("a later format: %s%s", a.out, a.err)
 	}
 	if out := c.ok("keyspace", "list"); strings.Contains(out, "again") {

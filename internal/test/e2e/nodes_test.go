@@ -99,7 +99,7 @@ func TestNodesLeave(t *testing.T) {
 	if log := c.Nodes[0].LogTail(1000); !strings.Contains(log, "node "+id(0)+" was removed from the cluster") {
 		t.Errorf("it does not say why it ends: %s", log)
 	}
-	if a := c.cli("cluster", "drain", id(2)); a.code != 1 || !strings.Contains(a.err, "needs 1 more living nodes") {
+	if a := c.cli("cluster", "drain", id(2)); a.code != 1 || !strings.Contains(a.err, "needs 1 more live nodes") {
 		t.Errorf("a drain without room: %+v", a)
 	}
 }

@@ -70,7 +70,7 @@ func TestChainRecover(t *testing.T) {
 		t.Errorf("it waits for %q", waits.WaitingFor)
 	}
 	if a := c.cli("cluster", "status"); !strings.Contains(a.out,
-		"range "+id+" waits for nodes that alone have all data") {
+		"range "+id+" waits for the only nodes that have all the data") {
 		t.Errorf("the status is %s%s", a.out, a.err)
 	}
 	if a := c.cli(recover...); a.code != 1 || !strings.Contains(a.err, "all writes up to revision") ||

@@ -166,7 +166,8 @@ func TestRestoreIntoASmallerCluster(t *testing.T) {
 		}
 		for _, what := range []string{`keyspace "default"`, `keyspace "orders"`, `topic "mails"`} {
 			if !strings.Contains(a.err, what+
-				" had 3 replicas, for which this cluster lacks nodes, so it gets the default number of replicas") {
+				" had 3 replicas, but this cluster lacks the nodes for that, so it is restored with "+
+				"the default number of replicas") {
 				t.Errorf("%q does not say so of %s: %s", flags, what, a.err)
 			}
 		}
@@ -254,14 +255,14 @@ func TestRestoreOfBadBackups(t *testing.T) {
 			t.Errorf("%q: %s%s", args, a.out, a.err)
 		}
 	}
-	fails(`it has default, shop`, "--keyspace", "shops")
-	fails(`it has none`, "--topic", "shop")
-	fails(`two keyspaces cannot both be called "x"`, "--keyspace", "default=x", "--keyspace", "shop=x")
-	fails(`"default" has keys`, "--keyspace", "default")
-	fails(`"shop" exists already`, "--keyspace", "shop")
+	fails(`the backup contains: default, shop`, "--keyspace", "shops")
+	fails(`the backup contains: none`, "--topic", "shop")
+	fails(`cannot restore two keyspaces under the same name "x"`, "--keyspace", "default=x", "--keyspace", "shop=x")
+	fails(`"default" is not empty`, "--keyspace", "default")
+	fails(`"shop" already exists`, "--keyspace", "shop")
 	c.ok("user", "delete", "ann")
 	c.ok("user", "add", "ann", "view")
-	fails(`user "ann" exists already`, "--keyspace", "shop=x", "--users")
+	fails(`user "ann" already exists`, "--keyspace", "shop=x", "--users")
 
 	chunks, err := filepath.Glob(filepath.Join(dir, "chunks", "*", "*"))
 	if err != nil || len(chunks) == 0 {
@@ -278,7 +279,7 @@ func TestRestoreOfBadBackups(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	fails("lacks its chunk", "--keyspace", "shop=x")
+	fails("of the backup is missing", "--keyspace", "shop=x")
 	if a := c.cli("kv", "get", "k", "--keyspace", "x"); a.code == 0 {
 		t.Errorf("half a keyspace is there: %s", a.out)
 	}
@@ -405,7 +406,7 @@ func TestRestoreResumesAfterLateInterruption(t *testing.T) {
 			other.ok("keyspace", "create", "shop") // so nothing gets its name
 		}
 	})
-	fails(`"shop" exists already`)
+	fails(`"shop" already exists`)
 	other.ok("keyspace", "delete", "shop", "--yes")
 	if out := other.ok("keyspace", "list"); !strings.Contains(out, "shop (being restored)") {
 		t.Fatalf("it was not interrupted before the names: %s", out)

@@ -62,7 +62,7 @@ func TestResumeAcceptsOnlyTheSameUnchangedData(t *testing.T) {
 	c.rejects("was not restored from this keyspace", "restore", dir, "--keyspace", "carts=look", "--resume")
 	c.rejects("was not restored from this topic", "restore", dir, "--topic", "sms=look", "--resume")
 	c.ok("kv", "del", "order", "--keyspace", "look")
-	c.rejects("has been written since", "restore", dir, "--keyspace", "orders=look", "--resume")
+	c.rejects("has been modified since", "restore", dir, "--keyspace", "orders=look", "--resume")
 }
 
 func TestResumeDiscardsInterruptedRestoreOfOtherData(t *testing.T) {
@@ -140,8 +140,8 @@ func TestRestoreWithMissingChunkChangesNothing(t *testing.T) {
 	if err := os.Remove(chunkFiles(t, dir)[0]); err != nil {
 		t.Fatal(err)
 	}
-	c.rejects("lacks its chunk", "restore", dir, "--dry-run")
-	c.rejects("lacks its chunk", "restore", dir)
+	c.rejects("of the backup is missing", "restore", dir, "--dry-run")
+	c.rejects("of the backup is missing", "restore", dir)
 	c.ok("kv", "put", "b", "2")
 }
 

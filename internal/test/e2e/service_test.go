@@ -158,8 +158,9 @@ func wantNoQuorum(t *testing.T, endpoints string, command []string) {
 		a.code == 1 && f.Reason == string(client.ReasonDeadline) {
 		t.Errorf("%v: exit code %d with reason %s", command, a.code, f.Reason)
 	}
+	lacksQuorum := strings.Contains(f.Error, "majority") || strings.Contains(f.Error, "no leader with a quorum")
 	// A leader that has not noticed the loss yet may have accepted a write.
-	if !strings.Contains(f.Error, "range") || !strings.Contains(f.Error, "majority") && !unsure {
+	if !strings.Contains(f.Error, "range") || !lacksQuorum && !unsure {
 		t.Errorf("%v does not name the range without a quorum: %s", command, f.Error)
 	}
 }

@@ -44,7 +44,7 @@ func TestSplitUnderLoad(t *testing.T) {
 		}
 		c.progress(l, 200)
 	}
-	if a := c.cli("cluster", "split", "k3"); a.code == 0 || !strings.Contains(a.err, "starts at this key already") {
+	if a := c.cli("cluster", "split", "k3"); a.code == 0 || !strings.Contains(a.err, "already starts at this key") {
 		t.Errorf("splitting again: exit %d, %s%s", a.code, a.out, a.err)
 	}
 	if a := c.cli("topic", "create", "t", "--partitions", "8"); a.code != 0 {

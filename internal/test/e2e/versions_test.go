@@ -27,7 +27,7 @@ func TestCompatibilityWithEarlierReleases(t *testing.T) {
 
 	// Commands of one version at nodes of the other one answer as both did together.
 	t.Run("commands", func(t *testing.T) {
-		before, err := compat.Read("../promises/testdata/commands.txt")
+		before, err := compat.Read("../compat/testdata/commands.txt")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -70,7 +70,7 @@ func TestCompatibilityWithEarlierReleases(t *testing.T) {
 			}
 			runs(older, program)
 			c.Restart(older)
-			c.says(older, "the cluster uses features of level")
+			c.says(older, "the cluster uses feature level")
 			if nodes, err := c.Client.Cluster.Nodes(poll.Context(t, 10*time.Second)); err != nil || len(nodes) != 1 {
 				t.Errorf("the cluster has the nodes %v, %v", nodes, err)
 			}

@@ -55,8 +55,8 @@ func TestPlacementAcrossZones(t *testing.T) {
 			t.Errorf("%v: %+v", args, a)
 		}
 	}
-	refused("3 replicas in zone=a need 1 more living nodes there", "keyspace", "create", "orders", "--in", "zone=a")
-	refused(`"a" is not KEY=VALUE`, "topic", "create", "orders", "--in", "a")
+	refused("3 replicas in zone=a need 1 more live nodes there", "keyspace", "create", "orders", "--in", "zone=a")
+	refused(`"a" must have the form KEY=VALUE`, "topic", "create", "orders", "--in", "a")
 	if a := c.cli("keyspace", "create", "orders", "--replicas", "1", "--in", "zone=b"); a.code != 0 {
 		t.Fatalf("%+v", a)
 	}
@@ -78,7 +78,7 @@ func TestPlacementAcrossZones(t *testing.T) {
 		t.Fatalf("%+v", a)
 	}
 	last := slices.IndexFunc(nodes, func(n *almanacv1.Node) bool { return zone[n.GetNodeId()] == "c" })
-	refused("needs 1 more living nodes in zone=c", "cluster", "drain", fmt.Sprint(nodes[last].GetNodeId()))
+	refused("needs 1 more live nodes in zone=c", "cluster", "drain", fmt.Sprint(nodes[last].GetNodeId()))
 
 	moved := c.At(nodes[last].GetAddress())
 	c.Kill(moved, "to move it")

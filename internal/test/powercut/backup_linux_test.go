@@ -81,7 +81,7 @@ func TestBackupRestartsWhenDiskRunsLow(t *testing.T) {
 		})
 	})
 	if said := c.almanac(t, "backup", "create", place, "--hurry"); !strings.Contains(said, "its disk has run low") ||
-		!strings.Contains(said, "begins again") {
+		!strings.Contains(said, "restarting the backup") {
 		t.Errorf("the node has kept its snapshot: %s", said)
 	}
 	c.almanac(t, "backup", "verify", place)
