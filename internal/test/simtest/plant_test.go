@@ -73,6 +73,9 @@ const (
 	saved = `S7|invariant 11|K11` // what a backup has, also as the cluster had it
 )
 
+// logEndLost matches the errors of a node that detects the loss of acknowledged log entries.
+const logEndLost = `the log.s end is lost|acknowledged entries have been lost`
+
 var plants = []Plant{
 	{name: "ack before sync", rule: "invariant 1", where: "log's disk",
 		caught: `invariant|two orderers|store but missing from the`, outside: ackUnsynced},
@@ -87,10 +90,10 @@ var plants = []Plant{
 		bugs: []plant.Bug{plant.PauseIgnored}, focus: suspensions, nodes: 3},
 	{name: "other entry", rule: "invariant 7", where: "replication", caught: `invariant 7`, outside: otherEntry},
 	{name: "node that lost its disks starts empty", rule: "invariant 1", where: "node",
-		caught: `two orderers|invariant (1|7)|the log.s end is lost|acknowledged entries have been lost|did not recover`, outside: startsEmpty,
+		caught: `two orderers|invariant (1|7)|did not recover|` + logEndLost, outside: startsEmpty,
 		focus: disksLost, nodes: 3, placed: true},
 	{name: "order for an old instance obeyed", rule: "R7", where: "store/open.go, allocator/lost.go",
-		caught: `two orderers|invariant (1|7)|the log.s end is lost|acknowledged entries have been lost`,
+		caught: `two orderers|invariant (1|7)|` + logEndLost,
 		bugs:   []plant.Bug{plant.InstanceIgnored},
 		focus:  disksLost, nodes: 3, placed: true},
 
@@ -157,7 +160,7 @@ var plants = []Plant{
 		bugs: []plant.Bug{plant.PassOutlivesSnapshot}, focus: pauses, nodes: 3, forgets: true},
 
 	{name: "vote forgotten by a split", rule: "R2", where: "store/split.go",
-		caught: `two orderers|invariant|the log.s end is lost|acknowledged entries have been lost`,
+		caught: `two orderers|invariant|` + logEndLost,
 		bugs:   []plant.Bug{plant.SplitForgetsVote},
 		focus:  splits, nodes: 3},
 	{name: "old span accepted", rule: "R2", where: "command/apply.go", caught: `invariant`,
