@@ -1,7 +1,7 @@
-// Package bank loads a real cluster with transactions: transfers between accounts in several
-// keyspaces and ranges, and orders, each a key with an event. Afterwards it judges, by what the
-// cluster has, whether each of them was done as a whole or not at all. It keeps what clients were
-// told, and knows nothing of faults. Only tests use it.
+// Package bank is a transactional workload for a real cluster. It transfers money between accounts
+// in several keyspaces and ranges, and places orders, each of which writes a key and publishes an
+// event. Afterwards it checks that every transaction was atomic, by comparing the cluster's data
+// with the outcomes that clients received. It injects no faults itself. Only tests use it.
 package bank
 
 import (
@@ -23,50 +23,52 @@ import (
 )
 
 const (
-	accounts       = 1000 // half of them in each keyspace
-	openingBalance = 100  // balance of each account
-	openingWriter  = "opened"
+	accounts       = 1000 // the number of accounts; each keyspace has half of them
+	openingBalance = 100  // the initial balance of each account
+	// openingWriter takes the place of a transfer's name in the initial value of an account.
+	openingWriter = "opened"
 
 	accountPrefix = "accounts/"
 	orderPrefix   = "orders/"
 
-	// txnTimeout is how long a client waits for a transaction. Then the outcome may be unknown.
+	// txnTimeout is how long a client waits for a transaction. After a timeout, the outcome may be
+	// unknown.
 	txnTimeout = 5 * time.Second
-	// lateCommitWindow is how long after its begin a transaction may still be done without its client: nodes
-	// refuse to prepare older ones.
+	// lateCommitWindow is how long after its start a transaction may still commit, even if its
+	// client has stopped waiting. Nodes reject the prewrites of older transactions.
 	lateCommitWindow = 12 * time.Second
 )
 
-// keyspaces have the accounts. The second one has the orders too.
+// keyspaces hold the accounts. The second one also holds the orders.
 var keyspaces = [...]string{"default", "shop"}
 
-// account names one.
+// account is an account number.
 type account int
 
 func (a account) keyspace() string { return keyspaces[int(a)%len(keyspaces)] }
 func (a account) key() []byte      { return fmt.Appendf(nil, "%s%04d", accountPrefix, int(a)) }
 
-// outcome is what a client was told of a transaction.
+// outcome is the result of a transaction as it was reported to the client.
 type outcome struct {
-	revision uint64 // at which it was done; 0: it was not
+	revision uint64 // the commit revision; 0 if no commit was acknowledged
 	unknown  bool
 }
 
-// Bank is the load and what is known of it.
+// Bank runs the workload and records the outcomes of its transactions.
 type Bank struct {
 	topic string
 
-	began     atomic.Int64 // transactions
+	began     atomic.Int64 // number of transactions started
 	committed atomic.Int64
-	rejected  atomic.Int64 // for good reasons: orders that cannot be done
-	sums      atomic.Int64 // of all accounts
+	rejected  atomic.Int64 // expected rejections, because an event could not be cancelled
+	sums      atomic.Int64 // number of times that the total balance was checked
 
 	mu          sync.Mutex
 	transfers   map[string]outcome
-	orders      map[string]outcome // by name; whether the key and the event were made
-	cancelled   map[string]outcome // whether both were taken back later
-	failures    map[string]int     // by reason
-	lastUnknown time.Time          // when an outcome was unknown the last time
+	orders      map[string]outcome // by order name, the outcome of creating its key and event
+	cancelled   map[string]outcome // by order name, the outcome of cancelling it
+	failures    map[string]int     // number of failures by error reason
+	lastUnknown time.Time          // when the latest unknown outcome was recorded
 	violations  []string
 }
 
@@ -107,7 +109,7 @@ func Open(t *testing.T, c *client.Client, topic string) *Bank {
 	return b
 }
 
-// balance returns the value of an account, which names the transfer that wrote it.
+// balance encodes the value of an account: its balance and the name of the transfer that wrote it.
 func balance(amount int, by string) []byte { return fmt.Appendf(nil, "%d %s", amount, by) }
 
 func parse(value []byte) (amount int, by string, err error) {
@@ -119,7 +121,8 @@ func parse(value []byte) (amount int, by string, err error) {
 // Done returns how many transactions were committed.
 func (b *Bank) Done() int64 { return b.committed.Load() }
 
-// Work has so many clients do one transaction after the other until ctx ends.
+// Work runs the given number of concurrent clients, each of which performs transactions in a loop
+// until ctx ends.
 func (b *Bank) Work(ctx context.Context, c *client.Client, clients int) {
 	var all sync.WaitGroup
 	for range clients {
@@ -134,7 +137,9 @@ func (b *Bank) Work(ctx context.Context, c *client.Client, clients int) {
 	all.Wait()
 }
 
-// runOne does a transaction, and says whether it was done. Its number decides what it is.
+// runOne performs the transaction with the given number, and reports whether it committed or was
+// meant to fail. Even numbers are transfers, and odd numbers are orders. One order in ten is
+// designed to be rejected, and another one in ten is cancelled immediately.
 func (b *Bank) runOne(ctx context.Context, c *client.Client, number int64) bool {
 	name := strconv.FormatInt(number, 10)
 	if number%2 == 0 {
@@ -167,7 +172,7 @@ func transfer(ctx context.Context, c *client.Client, name string) (uint64, error
 				return err
 			}
 			if kv == nil {
-				return fmt.Errorf("account %d is gone", a)
+				return fmt.Errorf("account %d does not exist", a)
 			}
 			had, _, err := parse(kv.Value)
 			if err != nil {
@@ -181,8 +186,8 @@ func transfer(ctx context.Context, c *client.Client, name string) (uint64, error
 	})
 }
 
-// order makes a key and an event. If it is impossible, the transaction also cancels an event that
-// does not exist, and must be refused.
+// order writes a key and publishes an event in one transaction. If impossible is set, the
+// transaction also cancels an event that does not exist, so the cluster must reject it.
 func (b *Bank) order(ctx context.Context, c *client.Client, e client.NewEvent, impossible bool) (uint64, error) {
 	return update(ctx, c, func(_ context.Context, tx *client.Tx) error {
 		if impossible {
@@ -193,8 +198,8 @@ func (b *Bank) order(ctx context.Context, c *client.Client, e client.NewEvent, i
 	})
 }
 
-// cancelOrder deletes an order and cancels its event. If the event is due already, the transaction is
-// refused.
+// cancelOrder deletes an order and cancels its event. If the event is already due, the cluster
+// rejects the transaction.
 func (b *Bank) cancelOrder(ctx context.Context, c *client.Client, name string) (uint64, error) {
 	return update(ctx, c, func(ctx context.Context, tx *client.Tx) error {
 		_ = tx.Cancel(b.topic, client.EventRef{MessageID: name})
@@ -208,7 +213,8 @@ func update(ctx context.Context, c *client.Client, f func(context.Context, *clie
 	return c.Update(ctx, func(tx *client.Tx) error { return f(ctx, tx) })
 }
 
-// recordOutcome returns a function that notes the outcome of a transaction, and says whether it was done.
+// recordOutcome returns a function that stores the outcome of a transaction in in[name], and
+// reports whether the transaction committed.
 func (b *Bank) recordOutcome(in map[string]outcome, name string) func(revision uint64, err error) bool {
 	return func(revision uint64, err error) bool {
 		o := outcome{revision: revision}
@@ -230,7 +236,7 @@ func (b *Bank) recordOutcome(in map[string]outcome, name string) func(revision u
 	}
 }
 
-// Watch adds up all accounts at one revision, again and again, until ctx ends.
+// Watch repeatedly checks the total balance of all accounts at one revision, until ctx ends.
 func (b *Bank) Watch(ctx context.Context, c *client.Client) {
 	for ctx.Err() == nil {
 		if err := b.sum(ctx, c); err != nil {
@@ -264,13 +270,14 @@ func (b *Bank) sum(ctx context.Context, c *client.Client) error {
 	if total != accounts*openingBalance || number != accounts {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		b.violations = append(b.violations, fmt.Sprintf("at revision %d, %d accounts have %d, not %d",
-			revision, number, total, accounts*openingBalance))
+		b.violations = append(b.violations,
+			fmt.Sprintf("at revision %d, %d accounts have a total balance of %d, want %d",
+				revision, number, total, accounts*openingBalance))
 	}
 	return nil
 }
 
-// String says what happened.
+// String summarizes the outcomes of the transactions.
 func (b *Bank) String() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -282,8 +289,9 @@ func (b *Bank) String() string {
 			}
 		}
 	}
-	return fmt.Sprintf("%d transactions committed (%d transfers, %d orders, %d cancels were tried), %d refused, %d "+
-		"of unknown outcome; %d sums; failures: %v",
-		b.committed.Load(), len(b.transfers), len(b.orders), len(b.cancelled), b.rejected.Load(), unknown, b.sums.Load(),
+	return fmt.Sprintf("%d transactions committed (attempted: %d transfers, %d orders, %d cancels), %d rejected, %d "+
+		"with an unknown outcome; %d checks of the total; failures: %v",
+		b.committed.Load(), len(b.transfers), len(b.orders), len(b.cancelled), b.rejected.Load(), unknown,
+		b.sums.Load(),
 		b.failures)
 }

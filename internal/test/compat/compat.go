@@ -1,6 +1,6 @@
-// Package compat asks a program for what users of its command line and of HTTP rely on: commands,
-// flags, exit codes, the fields of answers. So tests can compare today's program with the last
-// release. Only tests use it.
+// Package compat extracts the public interface of an almanac binary: the commands, flags, exit
+// codes and response fields of its command line and HTTP API. Tests use it to check that the
+// current version is backward compatible with the last release.
 package compat
 
 import (
@@ -26,16 +26,17 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
-// Program runs a command line until it ends, or until ctx does.
+// Program runs almanac with the given arguments until it exits or ctx ends. It returns the standard
+// output, the standard error and the exit code.
 type Program func(ctx context.Context, args ...string) (out, errOut string, exit int)
 
-// Binary returns the program in a file.
+// Binary returns a Program that runs the executable at path.
 func Binary(path string) Program {
 	return func(ctx context.Context, args ...string) (string, string, int) {
 		var out, errOut bytes.Buffer
 		cmd := exec.CommandContext(ctx, path, args...)
 		cmd.Stdout, cmd.Stderr = &out, &errOut
-		cmd.SysProcAttr = localcluster.Attributes() // a node ends with the test, however that ends
+		cmd.SysProcAttr = localcluster.Attributes() // stop the node even if the test process dies
 		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 		if err := cmd.Run(); cmd.ProcessState == nil {
 			return "", err.Error(), -1
@@ -44,16 +45,16 @@ func Binary(path string) Program {
 	}
 }
 
-// List has a line for each thing that a program can do: its name, a tab, and words that say how, in
-// alphabetical order.
+// List describes a program's interface, with one line per command or request. A line consists of a
+// name, a tab, and sorted, space-separated words for the flags, exit codes or fields.
 type List []string
 
 func (l *List) add(name string, words map[string]bool) {
 	*l = append(*l, name+"\t"+strings.Join(slices.Sorted(maps.Keys(words)), " "))
 }
 
-// Lacks returns the lines of before that now lacks, or of which it lacks words. What now has beside
-// them does not matter.
+// Lacks describes the lines and words that are in before but missing from the receiver. Additions
+// are ignored, because they do not break compatibility.
 func (now List) Lacks(before List) (missing []string) {
 	has := make(map[string][]string)
 	for _, line := range now {
@@ -82,8 +83,8 @@ var (
 	flag        = regexp.MustCompile(`(?m)^ +(?:-(\w), )?--([a-z-]+)(?: (\S+))?   .*?(?:\(default ([^()]*)\))?$`)
 )
 
-// Commands lists the commands below one, and their arguments and flags, as their help describes
-// them.
+// Commands lists a command and all its subcommands, with the arguments and flags that their help
+// pages show.
 func Commands(ctx context.Context, p Program, command ...string) (l List) {
 	help, _, _ := p(ctx, append(command, "--help")...)
 	words := make(map[string]bool)
@@ -96,11 +97,11 @@ func Commands(ctx context.Context, p Program, command ...string) (l List) {
 			words[fmt.Sprintf("argument-%d-optional=%t", len(words)+1, optional)] = true
 		}
 	}
-	own, _, _ := strings.Cut(help, "\nGlobal Flags:\n") // the command above lists the others
+	own, _, _ := strings.Cut(help, "\nGlobal Flags:\n") // global flags are listed with the parent command
 	for _, m := range flag.FindAllStringSubmatch(own, -1) {
 		short, name, kind, value := m[1], m[2], m[3], strings.ReplaceAll(m[4], " ", "")
 		if kind == "size" {
-			kind = "uint" // a size may be a plain number
+			kind = "uint" // a size flag also accepts plain numbers, so it is compatible with uint
 		}
 		words[fmt.Sprintf("--%s=%s(%s)", name, kind, value)] = true
 		if short != "" {
@@ -121,9 +122,10 @@ func Commands(ctx context.Context, p Program, command ...string) (l List) {
 //go:embed session.txt
 var session string
 
-// Answers runs the session, which uses every command of the last release, and lists exit codes,
-// reasons of errors, and the names and types of the fields in JSON. The program node runs the
-// nodes, and keeps their data in dir.
+// Answers runs the script session.txt, which uses every command of the last release. It lists the
+// exit codes, the error reasons, and the names and types of the JSON fields that result. The
+// program commands runs the command lines, and the program node runs the nodes, with their data in
+// dir.
 func Answers(ctx context.Context, commands, node Program, dir string) (l List, err error) {
 	cluster, err := localcluster.New(localcluster.Options{Dir: dir, Nodes: 1})
 	if err != nil {
@@ -139,7 +141,7 @@ func Answers(ctx context.Context, commands, node Program, dir string) (l List, e
 		nodes.Go(func() { node(ctx, args...) })
 		for {
 			words := make(map[string]bool)
-			err := request(ctx, "GET", "http://"+n.HTTP+"/readyz", "", words) // nobody listens there at first
+			err := request(ctx, "GET", "http://"+n.HTTP+"/readyz", "", words) // fails until the node listens
 			if words["status=200"] {
 				return nil
 			}
@@ -226,8 +228,8 @@ func request(ctx context.Context, method, url, body string, words map[string]boo
 	return err
 }
 
-// addFields adds the names and types of the fields of JSON objects, one a line, and the reason of an
-// error.
+// addFields parses text as one JSON object per line. It adds the names and types of their fields to
+// words, and also the reason of each error.
 func addFields(text string, words map[string]bool) {
 	for line := range strings.Lines(text) {
 		var object map[string]any
@@ -253,7 +255,7 @@ func addValue(name string, value any, words map[string]bool) {
 				addValue(name, value, words)
 			}
 		}
-	case float64, nil: // an id that is not known yet is null
+	case float64, nil: // null is used for an ID that is not known yet
 		words[name+":number"] = true
 	default:
 		words[fmt.Sprintf("%s:%T", name, v)] = true

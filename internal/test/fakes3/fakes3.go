@@ -1,5 +1,5 @@
-// Package fakes3 is a store that speaks the protocol of S3, in the test's own process and reachable
-// on this machine alone. It can fail.
+// Package fakes3 runs an in-memory S3 server with fault injection. The server runs in the test's
+// own process and listens only on the loopback interface.
 package fakes3
 
 import (
@@ -16,13 +16,14 @@ import (
 // Bucket is the only bucket of a Store.
 const Bucket = "archive"
 
-// Store is the store.
+// Store is a running fake S3 server.
 type Store struct {
 	Server      *httptest.Server
 	interceptor atomic.Pointer[http.HandlerFunc]
 }
 
-// New starts a store, and has this process and those that it starts use it.
+// New starts a server, and sets the AWS environment variables so that this process and its child
+// processes use it.
 func New(t testing.TB) *Store {
 	t.Helper()
 	backend := s3mem.New()
@@ -43,7 +44,7 @@ func New(t testing.TB) *Store {
 	t.Cleanup(s.Server.Close)
 	for name, value := range map[string]string{
 		"AWS_ENDPOINT_URL_S3": "", "AWS_ENDPOINT_URL": s.Server.URL, "AWS_REGION": "us-east-1",
-		"AWS_ACCESS_KEY_ID": "somebody", "AWS_SECRET_ACCESS_KEY": "a secret", "AWS_SESSION_TOKEN": "",
+		"AWS_ACCESS_KEY_ID": "test-user", "AWS_SECRET_ACCESS_KEY": "a secret", "AWS_SESSION_TOKEN": "",
 		// The developer's own AWS settings must not redirect a test.
 		"AWS_CONFIG_FILE": os.DevNull, "AWS_SHARED_CREDENTIALS_FILE": os.DevNull, "AWS_PROFILE": "",
 		"AWS_DEFAULT_REGION": "", "AWS_CA_BUNDLE": "", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS": "",
@@ -53,8 +54,9 @@ func New(t testing.TB) *Store {
 	return s
 }
 
-// Spoil has a function look at each request first. If it answers, or panics with
-// http.ErrAbortHandler, the store does not. Nil ends that.
+// Spoil installs a handler that intercepts each request. If the handler writes a response or panics
+// with http.ErrAbortHandler, the store does not process the request. Passing nil removes the
+// handler.
 func (s *Store) Spoil(f http.HandlerFunc) {
 	if f == nil {
 		s.interceptor.Store(nil)
@@ -63,14 +65,14 @@ func (s *Store) Spoil(f http.HandlerFunc) {
 	s.interceptor.Store(&f)
 }
 
-// Reject answers a request with an error of S3.
+// Reject responds to a request with an S3 error.
 func Reject(w http.ResponseWriter, status int, code string) {
 	w.Header().Set("Content-Type", "application/xml")
 	w.WriteHeader(status)
 	_, _ = w.Write([]byte("<Error><Code>" + code + "</Code><Message>the store says so</Message></Error>"))
 }
 
-// responseTracker knows whether somebody has written an answer.
+// responseTracker records whether a handler has written a response.
 type responseTracker struct {
 	http.ResponseWriter
 	written bool

@@ -1,5 +1,6 @@
-// Package faultfs makes file operations of Pebble fail in tests. It adds to Pebble's errorfs what
-// that leaves out. The test decides which operations fail. It also copies stores that are in use.
+// Package faultfs injects errors into Pebble's file operations in tests. It wraps Pebble's errorfs
+// and extends it to recycled files. It can also take crash-consistent copies of stores that are in
+// use.
 package faultfs
 
 import (
@@ -14,8 +15,8 @@ func Wrap(fs vfs.FS, fail func(errorfs.Op) error) vfs.FS {
 
 type faulty struct{ *errorfs.FS }
 
-// ReuseForWrite implements vfs.FS. errorfs returns the file without its faults, so a
-// write-ahead log would stop to fail when Pebble reuses its first file.
+// ReuseForWrite implements vfs.FS. The errorfs version returns a file without error injection, so
+// writes to a write-ahead log would stop failing once Pebble recycled a log file.
 func (f *faulty) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	if err := f.Rename(oldname, newname); err != nil {
 		return nil, err
@@ -23,6 +24,6 @@ func (f *faulty) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCa
 	return f.OpenReadWrite(newname, category)
 }
 
-// Cloneable returns a view of fs that may be used concurrently with CrashClone. The ReuseForWrite
-// of MemFS takes a read lock twice, and so can deadlock with it.
+// Cloneable returns a view of fs that may be used concurrently with CrashClone. MemFS.ReuseForWrite
+// takes a read lock twice and can therefore deadlock with CrashClone, so the view avoids it.
 func Cloneable(fs *vfs.MemFS) vfs.FS { return Wrap(fs, func(errorfs.Op) error { return nil }) }

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Image copies the directory of stores that are in use, as a crash at one moment would leave it. to
-// must not exist, or be empty.
+// Image takes a crash-consistent copy of the directory from, whose stores are in use. The directory
+// to must be empty or must not exist.
 func Image(to, from string) error {
 	for {
 		before, err := files(from)
@@ -20,8 +20,9 @@ func Image(to, from string) error {
 		if listErr != nil {
 			return listErr
 		}
-		// else a store may have named a new file that is not in the copy, or removed one that is
-		// needed for it
+		// If the listing changed during the copy, the copy is retried. A store's manifest may refer
+		// to a new file that was not copied, or the store may have deleted a file that the copy
+		// needs.
 		if before == after {
 			return err
 		}
@@ -31,12 +32,12 @@ func Image(to, from string) error {
 	}
 }
 
-// files lists the files of stores, and the lengths of those that name others.
+// files lists the files in dir, with the modification time of each Pebble manifest.
 func files(dir string) (list string, err error) {
 	var b strings.Builder
 	err = fs.WalkDir(os.DirFS(dir), ".", func(name string, d fs.DirEntry, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
-			return nil // removed meanwhile, which the next list shows
+			return nil // deleted concurrently; the next listing will differ
 		}
 		b.WriteString(name + "\n")
 		if err == nil && strings.Contains(name, "MANIFEST") {

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// A store writes a new file, names it, and removes the old one, again and again. An image has the
-// file that it names.
+// A simulated store repeatedly writes a new file, records it in its manifest, and deletes the old
+// one. Each image must contain the file that its manifest refers to.
 func TestImageIsConsistentDuringWrites(t *testing.T) {
 	dir := t.TempDir()
 	write := func(name, content string) {

@@ -8,12 +8,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Records lets rapid.MakeCustom draw records that may hold descriptors of ranges.
+// Records configures rapid.MakeCustom to generate records whose range descriptors are valid.
 var Records = rapid.MakeConfig{
 	Types: map[reflect.Type]*rapid.Generator[any]{reflect.TypeFor[base.RangeDescriptor](): descriptors.AsAny()},
 }
 
-// descriptors draws descriptors whose term and roles fit their protocol, as decoders want it.
+// descriptors generates range descriptors whose term and roles are valid for their protocol,
+// because decoders reject all others.
 var descriptors = rapid.Custom(func(t *rapid.T) base.RangeDescriptor {
 	d := rapid.Make[base.RangeDescriptor]().Draw(t, "range")
 	roles := map[base.Protocol][]base.Role{

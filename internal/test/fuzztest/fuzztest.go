@@ -1,5 +1,5 @@
-// Package fuzztest checks in fuzz targets how much memory a decoder allocates, and in other tests
-// that encodings stay as they are. Only tests use it.
+// Package fuzztest supports tests of encoders and decoders. It bounds the memory that a decoder
+// allocates in a fuzz target, and compares encodings with golden files. Only tests use it.
 package fuzztest
 
 import (
@@ -7,21 +7,21 @@ import (
 	"testing"
 )
 
-// A decoder may allocate a fixed number of bytes and a number for each byte of input. The
-// smallest messages and operations are structs of about 200 bytes.
+// A decoder may allocate baseAllowance bytes, plus perByte for each byte of input. The factor is
+// high because even the shortest messages and operations decode to structs of about 200 bytes.
 const (
 	baseAllowance = 1 << 20
 	perByte       = 256
 )
 
-// Bounded calls decode and fails if decode allocates too much for an input of this size. Then
-// it probably trusted a count or a length in the input before checking it.
+// Bounded calls decode and fails the test if it allocates too much for an input of the given length
+// in bytes. Such a decoder probably trusted a count or a length in the input without validating it.
 func Bounded(t *testing.T, input int, decode func()) {
 	t.Helper()
 	before := allocated()
 	decode()
 	if n := allocated() - before; n > uint64(baseAllowance+perByte*input) {
-		t.Errorf("decoding %d bytes allocated %d", input, n)
+		t.Errorf("decoding %d bytes allocated %d bytes", input, n)
 	}
 }
 

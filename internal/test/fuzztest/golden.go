@@ -10,9 +10,10 @@ import (
 	"testing"
 )
 
-// Fill sets every exported field below a pointer to a value of its own, always the same one. Slices
-// get one element. It skips the fields in except, which are named like "Write.Trace". That keeps
-// the encodings of released versions in a golden file when a later feature level adds a field.
+// Fill sets every exported field reachable from the pointer x to a deterministic value, taken from
+// a counter so that fields differ. Slices get one element. Fill skips the fields in except, which
+// are named like "Write.Trace". When a later feature level adds a field, skipping it keeps the
+// encodings of released versions unchanged in the golden file.
 func Fill(x any, except ...string) {
 	n := uint8(0)
 	fill(reflect.ValueOf(x).Elem(), &n, 0, except)
@@ -50,8 +51,9 @@ func fill(v reflect.Value, n *uint8, depth int, except []string) {
 	}
 }
 
-// Golden compares encodings with those in a file, which has a line for each. With write it writes
-// the file anew. remedy says what else must be done if an encoding has changed.
+// Golden compares encodings with the golden file at path, which has one line for each. If write is
+// set, it first overwrites the file. remedy is appended to failure messages, and explains the
+// further steps that a changed encoding requires.
 func Golden(t *testing.T, path, remedy string, write bool, encodings map[string][]byte) {
 	t.Helper()
 	var got bytes.Buffer
@@ -78,6 +80,6 @@ func Golden(t *testing.T, path, remedy string, write bool, encodings map[string]
 		delete(known, string(line))
 	}
 	for line := range known {
-		t.Errorf("nothing has this encoding of %s any more: %s%s", path, line, remedy)
+		t.Errorf("this encoding in %s is no longer produced: %s%s", path, line, remedy)
 	}
 }

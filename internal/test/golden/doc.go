@@ -1,11 +1,13 @@
-// Package golden keeps small data directories that released versions wrote, and what those versions
-// answered about them. Its test opens copies with today's nodes and asks the same questions. Then
-// it writes, publishes, subscribes and acks on each of them. It contains only tests.
+// Package golden checks that the current version can read the data of earlier releases. It stores
+// small data directories that those releases wrote, with the results of queries that they served.
+// Its test starts current nodes on copies of the directories and repeats the queries. Then it
+// writes, publishes, subscribes and acks on each copy. The package contains only tests.
 //
-// To add a release, or a kind of data that it can store, change its story in make_test.go and run
+// To add a release, or a kind of data that a release can store, change its scenario in make_test.go
+// and run
 //
 //	go test ./internal/test/golden -run 'TestMake/^RELEASE$' -make
 //
-// That builds the releases from the repository's history, has their nodes write the directories,
-// and stops them.
+// This builds the release from the repository's history, runs the scenario on its nodes, stops them
+// and archives their directories.
 package golden

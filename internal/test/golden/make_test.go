@@ -24,7 +24,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
-var remake = flag.Bool("make", false, "write testdata anew")
+var remake = flag.Bool("make", false, "regenerate testdata")
 
 // release is a set of data directories that a released version of Almanac wrote.
 type release struct {
@@ -32,13 +32,15 @@ type release struct {
 	commit   string
 	scenario func(*scenario)
 	inspect  func(*inspector, context.Context)
-	// from, if set, replaces story and ask: this release only opened the directories of that name.
+	// from, if set, replaces scenario and inspect. It names another entry of releases, whose
+	// directories this release only opened.
 	from string
 }
 
 var releases = []release{
 	{name: "2026-11-28", commit: "2a9c0dc", scenario: (*scenario).format1, inspect: (*inspector).format1},
-	{name: "2026-11-28-sparse", commit: "2a9c0dc", scenario: (*scenario).emptyPartitions, inspect: (*inspector).remaining},
+	{name: "2026-11-28-sparse", commit: "2a9c0dc", scenario: (*scenario).emptyPartitions,
+		inspect: (*inspector).remaining},
 	{name: "2026-12-20", commit: "12568b1", scenario: (*scenario).format8, inspect: (*inspector).everything},
 	{name: "2026-12-25", commit: "e2b8bb57", scenario: (*scenario).format9, inspect: (*inspector).format9},
 	{name: "2026-12-25-converted", commit: "e2b8bb57", from: "2026-11-28-sparse"},
@@ -52,11 +54,11 @@ func (r release) origin() release {
 	return r
 }
 
-// farFuture is when pending events fall due. No test runs then.
+// farFuture is the due time of events that must stay pending in every test run.
 var farFuture = time.Date(2100, 1, 1, 9, 0, 0, 0, time.UTC)
 
-// TestMake writes testdata: the directories of clusters of one node and of three, and their
-// answers.
+// TestMake generates testdata: the directories of clusters with one and three nodes, and their
+// query results.
 func TestMake(t *testing.T) {
 	if !*remake {
 		t.Skip("only with -make")
@@ -107,7 +109,7 @@ func (r *release) record(t *testing.T, program string, nodes int) {
 func (r *release) store(t *testing.T, c *proctest.Cluster) {
 	c.StopAll(poll.Context(t, 50*time.Second))
 	for i, n := range c.Nodes {
-		if err := n.Ended(); err != nil {
+		if err := n.ExitError(); err != nil {
 			t.Fatalf("node %d did not shut down cleanly: %v\n%s", n.Index, err, n.LogTail(2000))
 		}
 		pack(t, n.Dir, archive(r.name, len(c.Nodes), i))
@@ -127,10 +129,10 @@ type scenario struct {
 	t           *testing.T
 	c           *client.Client
 	etcd        *clientv3.Client
-	plain       almanacv1.EventsClient // publishes without request ids, which the first release does not know
+	plain       almanacv1.EventsClient // publishes without request IDs, which the first release does not support
 	nodes       int
 	revisions   []string
-	published   []string // see asker
+	published   []string // see inspector.published
 	idleTimeout time.Duration
 }
 
@@ -143,7 +145,7 @@ func (s *scenario) must(err error) {
 	}
 }
 
-// put writes a key. In the default keyspace it speaks etcd's API, which all releases have.
+// put writes a key. For the default keyspace it uses the etcd API, which all releases support.
 func (s *scenario) put(keyspace, key, value string) {
 	s.t.Helper()
 	if keyspace == "" {
@@ -175,7 +177,7 @@ func (s *scenario) wrote(revision uint64) {
 	s.revisions = append(s.revisions, strconv.FormatUint(revision, 10))
 }
 
-// history writes versions of keys to a keyspace, and compacts a part of them away.
+// history writes and deletes several versions of keys in a keyspace.
 func (s *scenario) history(keyspace string) {
 	s.put(keyspace, "users/ada", "balance 100")
 	s.put(keyspace, "users/bob", "balance 5")
@@ -230,8 +232,8 @@ func (s *scenario) subscribe(topic, group string, n int) (*client.Subscription, 
 	return sub, events
 }
 
-// format1 tells of a version that had one keyspace, and events that could only be published,
-// received and acked.
+// format1 is the scenario for data format 1, which had one keyspace, and events that could only be
+// published, received and acked.
 func (s *scenario) format1() {
 	s.history("")
 	s.compact(3)
@@ -430,7 +432,8 @@ func (s *scenario) events(topic string, o client.TopicOptions) {
 	s.must(err)
 }
 
-// settle has groups ack, refuse and give up events, and leaves others to them.
+// settle acks, nacks and dead-letters some events in each of several groups, and leaves the other
+// events unsettled.
 func (s *scenario) settle(topic string) {
 	shared, events := s.subscribe(topic, "shared", 12)
 	s.must(shared.Ack(events[0], events[1], events[4], events[7])) // some of them above events that are not acked
@@ -445,7 +448,7 @@ func (s *scenario) settle(topic string) {
 	failing, events := s.subscribe(topic, "failing", 12)
 	s.must(failing.Ack(events[6:]...))
 	s.must(failing.Nack(client.NackOptions{Error: "once"}, events[:6]...))
-	for range 4 { // each of them for the second time
+	for range 4 { // these are redeliveries, so each event fails for the second time
 		e, err := failing.Next(s.ctx())
 		s.must(err)
 		s.must(failing.Nack(client.NackOptions{Error: "twice"}, e))

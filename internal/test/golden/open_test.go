@@ -21,12 +21,12 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// basePort is the first port of the clusters that wrote testdata. FreePorts never returns one from
-// there, so nothing answers when today's nodes look for the others where they were.
+// basePort is the first port of the clusters that wrote testdata. FreePorts never returns these
+// ports, so nothing is listening when the current nodes dial the stored addresses of their peers.
 const basePort = 8910
 
-// TestNodesOpenDataOfEveryRelease opens the directories of every release with today's nodes, which must return the
-// same results as that release did, and then accept writes.
+// TestNodesOpenDataOfEveryRelease starts current nodes on the directories of every release. They
+// must return the same results as that release did, and then accept writes.
 func TestNodesOpenDataOfEveryRelease(t *testing.T) {
 	for _, r := range releases {
 		for _, nodes := range []int{1, 3} {
@@ -56,7 +56,7 @@ func TestNodesOpenDataOfEveryRelease(t *testing.T) {
 	}
 }
 
-// compare reports the first answers that differ.
+// compare reports the first result that differs.
 func compare(t *testing.T, want, got []string) {
 	t.Helper()
 	for i := range max(len(want), len(got)) {
@@ -68,12 +68,12 @@ func compare(t *testing.T, want, got []string) {
 			g = got[i]
 		}
 		if w != g {
-			t.Fatalf("answer %d of %d is\n%s\nand was\n%s", i+1, len(want), g, w)
+			t.Fatalf("result %d of %d is\n%s\nbut the release returned\n%s", i+1, len(want), g, w)
 		}
 	}
 }
 
-// open starts today's nodes on copies of the directories.
+// open starts current nodes on copies of a release's directories.
 func open(t *testing.T, release string, nodes int) *inspector {
 	t.Helper()
 	ports, err := localcluster.FreePorts(nodes)

@@ -84,8 +84,9 @@ func (s *scenario) lag(ctx context.Context, topic, group string) (lag uint64) {
 	return lag
 }
 
-// The release 2026-12-25 lost the cursors in empty partitions when it converted format 1. Whichever
-// operation a group meets first, it must cover the events that were published there since.
+// The release 2026-12-25 lost the cursors in empty partitions when it converted format 1. The first
+// operation on such a group, of any kind, must cover the events published to those partitions
+// since.
 func TestGroupsRegainLostCursors(t *testing.T) {
 	t.Parallel()
 	s := &scenario{t: t, c: open(t, "2026-12-25-converted", 1).c}

@@ -1,6 +1,6 @@
-// Package leaktest fails tests that leave goroutines behind. Some goroutines end a moment after
-// whoever told them to, and on a busy machine that moment may last seconds, which is more than
-// goleak waits for.
+// Package leaktest fails tests that leak goroutines. It wraps goleak with a longer timeout, because
+// some goroutines exit asynchronously after they are stopped. On a busy machine that can take
+// seconds, which is longer than goleak waits.
 package leaktest
 
 import (
@@ -10,15 +10,15 @@ import (
 	"go.uber.org/goleak"
 )
 
-// exitTimeout is how long a goroutine may take to end.
+// exitTimeout is how long a goroutine may take to exit.
 const exitTimeout = time.Minute
 
-// Main runs the tests of a package and ends the process. Nothing that they started may be left.
+// Main runs the tests of a package and exits the process. It fails if the tests leaked a goroutine.
 func Main(m *testing.M, ignore ...goleak.Option) {
 	goleak.VerifyTestMain(waitingMain{m, ignore}, ignore...)
 }
 
-// waitingMain runs tests, and then waits for their goroutines to end.
+// waitingMain runs the tests, and then waits for their goroutines to exit.
 type waitingMain struct {
 	*testing.M
 	ignore []goleak.Option
@@ -28,12 +28,13 @@ type waitingMain struct {
 func (w waitingMain) Run() int {
 	code := w.M.Run()
 	if code == 0 {
-		_ = findLeaks(exitTimeout, w.ignore...) // goleak looks again, and reports it
+		_ = findLeaks(exitTimeout, w.ignore...) // goleak checks again afterwards, and reports any leak
 	}
 	return code
 }
 
-// None fails a test if any goroutine is left but its own. So no other test may run beside it.
+// None fails a test if any goroutine other than its own remains. No other test may therefore run in
+// parallel with it.
 func None(t testing.TB) {
 	t.Helper()
 	if err := findLeaks(exitTimeout); err != nil {

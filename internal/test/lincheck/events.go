@@ -9,16 +9,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// EventID identifies an event in the records of publishes and deliveries. Message ids must be
-// unique within their topic.
+// EventID identifies an event in the records of publishes and deliveries. ID is its message ID,
+// which must be unique within the topic.
 type EventID struct{ Topic, ID string }
 
-// Publish is an acknowledged publish, or an acknowledged move of an event to a new position.
+// Publish is an acknowledged publish, or an acknowledged reschedule of an event to a new position.
 type Publish struct {
 	EventID
 	Partition base.Partition
 	Position  base.Position // its DueMS is the due time
-	Acked     time.Duration // monotonic
+	Acked     time.Duration // monotonic time of the acknowledgement
 }
 
 // Attempt is a publish with an unknown outcome: the event may be delivered or not.
@@ -27,7 +27,7 @@ type Attempt struct {
 	DueMS int64 // the requested due time
 }
 
-// Delivery is a delivery that a member received.
+// Delivery is one delivery of an event, as a group member received it.
 type Delivery struct {
 	EventID
 	Key       string // ordering key; empty if none
@@ -35,33 +35,34 @@ type Delivery struct {
 	Partition base.Partition
 	Position  base.Position
 	Attempt   int           // starts at 1
-	AtMS      int64         // milliseconds since 1970, by the clock that judges whether it was early
-	At        time.Duration // monotonic
-	// Joined is when the member that received it began to join. It is monotonic time, and 0 if
-	// unknown.
+	AtMS      int64         // Unix milliseconds, by the clock that is used to detect early deliveries
+	At        time.Duration // monotonic time of receipt
+	// Joined is the monotonic time at which the receiving member began to join the group, or 0 if
+	// that is unknown.
 	Joined time.Duration
 }
 
-// Ack is an acknowledged ack: the group is done with the event.
+// Ack is an ack that the cluster has confirmed, so the group has finished the event.
 type Ack struct {
 	EventID
 	Group string
-	At    time.Duration // monotonic
+	At    time.Duration // monotonic time of the confirmation
 }
 
-// Settling is the moment at which a member of an ordered group is about to ack an event, or to
-// refuse it for the last time.
+// Settling records that a member of an ordered group is about to ack an event, or to nack it for
+// the last time.
 type Settling struct {
 	EventID
 	Group string
-	At    time.Duration // monotonic
+	At    time.Duration // monotonic time
 }
 
-// Cancel is the cancel of an event.
+// Cancel records the cancellation of an event.
 type Cancel struct {
 	EventID
-	// Late says that the event had perhaps been handed out, or that the outcome is unknown. Then
-	// groups may get it or not. Else it was pending or withdrawn, and none may.
+	// Late is set if the event may already have been delivered, or if the outcome of the
+	// cancellation is unknown. Groups then may or may not receive the event. Otherwise the event
+	// was pending or withdrawn, and no group may receive it.
 	Late bool
 }
 
@@ -71,10 +72,10 @@ type Cursor struct {
 	Group     string
 	Partition base.Partition
 	Position  base.Position
-	Asked, At time.Duration // monotonic
+	Asked, At time.Duration // monotonic times of the request and of its response
 }
 
-// EventHistory is everything that clients saw of events.
+// EventHistory contains all event operations that clients observed.
 type EventHistory struct {
 	Publishes  []Publish
 	Attempts   []Attempt
@@ -91,18 +92,18 @@ type Group struct {
 	Ordered     bool // ordered mode
 }
 
-// EventRules say what CheckEvents expects of a history.
+// EventRules specifies what CheckEvents expects of a history.
 type EventRules struct {
 	Groups []Group
-	// EndMS is the last due time whose events had enough time to be delivered, in milliseconds
-	// since 1970.
+	// EndMS is the latest due time, in Unix milliseconds, whose events had enough time to be
+	// delivered. Events that are due later are not reported as lost.
 	EndMS int64
-	// EarlyMS is how long before its due time a delivery may seem to arrive, because the clock
-	// that judges it may be off. It is 0 for the oracle's own clock.
+	// EarlyMS is how many milliseconds before its due time a delivery may appear to arrive, to
+	// allow for an error in the clock that measures it. It is 0 if that clock is the oracle's own.
 	EarlyMS int64
 }
 
-// ViolationKind says which promise was broken.
+// ViolationKind identifies the guarantee that was violated.
 type ViolationKind uint8
 
 // These are the kinds of violations.
@@ -113,10 +114,11 @@ const (
 	Misplaced                                 // the event was delivered at another position than the acknowledged one
 	CancelDelivered                           // the event was delivered although it had been cancelled (invariant 4)
 	CursorRegression                          // the cursor moved backwards (invariant 5)
-	// the event was delivered to a member that joined after the ack was acknowledged (invariant 5)
+	// AckUndone means that the event was delivered to a member that joined after the cluster had
+	// confirmed the event's ack (invariant 5).
 	AckUndone
-	// a group got an event before it was done with an earlier one of the same ordering key
-	// (invariant 6)
+	// OutOfOrder means that a group received an event before it had settled an earlier event with
+	// the same ordering key (invariant 6).
 	OutOfOrder
 )
 
@@ -139,10 +141,10 @@ func (k ViolationKind) String() string {
 	return fmt.Sprintf("violation_%d", uint8(k))
 }
 
-// Violation is a broken promise.
+// Violation describes one violation of a delivery guarantee.
 type Violation struct {
 	Kind  ViolationKind
-	Event EventID // its ID is empty for a cursor
+	Event EventID // for a cursor regression, only Topic is set
 	Group string
 	Text  string // details
 }
@@ -156,8 +158,8 @@ func (v Violation) String() string {
 type EventReport struct {
 	Violations []Violation
 	Delivered  int // number of (event, group) pairs with at least one delivery
-	Repeated   int // number of further deliveries of such pairs; they are allowed
-	AfterAck   int // how many of those came after the ack was acknowledged; they may have been on their way
+	Repeated   int // number of redeliveries of those pairs, which are allowed
+	AfterAck   int // deliveries received after the ack was confirmed; they may have been in flight
 }
 
 type eventGroup struct {
@@ -165,14 +167,14 @@ type eventGroup struct {
 	group string
 }
 
-// CheckEvents checks a history against the rules. It returns the violations in this order: acks
-// undone and events lost, deliveries, cursors, orderings.
+// CheckEvents checks a history against the rules. It returns the violations in this order: undone
+// acks, lost events, invalid deliveries, cursor regressions and ordering violations.
 func CheckEvents(h EventHistory, rules EventRules) EventReport {
 	published := make(map[EventID][]Publish)
 	for _, p := range h.Publishes {
 		published[p.EventID] = append(published[p.EventID], p)
 	}
-	cancelled := make(map[EventID]bool) // and surely so
+	cancelled := make(map[EventID]bool) // true if the cancellation definitely prevented delivery
 	for _, c := range h.Cancels {
 		cancelled[c.EventID] = cancelled[c.EventID] || !c.Late
 	}
@@ -193,7 +195,8 @@ func (r *EventReport) add(k ViolationKind, e EventID, group, format string, args
 	r.Violations = append(r.Violations, Violation{Kind: k, Event: e, Group: group, Text: fmt.Sprintf(format, args...)})
 }
 
-// firstDeliveries returns the earliest delivery of each pair and counts the others.
+// firstDeliveries returns the earliest delivery of each event to each group. It also counts
+// redeliveries, and reports undone acks.
 func (r *EventReport) firstDeliveries(h EventHistory) map[eventGroup]Delivery {
 	acked := make(map[eventGroup]time.Duration)
 	for _, a := range h.Acks {
@@ -209,7 +212,7 @@ func (r *EventReport) firstDeliveries(h EventHistory) map[eventGroup]Delivery {
 			r.AfterAck++
 			if d.Joined > at {
 				r.add(AckUndone, d.EventID, d.Group,
-					"acknowledged at %v, attempt %d came at %v to a member that joined at %v",
+					"ack confirmed at %v, but attempt %d was delivered at %v to a member that joined at %v",
 					at, d.Attempt, d.At, d.Joined)
 			}
 		}
@@ -260,7 +263,7 @@ func (r *EventReport) checkDeliveries(
 		due := d.Position.DueMS
 		requestedDue, ambiguous := attempted[d.EventID]
 		pubs := published[d.EventID]
-		placed := ambiguous // a publish with an unknown outcome may have put it anywhere
+		placed := ambiguous // a publish with an unknown outcome may have stored the event at any position
 		for _, p := range pubs {
 			placed = placed || p.Partition == d.Partition && p.Position == d.Position
 		}
@@ -275,7 +278,7 @@ func (r *EventReport) checkDeliveries(
 			due = max(due, requestedDue)
 		}
 		if d.AtMS < due-rules.EarlyMS {
-			r.add(Early, d.EventID, d.Group, "due %d, delivered %d ms before", due, due-d.AtMS)
+			r.add(Early, d.EventID, d.Group, "due at %d, but delivered %d ms earlier", due, due-d.AtMS)
 		}
 		if cancelled[d.EventID] {
 			r.add(CancelDelivered, d.EventID, d.Group, "attempt %d at %v", d.Attempt, d.At)
@@ -304,13 +307,15 @@ func (r *EventReport) checkCursors(cursors []Cursor) {
 		}
 		if h, ok := highest[at(c)]; ok && c.Position.Compare(h.Position) < 0 {
 			r.add(CursorRegression, EventID{Topic: c.Topic}, c.Group,
-				"partition %d: %v seen at %v, %v asked for at %v", c.Partition, h.Position, h.At, c.Position, c.Asked)
+				"partition %d: the cursor was %v at %v, but %v in a read that began at %v",
+				c.Partition, h.Position, h.At, c.Position, c.Asked)
 		}
 	}
 }
 
-// checkOrder checks that each event of an ordering key comes to an ordered group for the first time
-// when the group is done with the one before. A cancelled event holds up nobody.
+// checkOrder checks that an ordered group first receives each event only after it has settled the
+// previous event with the same ordering key. Cancelled events are ignored, because they do not
+// block later ones.
 func (r *EventReport) checkOrder(h EventHistory, g Group, first map[eventGroup]Delivery) {
 	settled, cancelled := make(map[EventID]time.Duration), make(map[EventID]bool)
 	for _, s := range h.Settlings {
@@ -325,7 +330,7 @@ func (r *EventReport) checkOrder(h EventHistory, g Group, first map[eventGroup]D
 		partition base.Partition
 		key       string
 	}
-	var keys []orderingKey // in the order of the history
+	var keys []orderingKey // in order of first appearance, so that the report is deterministic
 	events := make(map[orderingKey][]Delivery)
 	for _, d := range h.Deliveries {
 		if d.Topic != g.Topic || d.Group != g.Name || d.Key == "" || cancelled[d.EventID] ||
@@ -344,7 +349,7 @@ func (r *EventReport) checkOrder(h EventHistory, g Group, first map[eventGroup]D
 			before := events[l][i]
 			if at, ok := settled[before.EventID]; !ok || after.At < at {
 				r.add(OutOfOrder, after.EventID, g.Name,
-					"key %q: %v first handed out at %v, but %s at %v was settled at %v (ever: %v)",
+					"key %q: %v first delivered at %v, but the earlier event %s at %v was settled at %v (settled: %v)",
 					l.key, after.Position, after.At, before.ID, before.Position, at, ok)
 			}
 		}

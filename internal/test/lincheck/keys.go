@@ -21,7 +21,7 @@ type Op uint8
 const (
 	Get         Op = iota + 1
 	Put            // writes Value
-	Delete         // Output.Present says whether there was something to delete
+	Delete         // Output.Present reports whether the key existed
 	CompareSwap    // writes Value if the key contains Expect, or if it does not exist and Absent is set
 )
 
@@ -34,20 +34,20 @@ type Input struct {
 	Absent bool
 }
 
-// Output is what was answered.
+// Output is the response to an operation.
 type Output struct {
-	// Unknown says that the operation may have taken effect, may still do so, or never will.
-	// Don't record an operation that certainly had no effect: set Refused.
+	// Unknown is set if the outcome is unknown: the operation may have taken effect, may still do
+	// so, or never will. For an operation that definitely had no effect, set Refused instead.
 	Unknown bool
 	Refused bool
 	Present bool   // for a get: the key exists; for a delete: it existed
 	Value   string // for a get
-	Swapped bool   // for a compare-swap: the compare held
-	// Revision is that of a write, if the client was told it. CheckKeys does not look at it.
+	Swapped bool   // for a compare-and-swap: the comparison succeeded
+	// Revision is the revision of a write, if the client received one. CheckKeys ignores it.
 	Revision uint64
 }
 
-// Operation is a call and its answer. Its times are monotonic and come from one recorder.
+// Operation is a request and its response. Call and Return are monotonic times from one Recorder.
 type Operation struct {
 	Client       int
 	Input        Input
@@ -87,12 +87,12 @@ func (r register) String() string {
 
 // Verdict is the result of CheckKeys.
 type Verdict struct {
-	Result        porcupine.CheckResult // Ok, Illegal, or Unknown if there was not enough time
+	Result        porcupine.CheckResult // Ok, Illegal, or Unknown if the check timed out
 	Key           string                // the first key whose result is not Ok, in byte order
-	Visualization string                // path of an HTML file about that key; may be empty
+	Visualization string                // path of an HTML visualization of that key's history; may be empty
 }
 
-// OK says whether the history of every key is linearizable.
+// OK reports whether the history of every key is linearizable.
 func (v Verdict) OK() bool { return v.Result == porcupine.Ok }
 
 // String returns the verdict as one line for a failed test.
@@ -102,7 +102,7 @@ func (v Verdict) String() string {
 	}
 	s := fmt.Sprintf("key %q: not linearizable", v.Key)
 	if v.Result == porcupine.Unknown {
-		s = fmt.Sprintf("key %q: not decided in time", v.Key)
+		s = fmt.Sprintf("key %q: the check timed out", v.Key)
 	}
 	if v.Visualization != "" {
 		s += ", see " + v.Visualization
@@ -110,9 +110,10 @@ func (v Verdict) String() string {
 	return s
 }
 
-// CheckKeys says whether the operations of every key are linearizable. It spends at most
-// timeout on each key; 0 means no limit. For the first key that fails, it draws the history in
-// a file in dir. If dir is empty, it uses the system's directory for temporary files.
+// CheckKeys uses Porcupine to check that the operations on each key are linearizable. It spends at
+// most timeout on each key; 0 means no limit. For the first key that fails, it writes a
+// visualization of the history to a file in dir, or in the system's temporary directory if dir is
+// empty.
 func CheckKeys(history []Operation, timeout time.Duration, dir string) (Verdict, error) {
 	byKey := make(map[string][]porcupine.Operation)
 	for _, op := range history {
@@ -136,7 +137,7 @@ func CheckKeys(history []Operation, timeout time.Duration, dir string) (Verdict,
 	for _, k := range keys {
 		result := porcupine.CheckOperationsTimeout(keyModel, byKey[k], timeout)
 		if result == porcupine.Ok || verdict.Result == porcupine.Illegal ||
-			result == verdict.Result { // keep the first of the worst results
+			result == verdict.Result { // keep the first key with the worst result
 			continue
 		}
 		verdict = Verdict{Result: result, Key: k}
@@ -162,7 +163,7 @@ func visualize(ops []porcupine.Operation, timeout time.Duration, dir string) (st
 	}
 	ops = slices.Clone(ops)
 	slices.SortStableFunc(ops, func(a, b porcupine.Operation) int { return cmp.Compare(a.Call, b.Call) })
-	for i := range ops { // in the drawing, open operations end just after all others
+	for i := range ops { // draw operations that never returned as ending just after all others
 		ops[i].Return = min(ops[i].Return, last+1)
 	}
 	_, info := porcupine.CheckOperationsVerbose(keyModel, ops, timeout)
@@ -177,8 +178,8 @@ func visualize(ops []porcupine.Operation, timeout time.Duration, dir string) (st
 	return f.Name(), f.Close()
 }
 
-// keyModel is a key as a register. An operation that returned Forever can always be placed at
-// the end of the history, where it has no visible effect.
+// keyModel models a key as a register. An operation whose return time is Forever can always be
+// linearized at the end of the history, where it has no visible effect.
 var keyModel = porcupine.Model{
 	Init: func() any { return register{} },
 	Step: func(state, input, output any) (bool, any) {

@@ -1,7 +1,7 @@
-// Package lincheck judges histories that tests record. It finds out whether operations on
-// single keys were linearizable, whether transactions were strict serializable, and whether
-// events were lost, early, invented or skipped. It knows only what clients may see, and not how
-// a cluster runs. Only tests use it.
+// Package lincheck checks the histories that tests record. It verifies that operations on single
+// keys were linearizable, that transactions were strictly serializable, and that no event was lost,
+// skipped, delivered early or delivered without being published. It is a black-box checker that
+// uses only the observations of clients. Only tests use it.
 package lincheck
 
 import (
@@ -29,9 +29,9 @@ func NewRecorder(now func() time.Duration) *Recorder {
 	return &Recorder{now: now}
 }
 
-// Begin records that a client starts an operation. Call the result once, with the answer. If
-// you never call it, the outcome of the operation is unknown. A client may have only one
-// operation at a time.
+// Begin records that a client starts an operation. Call the returned function once, with the
+// response. If it is never called, the outcome of the operation is unknown. A client may have only
+// one operation in flight.
 func (r *Recorder) Begin(client int, in Input) func(Output) {
 	call := r.now()
 	r.mu.Lock()
@@ -59,7 +59,7 @@ func (r *Recorder) Keys() []Operation {
 	return slices.Clone(r.keys)
 }
 
-// Transacted records a transaction that has ended, from its call until now.
+// Transacted records a transaction that has ended, and sets its return time to the current time.
 func (r *Recorder) Transacted(t Transaction) {
 	t.Return = r.now()
 	r.mu.Lock()
@@ -67,7 +67,7 @@ func (r *Recorder) Transacted(t Transaction) {
 	r.txns = append(r.txns, t)
 }
 
-// Transactions returns all transactions so far, and with them all writes of single keys.
+// Transactions returns all transactions so far, including single-key writes as transactions.
 func (r *Recorder) Transactions() []Transaction {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -111,21 +111,22 @@ func (r *Recorder) CursorSeen(c Cursor) {
 	r.events.Cursors = append(r.events.Cursors, c)
 }
 
-// Acked records an acknowledged ack.
+// Acked records an ack that the cluster has confirmed.
 func (r *Recorder) Acked(a Ack) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.events.Acks = append(r.events.Acks, a)
 }
 
-// Settling records that a member of an ordered group is about to be done with an event.
+// Settling records that a member of an ordered group is about to ack an event, or to nack it for
+// the last time.
 func (r *Recorder) Settling(s Settling) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.events.Settlings = append(r.events.Settlings, s)
 }
 
-// Cancelled records a cancel.
+// Cancelled records a cancellation.
 func (r *Recorder) Cancelled(c Cancel) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -8,24 +8,26 @@ import (
 	"time"
 )
 
-// Transaction is a transaction as its client saw it. Whatever one does with keys is in Finds and
+// Transaction is a transaction as its client observed it, with its reads in Finds and its writes in
 // Changes.
 type Transaction struct {
 	Client   int
 	Snapshot uint64   // the revision at which it read; 0 if it read nothing
-	Finds    []Find   // what it read
-	Changes  []Change // none: it only read
-	Revision uint64   // that it wrote
-	// Unknown says that the client does not know whether it was committed, so it has no Revision.
-	// Its values must be unique: if another transaction finds one, it was.
-	Unknown      bool
-	Call, Return time.Duration // before it began to read, and after the last answer. Monotonic
+	Finds    []Find   // the reads, with their results
+	Changes  []Change // the writes; empty for a read-only transaction
+	Revision uint64   // the commit revision; 0 for a read-only transaction
+	// Unknown is set if the client does not know whether the transaction committed, in which case
+	// it has no Revision. Its written values must be unique, because the checker concludes that it
+	// committed if another transaction reads one of them.
+	Unknown bool
+	// Call and Return are the monotonic times before the first read and after the last response.
+	Call, Return time.Duration
 }
 
-// Find is what a transaction found in a span of keys.
+// Find is a transaction's read of one key or of a span of keys, with its result.
 type Find struct {
-	From, To string    // without To, it is the key From alone
-	Found    []Version // by key
+	From, To string    // the span [From, To), or only the key From if To is empty
+	Found    []Version // sorted by key
 }
 
 // Version is a value of a key, with the revision that wrote it.
@@ -38,16 +40,16 @@ type Version struct {
 type Change struct {
 	Key, Value string
 	Delete     bool
-	To         string // of a delete: it deletes all keys from Key to here
+	To         string // for a range deletion, the exclusive end of the span that starts at Key
 }
 
-// deletes says whether the change deletes a key, if there is one.
+// deletes reports whether the change deletes key, provided that the key exists.
 func (c *Change) deletes(key string) bool {
 	return c.Delete && (key == c.Key || key > c.Key && key < c.To)
 }
 
-// position returns where a transaction stands in the order of revisions. What only read stands
-// behind the revision that it read.
+// position returns the transaction's place in the serial order that revisions define. A read-only
+// transaction comes directly after the write at its snapshot revision.
 func (t *Transaction) position() uint64 {
 	if t.Revision != 0 {
 		return 2 * t.Revision
@@ -62,10 +64,10 @@ func (t *Transaction) String() string {
 	return fmt.Sprintf("client %d's reads at revision %d", t.Client, t.Snapshot)
 }
 
-// CheckTransactions says whether a history is strict serializable, with the order that the
-// revisions give. It replays the transactions in that order: each must have found exactly what is
-// there at its turn, and one that began after the end of another must come behind it. At first
-// there are no keys.
+// CheckTransactions returns an error unless a history is strictly serializable in the order of its
+// revisions. It replays the transactions in that order, starting from an empty store. Each read
+// must match the replayed state exactly, and a transaction that began after another one had ended
+// must come later in the order.
 func CheckTransactions(history []Transaction) error {
 	all, maybeDeletes, err := resolveUnknown(history)
 	if err != nil {
@@ -79,7 +81,7 @@ func CheckTransactions(history []Transaction) error {
 	for i := range all {
 		t := &all[i]
 		if i > 0 && t.Revision != 0 && t.Revision == all[i-1].Revision {
-			return fmt.Errorf("%v has the revision of client %d's", t, all[i-1].Client)
+			return fmt.Errorf("%v has the same revision as a transaction of client %d", t, all[i-1].Client)
 		}
 		for _, f := range t.Finds {
 			if err := state.checkRead(f); err != nil {
@@ -91,8 +93,9 @@ func CheckTransactions(history []Transaction) error {
 	return nil
 }
 
-// resolveUnknown gives transactions with an unknown outcome the revision at which others found their
-// values. It leaves out those of which nobody found any, and returns the deletes of these.
+// resolveUnknown assigns each transaction with an unknown outcome the revision at which other
+// transactions read its values. If none of its values was read, the transaction is left out of the
+// result. It may still have committed, so its deletes are returned in maybeDeletes.
 func resolveUnknown(history []Transaction) (all []Transaction, maybeDeletes []Change, err error) {
 	type write struct{ key, value string }
 	by, at := make(map[write]int), make(map[int]uint64)
@@ -133,7 +136,8 @@ func resolveUnknown(history []Transaction) (all []Transaction, maybeDeletes []Ch
 	return all, maybeDeletes, nil
 }
 
-// checkRealTimeOrder says whether each transaction comes behind those that had ended before it began.
+// checkRealTimeOrder returns an error if a transaction is ordered before one that had ended before
+// it began.
 func checkRealTimeOrder(all []Transaction) error {
 	begun, ended := make([]*Transaction, len(all)), make([]*Transaction, len(all))
 	for i := range all {
@@ -141,7 +145,7 @@ func checkRealTimeOrder(all []Transaction) error {
 	}
 	slices.SortFunc(begun, func(a, b *Transaction) int { return cmp.Compare(a.Call, b.Call) })
 	slices.SortFunc(ended, func(a, b *Transaction) int { return cmp.Compare(a.Return, b.Return) })
-	var last *Transaction // in the order of revisions, of those that have ended
+	var last *Transaction // the ended transaction that is latest in revision order
 	for _, t := range begun {
 		for ; ended[0].Return < t.Call; ended = ended[1:] {
 			if last == nil || ended[0].position() > last.position() {
@@ -149,19 +153,19 @@ func checkRealTimeOrder(all []Transaction) error {
 			}
 		}
 		if last != nil && last.position() > t.position() {
-			return fmt.Errorf("%v began after the end of %v", t, last)
+			return fmt.Errorf("%v began after the end of %v, but is ordered before it", t, last)
 		}
 	}
 	return nil
 }
 
-// replay is the state at a point of the order.
+// replay is the state of the store at one point of the serial order.
 type replay struct {
 	keys         map[string]Version
-	maybeDeletes []Change // deletes that may have been done at any time
+	maybeDeletes []Change // deletes with an unknown outcome, which may have committed at any time
 }
 
-// checkRead says whether a transaction found what is there.
+// checkRead returns an error if the result of a read differs from the replayed state.
 func (r *replay) checkRead(f Find) error {
 	var want []Version
 	if f.To == "" {
@@ -180,12 +184,12 @@ func (r *replay) checkRead(f Find) error {
 		gone := slices.ContainsFunc(r.maybeDeletes, func(c Change) bool { return c.deletes(v.Key) }) &&
 			!slices.ContainsFunc(f.Found, func(found Version) bool { return found.Key == v.Key })
 		if gone {
-			delete(r.keys, v.Key) // and it stays so until somebody writes it
+			delete(r.keys, v.Key) // the delete must have committed, so later reads must not see the key
 		}
 		return gone
 	})
 	if !slices.Equal(f.Found, want) {
-		return fmt.Errorf("from %q to %q it found %v, and there is %v", f.From, f.To, f.Found, want)
+		return fmt.Errorf("from %q to %q it read %v, but the replayed state is %v", f.From, f.To, f.Found, want)
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// made makes a transaction of a client that takes the time from call to end.
+// made returns a client's transaction that runs from the time call to the time end.
 func made(client, call, end int, snapshot, revision uint64, finds []Find, changes ...Change) Transaction {
 	return Transaction{
 		Client: client, Snapshot: snapshot, Revision: revision, Finds: finds, Changes: changes,
@@ -17,7 +17,7 @@ func made(client, call, end int, snapshot, revision uint64, finds []Find, change
 	}
 }
 
-// is says that a key had a value from a revision on. Without a revision, there was no such key.
+// is returns a read that found a value written at revision, or no key if revision is 0.
 func is(key, value string, revision uint64) Find {
 	if revision == 0 {
 		return Find{From: key}
@@ -29,7 +29,7 @@ func to(key, value string) Change { return Change{Key: key, Value: value} }
 
 func finds(all ...Find) []Find { return all }
 
-// Each anomaly is found, and what looks like one but is none is not.
+// CheckTransactions must report each anomaly, and accept similar histories that are correct.
 func TestCheckTransactions(t *testing.T) {
 	begin := made(0, 1, 2, 0, 10, nil, to("a", "1"), to("b", "1"))
 	doubtful := func(changes ...Change) Transaction {
@@ -41,7 +41,7 @@ func TestCheckTransactions(t *testing.T) {
 	a, b := Version{"a", "1", 10}, Version{"b", "1", 10}
 	for name, x := range map[string]struct {
 		history []Transaction
-		wrong   string // empty: it is right
+		wrong   string // a substring of the expected error; empty for a correct history
 	}{
 		"nothing": {nil, ""},
 		"one after another": {[]Transaction{begin, made(1, 3, 4, 11, 12, finds(is("a", "1", 10)), to("a", "2")),
@@ -63,8 +63,8 @@ func TestCheckTransactions(t *testing.T) {
 		"fractured read": {[]Transaction{begin, made(1, 3, 9, 0, 12, nil, to("a", "2"), to("b", "2")),
 			made(2, 3, 9, 13, 0, finds(is("a", "2", 12), is("b", "1", 10)))}, "client 2's reads at revision 13"},
 		"lost effect": {[]Transaction{begin, made(1, 3, 4, 11, 0, finds(is("a", "", 0)))},
-			"it found [], and there is [{a 1 10}]"},
-		"lost half": {[]Transaction{begin, made(1, 3, 4, 11, 0, all(a))}, "there is [{a 1 10} {b 1 10}]"},
+			"it read [], but the replayed state is [{a 1 10}]"},
+		"lost half": {[]Transaction{begin, made(1, 3, 4, 11, 0, all(a))}, "the replayed state is [{a 1 10} {b 1 10}]"},
 		"doubled effect": {[]Transaction{
 			begin, made(1, 3, 4, 0, 11, nil, to("a", "2")), made(2, 5, 6, 13, 0, finds(is("a", "1", 12))),
 		}, "reads at revision 13"},
@@ -72,11 +72,13 @@ func TestCheckTransactions(t *testing.T) {
 			begin, doubtful(to("a", "2")), made(2, 3, 9, 12, 0, finds(is("a", "2", 11))),
 			made(2, 3, 9, 14, 0, finds(is("a", "2", 13))),
 		}, "took effect at revision 11 and at 13"},
-		"invented value": {[]Transaction{begin, made(1, 3, 4, 12, 0, finds(is("c", "7", 11)))}, "there is []"},
+		"invented value": {[]Transaction{begin, made(1, 3, 4, 12, 0, finds(is("c", "7", 11)))},
+			"the replayed state is []"},
 		"read of the future": {[]Transaction{
 			begin, made(1, 3, 4, 11, 0, finds(is("a", "2", 12))), made(2, 3, 4, 0, 12, nil, to("a", "2")),
 		}, "reads at revision 11"},
-		"two of one revision": {[]Transaction{begin, made(1, 1, 2, 0, 10, nil, to("c", "1"))}, "has the revision of"},
+		"two of one revision": {[]Transaction{begin, made(1, 1, 2, 0, 10, nil, to("c", "1"))},
+			"has the same revision as"},
 		"unknown, and done": {[]Transaction{
 			begin, doubtful(to("a", "2"), to("c", "2")),
 			made(2, 5, 6, 12, 0, all(Version{"a", "2", 11}, b, Version{"c", "2", 11})),
@@ -102,10 +104,10 @@ func TestCheckTransactions(t *testing.T) {
 		}, ""},
 		"half a span deleted": {[]Transaction{
 			begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", To: "z", Delete: true}), made(2, 5, 6, 12, 0, all(b)),
-		}, "found [{b 1 10}], and there is []"},
+		}, "read [{b 1 10}], but the replayed state is []"},
 		"delete": {[]Transaction{
 			begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", Delete: true}), made(2, 5, 6, 12, 0, all(a, b)),
-		}, "there is [{b 1 10}]"},
+		}, "the replayed state is [{b 1 10}]"},
 		"done before its call": {[]Transaction{
 			begin, made(2, 1, 2, 12, 0, finds(is("a", "2", 11))), doubtful(to("a", "2")), made(3, 2, 3, 13, 0, nil),
 		}, "began after the end of"},
@@ -119,7 +121,7 @@ func TestCheckTransactions(t *testing.T) {
 	}
 }
 
-// A write of one key is a transaction too, unless it did nothing.
+// A single-key write counts as a transaction, unless it had no effect.
 func TestSingleKeyWritesConvertToTransactions(t *testing.T) {
 	for _, x := range []struct {
 		in  Input
@@ -145,8 +147,8 @@ func TestSingleKeyWritesConvertToTransactions(t *testing.T) {
 	}
 }
 
-// right makes a history of a store that does one transaction after another, though its clients
-// overlap.
+// right generates the history of a correct store, which executes transactions serially although
+// their clients overlap in time.
 func right(r *rand.Rand) (history []Transaction) {
 	keys, revision := make(map[string]Version), uint64(0)
 	for n := range 60 {

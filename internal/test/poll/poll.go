@@ -1,7 +1,7 @@
 // Package poll lets tests wait for a condition that no channel reports.
 //
-// Its time limits only detect hangs, and are no assertions about speed. A caller passes the time
-// that an idle machine needs at most, and the package allows a multiple of that.
+// Its time limits only detect hangs, and are not assertions about speed. A caller passes the
+// longest time that an idle machine needs, and the package allows a multiple of that.
 package poll
 
 import (
@@ -38,7 +38,7 @@ func Until[T comparable](t testing.TB, limit time.Duration, what string, check f
 		if missing == done {
 			return
 		}
-		// A check that the deadline interrupted knows less than the one before it.
+		// If the deadline interrupted this check, the previous result is more informative.
 		if ctx.Err() == nil || last == done {
 			last = missing
 		}

@@ -17,20 +17,20 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// Protocol is the flag -protocol of tests: how the default keyspace replicates in the clusters that
-// Form forms.
+// Protocol is the test flag -protocol. It selects the replication protocol of the default keyspace
+// in the clusters that Form creates.
 var Protocol = flag.String("protocol", "raft",
-	"how ranges replicate, where a test does not choose itself: raft or chain")
+	"the replication protocol of tests that do not choose one: raft or chain")
 
-// Cluster is a cluster of processes, with a client of all its nodes.
+// Cluster is a cluster of node processes, with a client that connects to all of them.
 type Cluster struct {
 	*localcluster.Cluster
 	Client *client.Client
 	t      *testing.T
 }
 
-// LayOut prepares a cluster but starts no node. At the end of the test it kills the nodes. If
-// the test failed, it prints the ends of their logs.
+// LayOut prepares a cluster but starts no node. The nodes are killed when the test ends, and the
+// tails of their logs are printed if it failed.
 func LayOut(t *testing.T, o localcluster.Options) *Cluster {
 	t.Helper()
 	lc, err := localcluster.New(o)
@@ -50,7 +50,8 @@ func LayOut(t *testing.T, o localcluster.Options) *Cluster {
 	return c
 }
 
-// NewClient returns a client. Without other options it uses all nodes.
+// NewClient returns a client that is closed when the test ends. It uses all nodes unless o
+// specifies endpoints.
 func (c *Cluster) NewClient(o client.Options) *client.Client {
 	c.t.Helper()
 	if o.Endpoints == nil {
@@ -85,10 +86,11 @@ func (c *Cluster) Form() {
 	}
 }
 
-// applyProtocol lets the default keyspace replicate as the flag says.
+// applyProtocol switches the default keyspace to the protocol of the flag -protocol, and waits
+// until all its ranges have switched.
 func (c *Cluster) applyProtocol() {
 	c.t.Helper()
-	poll.Until(c.t, 30*time.Second, "keys that replicate by "+*Protocol, func(ctx context.Context) string {
+	poll.Until(c.t, 30*time.Second, "the default keyspace to switch to "+*Protocol, func(ctx context.Context) string {
 		r, err := c.Client.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", Protocol: Protocol})
 		if err != nil {
 			return err.Error()
@@ -103,24 +105,24 @@ func (c *Cluster) applyProtocol() {
 // Answering waits until nodes accept connections.
 func (c *Cluster) Answering(nodes ...*localcluster.Node) {
 	c.t.Helper()
-	poll.Until(c.t, 20*time.Second, "nodes to answer", func(context.Context) string {
+	poll.Until(c.t, 20*time.Second, "nodes to accept connections", func(context.Context) string {
 		for _, n := range nodes {
 			if !n.Running() {
-				c.t.Fatalf("node %d ended: %s", n.Index, n.LogTail(2000))
+				c.t.Fatalf("node %d exited: %s", n.Index, n.LogTail(2000))
 			}
-			if !n.Answers() {
-				return fmt.Sprintf("node %d does not answer", n.Index)
+			if !n.AcceptsConnections() {
+				return fmt.Sprintf("node %d does not accept connections", n.Index)
 			}
 		}
 		return ""
 	})
 }
 
-// Healthy waits until this many nodes are alive, and every range has a leader and all its
-// replicas.
+// Healthy waits until exactly the given number of nodes are alive, every range has a leader, and
+// the timestamp oracle is ready.
 func (c *Cluster) Healthy(alive int) {
 	c.t.Helper()
-	poll.Until(c.t, 30*time.Second, "the cluster to be well", func(ctx context.Context) string {
+	poll.Until(c.t, 30*time.Second, "the cluster to be healthy", func(ctx context.Context) string {
 		ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 		defer cancel()
 		s, err := c.Client.Cluster.Status(ctx)
@@ -161,12 +163,12 @@ func (c *Cluster) Leader(r base.RangeID) (leader *localcluster.Node) {
 				}
 			}
 		}
-		return "none known"
+		return "no running node is the leader"
 	})
 	return leader
 }
 
-// At returns the node with a client address.
+// At returns the node with the given client address, or nil if there is none.
 func (c *Cluster) At(address string) *localcluster.Node {
 	for _, n := range c.Nodes {
 		if n.Address == address {
@@ -176,14 +178,14 @@ func (c *Cluster) At(address string) *localcluster.Node {
 	return nil
 }
 
-// Kill kills a node like kill -9 and checks that it is gone.
+// Kill sends SIGKILL to a node and checks that its process is gone. The reason is only logged.
 func (c *Cluster) Kill(n *localcluster.Node, reason string) {
 	c.t.Helper()
 	pid := n.PID()
 	n.Kill()
 	err := syscall.Kill(pid, 0)
-	if pid == 0 || n.Running() || n.Answers() || !errors.Is(err, syscall.ESRCH) {
-		c.t.Fatalf("node %d, pid %d, lives on after kill -9 (%v)", n.Index, pid, err)
+	if pid == 0 || n.Running() || n.AcceptsConnections() || !errors.Is(err, syscall.ESRCH) {
+		c.t.Fatalf("node %d, pid %d, is still running after kill -9 (%v)", n.Index, pid, err)
 	}
 	c.t.Logf("%s kill -9 of node %d (%s): pid %d is gone", Clock(), n.Index, reason, pid)
 }

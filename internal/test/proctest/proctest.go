@@ -1,6 +1,6 @@
-// Package proctest helps tests that run real processes. It has a cluster of almanac binaries
-// that tests can start, kill and restart, and one interface for the keys of both APIs. Only
-// tests use it.
+// Package proctest supports tests that run real processes. It provides a cluster of almanac nodes
+// that tests can start, kill and restart, and a common key-value interface to Almanac's own API and
+// the etcd API. Only tests use it.
 package proctest
 
 import (
@@ -20,7 +20,7 @@ func Build(dir string, flags ...string) (string, error) {
 	binary := filepath.Join(dir, "almanac")
 	args := append([]string{"build", "-trimpath", "-o", binary}, flags...)
 	build := exec.Command("go", append(args, "github.com/almanacdb/almanac/cmd/almanac")...)
-	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as in README.md: Go's memory limit then covers all memory
+	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as in README.md, so that Go's memory limit covers all memory
 	build.Stdout, build.Stderr = os.Stderr, os.Stderr
 	if err := build.Run(); err != nil {
 		return "", fmt.Errorf("building the program: %w", err)
@@ -28,8 +28,8 @@ func Build(dir string, flags ...string) (string, error) {
 	return binary, nil
 }
 
-// BuildRelease builds the program of a release, which is a commit in the repository's history, and
-// returns its path.
+// BuildRelease builds the almanac binary at a commit of the repository's history, and returns its
+// path.
 func BuildRelease(t *testing.T, commit string) (program string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -58,5 +58,5 @@ func Pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Clock returns the time of day for the logs of tests.
+// Clock formats the current time of day for test logs.
 func Clock() string { return time.Now().Format("15:04:05.000") }

@@ -14,19 +14,19 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 )
 
-// Store has the operations on keys that both APIs offer. If a write fails, Refused says whether
-// it was certainly not done.
+// Store is the set of key operations that both Almanac's own API and the etcd API offer.
 type Store interface {
 	Get(ctx context.Context, key string) (value string, present bool, err error)
 	Put(ctx context.Context, key, value string) error
 	Delete(ctx context.Context, key string) (present bool, err error)
-	// Swap writes in.Value if the key is as in expects.
+	// Swap writes in.Value if the key has the value in.Expect, or if the key does not exist and
+	// in.Absent is set.
 	Swap(ctx context.Context, in lincheck.Input) (swapped bool, err error)
 	// Txn writes all pairs of then in one transaction, if every key of ifs has the given value.
 	Txn(ctx context.Context, ifs, then []Pair) (done bool, err error)
-	// Range returns all keys with a prefix at one moment.
+	// Range returns a consistent snapshot of all keys with a prefix.
 	Range(ctx context.Context, prefix string) (map[string]string, error)
-	// Refused says whether a failed write was certainly not done and never will be.
+	// Refused reports whether a write that failed with err definitely had no effect and never will.
 	Refused(err error) bool
 }
 
@@ -84,7 +84,7 @@ func (s Almanac) Swap(ctx context.Context, in lincheck.Input) (bool, error) {
 	return s.Txn(ctx, []Pair{{in.Key, in.Expect}}, []Pair{{in.Key, in.Value}})
 }
 
-// Updating is a Store whose swaps are transactions that read, decide and write.
+// Updating is a Store that implements Swap as an optimistic read-modify-write transaction.
 type Updating struct {
 	Almanac
 	Client *client.Client
@@ -131,12 +131,13 @@ func (s Almanac) Range(ctx context.Context, prefix string) (map[string]string, e
 	return found, nil
 }
 
-// Refused implements Store, by the documented reasons of errors.
+// Refused implements Store, using the documented error reasons.
 func (s Almanac) Refused(err error) bool { return SurelyNotDone(err) }
 
-// SurelyNotDone says whether the error of our own client means that a write was not done and
-// never will be. Every reason promises that, except an unknown outcome, a bug and corruption. The
-// checkers rely on the promise, so they report a write that took effect in spite of it.
+// SurelyNotDone reports whether an error of the Go client means that a write had no effect and
+// never will. Every error reason guarantees this, except those for an unknown outcome, an internal
+// error and corruption. The checkers rely on this guarantee, so they report a write that took
+// effect despite such an error.
 func SurelyNotDone(err error) bool {
 	switch client.ReasonOf(err) {
 	case "", client.ReasonUnknownOutcome, client.ReasonInternal, "corrupt":
@@ -206,7 +207,8 @@ func (s Etcd) Range(ctx context.Context, prefix string) (map[string]string, erro
 	return found, nil
 }
 
-// Refused implements Store. Only this error of etcd makes it certain.
+// Refused implements Store. In the etcd API, only ErrTooManyRequests guarantees that the write had
+// no effect.
 func (s Etcd) Refused(err error) bool { return errors.Is(err, rpctypes.ErrTooManyRequests) }
 
 // NewEtcdClient returns etcd's own client.

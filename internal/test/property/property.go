@@ -13,7 +13,7 @@ import (
 // This runs before the command line is parsed, so the flag still overrides it.
 func init() {
 	if _, chosen := os.LookupEnv("RAPID_SEED"); !chosen {
-		_ = flag.Set("rapid.seed", "1") // TestCheckRepeatsItsInputs fails if this does
+		_ = flag.Set("rapid.seed", "1") // TestCheckRepeatsItsInputs detects a failure here
 	}
 }
 

@@ -1,8 +1,8 @@
-// Package routertest runs two nodes in one process whose default keyspace lies in several ranges,
-// for tests of what uses a router. Each range has one replica, and the nodes hold them in turn.
-// There is no placement.
+// Package routertest runs a two-node cluster in one process, for testing code that uses a router.
+// The default keyspace is split into several ranges. Each range has one replica, and the replicas
+// alternate between the nodes. Placement does not run.
 //
-// With the flag -protocol chain, these tests run on chains.
+// With the flag -protocol chain, the ranges of that keyspace use chain replication.
 package routertest
 
 import (
@@ -39,33 +39,34 @@ import (
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
-var protocol = flag.String("protocol", "raft", "how the keys replicate: raft or chain")
+var protocol = flag.String("protocol", "raft", "the replication protocol of the default keyspace: raft or chain")
 
-// Cluster is the two nodes.
+// Cluster is a cluster of two in-process nodes.
 type Cluster struct {
 	Routers [2]*router.Router
 	Txns    [2]*txn.Transactions
-	Ranges  []base.RangeDescriptor // of the default keyspace, in key order
-	Topic   base.RangeDescriptor   // of topic 1, which has 4 partitions
+	Ranges  []base.RangeDescriptor // the ranges of the default keyspace, in key order
+	Topic   base.RangeDescriptor   // the range of topic 1, which has 4 partitions
 
-	// Recovered gets what became of transactions that had locks for long, as long as somebody takes
-	// it.
+	// Recovered receives the outcome of each recovery of a transaction that held its locks for too
+	// long. An outcome is dropped if no goroutine is receiving.
 	Recovered chan observe.Recovery
 
 	level  uint32
 	stores [2]*store.Store
 	peers  [2]*rpc.Peers
 	delay  atomic.Pointer[delay]
-	logs   [2]sync.RWMutex // who commits to the log of a node reads it
+	logs   [2]sync.RWMutex // log commits take the read lock, so HoldLog can block them
 }
 
-// delay keeps back messages between the nodes.
+// delay holds back selected messages between the nodes.
 type delay struct {
 	holds    func(*wire.Call) bool
 	released chan struct{}
 }
 
-// Delay keeps back the calls between the nodes that holds chooses, until release is called.
+// Delay holds back the calls between the nodes for which holds returns true, until release is
+// called.
 func (c *Cluster) Delay(holds func(*wire.Call) bool) (release func()) {
 	d := &delay{holds, make(chan struct{})}
 	c.delay.Store(d)
@@ -75,14 +76,14 @@ func (c *Cluster) Delay(holds func(*wire.Call) bool) (release func()) {
 	})
 }
 
-// HoldLog lets a node save nothing to its log until release is called, so nothing new is committed
-// in its ranges.
+// HoldLog blocks all writes to a node's log until release is called, so its ranges commit nothing
+// new. node is 0 or 1.
 func (c *Cluster) HoldLog(node int) (release func()) {
 	c.logs[node].Lock()
 	return sync.OnceFunc(c.logs[node].Unlock)
 }
 
-// heldLog is the engine of a log that can be held.
+// heldLog is a log engine whose commits HoldLog can block.
 type heldLog struct {
 	engine.KV
 	hold *sync.RWMutex
@@ -105,14 +106,13 @@ func (b heldBatch) Commit(sync bool) error {
 	return b.Batch.Commit(sync)
 }
 
-// New starts a cluster whose default keyspace is cut at some keys, which rise.
+// New starts a cluster whose default keyspace is split at splitKeys, which must be ascending.
 func New(t testing.TB, splitKeys ...string) *Cluster {
 	t.Helper()
 	return NewAt(t, command.Level, splitKeys...)
 }
 
-// NewAt starts a cluster whose nodes know that all support the features of a level, and no later
-// ones.
+// NewAt is like New, but the cluster runs at the given feature level.
 func NewAt(t testing.TB, level uint32, splitKeys ...string) *Cluster {
 	t.Helper()
 	c := &Cluster{level: level, Recovered: make(chan observe.Recovery)}
@@ -159,12 +159,13 @@ func NewAt(t testing.TB, level uint32, splitKeys ...string) *Cluster {
 	return c
 }
 
-// grantLeases lets chains answer reads at once, as placement does.
+// grantLeases gives the nodes of chain replicas a lease, as placement would, so that they can serve
+// reads locally.
 func (c *Cluster) grantLeases() {
 	for i := range c.Ranges {
 		s := c.stores[c.Ranges[i].Replicas[0].Node-1]
 		for c.Ranges[i].Protocol == base.ProtocolChain && !s.Replica(c.Ranges[i].Range).Place.Active {
-			<-s.Changes().Urgent // which also says that a replica takes part in its chain
+			<-s.Changes().Urgent // also signalled when a replica becomes active in its chain
 		}
 		now := s.Clock().Mono()
 		s.Learn(store.Cluster{Lease: &store.Lease{Sent: now, Until: now.Add(time.Hour)}})
@@ -196,7 +197,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 		Engine:      memengine.New(memengine.Options{}),
 		Transport:   net,
 		Logger:      slog.New(slog.DiscardHandler),
-		Fatal:       func(err error) { t.Errorf("node %d calls itself broken: %v", id, err) },
+		Fatal:       func(err error) { t.Errorf("node %d reported a fatal error: %v", id, err) },
 		SystemNodes: func() []base.NodeID { return []base.NodeID{1} },
 		Recover:     func(h *base.Holder) { c.Txns[id-1].Recover(h) },
 		Decide:      func(r base.RangeID) { c.Txns[id-1].Decide(r) },
@@ -217,7 +218,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 				}
 			},
 		})})
-	s.Learn(store.Cluster{Level: c.level}) // placement would say so
+	s.Learn(store.Cluster{Level: c.level}) // in a real cluster, placement announces the level
 	peers.Start()
 	s.Start()
 	t.Cleanup(func() {
@@ -229,7 +230,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 	})
 }
 
-// Impatient returns another router of the first node, with a timeout of its own.
+// Impatient returns an additional router on the first node, with the given timeout.
 func (c *Cluster) Impatient(timeout time.Duration) *router.Router {
 	system := *c.stores[0].Replica(base.SystemRange).Descriptor
 	return router.New(router.Options{Store: c.stores[0], Peers: c.peers[0], System: func() base.RangeDescriptor {
@@ -237,14 +238,14 @@ func (c *Cluster) Impatient(timeout time.Duration) *router.Router {
 	}, Timeout: timeout})
 }
 
-// Backups returns the backups of the first node.
+// Backups returns a backup coordinator that runs on the first node.
 func (c *Cluster) Backups() *backups.Backups {
 	return backups.New(backups.Options{
 		Router: c.Routers[0], Store: c.stores[0], Peers: c.peers[0], Number: rand.Uint64,
 	})
 }
 
-// link delivers what a node sends.
+// link is an in-process transport that delivers the messages of one node.
 type link struct {
 	cluster *Cluster
 	from    base.NodeID
@@ -253,7 +254,7 @@ type link struct {
 	closed  bool
 }
 
-// close waits for the messages under way. What is sent later is lost.
+// close waits for the messages in flight. Later messages are dropped.
 func (l *link) close() {
 	l.mu.Lock()
 	l.closed = true

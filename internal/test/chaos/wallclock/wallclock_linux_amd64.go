@@ -37,8 +37,8 @@ var code = []byte{
 }
 
 const (
-	offsetRef   = 29 // where code contains the address of the offset, relative to the next byte
-	offsetWord  = 64 // position of the offset, relative to the start of code
+	offsetRef   = 29 // index in code of the 32-bit RIP-relative address of the clock offset
+	offsetWord  = 64 // position of the clock offset, relative to the start of code
 	spaceNeeded = offsetWord + 8
 	jumpLen     = 5
 )
@@ -63,8 +63,8 @@ type vdso struct {
 	mem       *os.File
 	start     uint64 // address of the first byte
 	image     []byte
-	entry     int // position of clock_gettime
-	codeStart int // position of our code
+	entry     int // position of clock_gettime in image
+	codeStart int // position of the replacement code in image
 }
 
 func open(pid int) (*vdso, error) {
@@ -96,10 +96,10 @@ func mapping(pid int) (start, end uint64, err error) {
 			return start, end, err
 		}
 	}
-	return 0, 0, errors.New("it has no vDSO")
+	return 0, 0, errors.New("the process has no vDSO")
 }
 
-// read finds clock_gettime and space for our code.
+// read loads the vDSO, and locates clock_gettime and free space for the replacement code.
 func (v *vdso) read() error {
 	if _, err := v.mem.ReadAt(v.image, int64(v.start)); err != nil {
 		return err
@@ -118,7 +118,7 @@ func (v *vdso) read() error {
 		}
 	}
 	if v.entry <= 0 || v.entry+jumpLen > len(v.image) {
-		return errors.New("its vDSO has no clock_gettime")
+		return errors.New("the vDSO has no clock_gettime")
 	}
 	v.codeStart = (len(v.image) - spaceNeeded) &^ 63
 	if v.patched() {
@@ -126,7 +126,7 @@ func (v *vdso) read() error {
 	}
 	for _, b := range v.image[v.codeStart:] {
 		if b != 0 {
-			return errors.New("its vDSO has no room at its end")
+			return errors.New("the vDSO has no free space at its end")
 		}
 	}
 	return nil
@@ -153,9 +153,9 @@ func (v *vdso) write(at int, b []byte) error {
 	return err
 }
 
-// whileOutside stops the process and calls do when no thread is within the bytes that do
-// replaces. A thread that is further on in the old code may finish there, and gets the true
-// time once more.
+// whileOutside stops the process and calls do once no thread is executing inside the bytes that do
+// will overwrite. A thread that has already passed those bytes finishes in the old code, and reads
+// the true time one last time.
 func (v *vdso) whileOutside(at, length int, do func() error) error {
 	for range 100 {
 		if err := syscall.Kill(v.pid, syscall.SIGSTOP); err != nil {
@@ -169,11 +169,11 @@ func (v *vdso) whileOutside(at, length int, do func() error) error {
 			return err
 		}
 	}
-	return errors.New("a thread was never seen outside clock_gettime")
+	return errors.New("a thread was inside clock_gettime in each of 100 attempts to patch it")
 }
 
-// outside waits until every thread has stopped. It says whether none of them would continue
-// after the first and before the last of these bytes.
+// outside waits until every thread has stopped. It reports whether no thread would resume inside
+// the length bytes that start at the address at. Resuming exactly at their start is safe.
 func (v *vdso) outside(at uint64, length int) (bool, error) {
 	tasks, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*", v.pid))
 	if err != nil {
@@ -181,7 +181,7 @@ func (v *vdso) outside(at uint64, length int) (bool, error) {
 	}
 	for _, task := range tasks {
 		pc, err := stoppedAt(task)
-		if errors.Is(err, os.ErrNotExist) { // the thread has ended
+		if errors.Is(err, os.ErrNotExist) { // the thread has exited
 			continue
 		}
 		if err != nil || pc > at && pc < at+uint64(length) {
@@ -193,7 +193,7 @@ func (v *vdso) outside(at uint64, length int) (bool, error) {
 
 // stoppedAt waits until a thread has stopped and returns the address at which it will continue.
 func stoppedAt(task string) (pc uint64, err error) {
-	for range 1000 { // the kernel reports that only to parents and debuggers, so poll
+	for range 1000 { // poll, because the kernel notifies only parents and debuggers of a stop
 		stat, err := os.ReadFile(task + "/stat")
 		if err != nil {
 			return 0, err
@@ -210,5 +210,5 @@ func stoppedAt(task string) (pc uint64, err error) {
 		}
 		<-time.After(time.Millisecond)
 	}
-	return 0, errors.New("a thread does not stop")
+	return 0, errors.New("timed out waiting for a thread to stop")
 }

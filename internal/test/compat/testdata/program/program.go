@@ -1,5 +1,5 @@
-// Package program uses the Go packages client and clienttest as they were in the last release. Today's packages must compile it
-// and run it. It changes only with a release.
+// Package program uses the Go packages client and clienttest as they were in the last release. It
+// must still compile and run with the current packages, and changes only with a release.
 package program
 
 import (
@@ -17,7 +17,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// InMemory tests a program as its users do, with a server in memory that loses an answer and refuses a call.
+// InMemory tests an application as users would, with an in-memory server that loses a response and
+// rejects a call.
 func InMemory(ctx context.Context) error {
 	server := clienttest.Start()
 	defer server.Stop()
@@ -63,7 +64,7 @@ func At(ctx context.Context, o client.Options, f func(context.Context, *client.C
 	return errors.Join(f(ctx, c), c.Close())
 }
 
-// Keys writes keys, and reads them as they are and as they were.
+// Keys writes keys, and reads their current and past values.
 func Keys(ctx context.Context, c *client.Client) error {
 	ada, bob := []byte("users/ada"), []byte("users/bob")
 	first, err := c.KV.Put(ctx, ada, []byte("100"))
@@ -172,7 +173,7 @@ func Events(ctx context.Context, c *client.Client) error {
 	return handle(ctx, c)
 }
 
-// handle acks one event and gives up another one, which goes to the dead letters and comes back.
+// handle acks one event, and dead-letters and redrives another one.
 func handle(ctx context.Context, c *client.Client) error {
 	s, err := c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "reminders", Group: "mail", Start: client.Earliest})
 	if err != nil {
@@ -218,7 +219,7 @@ func handle(ctx context.Context, c *client.Client) error {
 	return errors.Join(s.AckUpTo(again), s.Close(ctx))
 }
 
-// Groups makes, describes and deletes a group, and the topic.
+// Groups creates, describes and deletes a group, and the topic.
 func Groups(ctx context.Context, c *client.Client) error {
 	if _, err := c.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{Topic: "reminders", Group: "sms"}); err != nil {
 		return err
@@ -240,7 +241,7 @@ func Groups(ctx context.Context, c *client.Client) error {
 	return nil
 }
 
-// Cluster looks at the cluster, and uses a keyspace of its own.
+// Cluster queries the cluster's state, and uses its own keyspace.
 func Cluster(ctx context.Context, c *client.Client) error {
 	status, err := c.Cluster.Status(ctx)
 	if err != nil || status.GetNodesAlive() == 0 || status.GetOracle() != almanacv1.OracleState_ORACLE_STATE_READY {

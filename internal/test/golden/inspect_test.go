@@ -19,20 +19,20 @@ import (
 )
 
 // revisionsKey is a key of the default keyspace whose value lists the revisions of all writes that
-// the story made.
+// the scenario made.
 const revisionsKey = "revisions"
 
-// inspector notes the answers of a cluster, a line for each.
+// inspector queries a cluster and records the results, one line for each.
 type inspector struct {
 	t     *testing.T
 	c     *client.Client
 	lines []string
 
-	plain almanacv1.EventsClient // see story
-	// published has the answers to the publishes of the story, if the cluster cannot list events.
+	plain almanacv1.EventsClient // see scenario.plain
+	// published holds the results of the scenario's publishes, if the release cannot list events.
 	published []string
-	// idleTimeout is how long no event comes to a group that has got all. It counts if the cluster
-	// cannot say how far groups are.
+	// idleTimeout is used if the release cannot report the progress of groups. A group that
+	// receives no event for this long is assumed to have received all of them.
 	idleTimeout time.Duration
 }
 
@@ -40,8 +40,8 @@ func (a *inspector) note(format string, args ...any) {
 	a.lines = append(a.lines, fmt.Sprintf(format, args...))
 }
 
-// everything asks for all that users can see of what a cluster stores. At last it takes and acks
-// all events that groups have still to get.
+// everything records all stored data that users can see. Finally, it receives and acks all events
+// that the groups have not yet processed.
 func (a *inspector) everything(ctx context.Context) {
 	keyspaces, err := a.c.Keyspaces.List(ctx)
 	if err != nil {
@@ -68,7 +68,7 @@ func (a *inspector) everything(ctx context.Context) {
 	}
 }
 
-// keys notes a keyspace as of each revision.
+// keys records the contents of a keyspace at each revision.
 func (a *inspector) keys(ctx context.Context, keyspace string) {
 	revisions, err := a.c.KV.Get(ctx, []byte(revisionsKey))
 	if err != nil || revisions == nil {
@@ -92,10 +92,10 @@ func (a *inspector) keys(ctx context.Context, keyspace string) {
 	}
 }
 
-// member is a member that joins a group to take what it has still to get.
+// member identifies a consumer that joins a group to receive its remaining events.
 type member struct{ topic, group string }
 
-// topic notes the events and groups of a topic. It returns a member for each group that is not
+// topic records the events and groups of a topic. It returns a member for each group that is not
 // paused.
 func (a *inspector) topic(ctx context.Context, topic client.Topic) (members []member) {
 	topic.Bytes = 0 // an estimate
@@ -142,7 +142,7 @@ func stored(partition uint32, at client.Position, id string, key, payload []byte
 	return fmt.Sprintf("%d %s id=%q key=%q %s", partition, at, id, key, short(payload))
 }
 
-// republish notes what becomes of another event with a message id that is taken.
+// republish records the result of publishing another event with a message ID that is reserved.
 func (a *inspector) republish(ctx context.Context, topic, id string, key []byte) {
 	r, err := a.plain.Publish(ctx,
 		&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{{MessageId: id, OrderingKey: key}}})
@@ -154,7 +154,7 @@ func (a *inspector) republish(ctx context.Context, topic, id string, key []byte)
 		id, p.GetDuplicate(), p.GetPosition().GetDueMs(), p.GetPosition().GetSequence())
 }
 
-// group notes how far a group is.
+// group records the progress of a group.
 func (a *inspector) group(ctx context.Context, m member) {
 	d, err := a.c.Groups.Describe(ctx, m.topic, m.group)
 	if err != nil {
@@ -166,7 +166,7 @@ func (a *inspector) group(ctx context.Context, m member) {
 	}
 }
 
-// deliveries notes the events that the groups get from now on.
+// deliveries records the events that remain to be delivered to the groups.
 func (a *inspector) deliveries(ctx context.Context, members []member) {
 	var work sync.WaitGroup
 	lines := make([][]string, len(members))
@@ -176,11 +176,11 @@ func (a *inspector) deliveries(ctx context.Context, members []member) {
 	work.Wait()
 	for _, l := range lines {
 		slices.Sort(l)
-		a.lines = append(a.lines, slices.Compact(l)...) // if a leader changes, events may come twice
+		a.lines = append(a.lines, slices.Compact(l)...) // a leader change may cause redeliveries
 	}
 }
 
-// drain takes and acks events until the group has got all that are due.
+// drain receives and acks events until the group has received all that are due.
 func (a *inspector) drain(ctx context.Context, m member) (lines []string) {
 	s, err := a.c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: m.topic, Group: m.group})
 	if err != nil {
@@ -205,7 +205,7 @@ func (a *inspector) drain(ctx context.Context, m member) (lines []string) {
 				a.t.Error(err)
 			}
 		case ctx.Err() != nil:
-			a.t.Errorf("group %s of %s does not get all events: %v", m.group, m.topic, err)
+			a.t.Errorf("group %s of %s did not receive all events: %v", m.group, m.topic, err)
 			return lines
 		case a.idleTimeout > 0 || a.settled(ctx, m):
 			if err := s.Close(ctx); err != nil {
@@ -216,7 +216,7 @@ func (a *inspector) drain(ctx context.Context, m member) (lines []string) {
 	}
 }
 
-// settled says whether a group has acked all that is due.
+// settled reports whether a group has acked all due events.
 func (a *inspector) settled(ctx context.Context, m member) bool {
 	d, err := a.c.Groups.Describe(ctx, m.topic, m.group)
 	return err == nil && !slices.ContainsFunc(d.GetPartitions(), func(p *almanacv1.GroupPartition) bool {
@@ -224,8 +224,8 @@ func (a *inspector) settled(ctx context.Context, m member) bool {
 	})
 }
 
-// text returns a message in a form that does not change from one build to the next, as protojson's
-// does.
+// text formats a message as JSON that is stable across builds, which the output of protojson is
+// not.
 func text(m proto.Message) string {
 	b, err := protojson.Marshal(m)
 	if err != nil {
@@ -239,7 +239,7 @@ func text(m proto.Message) string {
 	return string(b)
 }
 
-// short returns bytes in quotes, and of many only their ends and their number.
+// short quotes b. If b is long, it quotes only both ends and adds the length.
 func short(b []byte) string {
 	if len(b) <= 64 {
 		return fmt.Sprintf("%q", b)
@@ -247,7 +247,7 @@ func short(b []byte) string {
 	return fmt.Sprintf("%q…%q, %d bytes", b[:16], b[len(b)-16:], len(b))
 }
 
-// format1 asks for what a node of the format 1 can answer.
+// format1 runs the queries that a release with data format 1 supports.
 func (a *inspector) format1(ctx context.Context) {
 	a.keys(ctx, "")
 	topics, err := a.c.Events.ListTopics(ctx)
@@ -279,12 +279,12 @@ func (a *inspector) format1(ctx context.Context) {
 	a.deliveries(ctx, members)
 }
 
-// remaining notes the events that the first group of the topic "sparse" has not acked.
+// remaining records the events that the first group of the topic "sparse" has not acked.
 func (a *inspector) remaining(ctx context.Context) {
 	a.deliveries(ctx, []member{{"sparse", sparseGroups[0]}})
 }
 
-// format9 also asks for guards, users, roles and tokens.
+// format9 is like everything, but also records guards, users, roles and tokens.
 func (a *inspector) format9(ctx context.Context) {
 	a.everything(ctx)
 	for e, err := range a.c.Events.List(ctx, "guarded", client.EventFilter{All: true}, 0) {

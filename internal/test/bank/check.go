@@ -23,15 +23,15 @@ type change struct {
 	by       string // the transfer that wrote it
 }
 
-// Judge waits until no transaction is under way, and returns what is wrong. Call it when all
-// clients have ended and the nodes run.
+// Judge waits until no transaction is in flight, and returns the atomicity and consistency
+// violations that it finds. Call it after all clients have stopped, while the nodes are running.
 func (b *Bank) Judge(t *testing.T, c *client.Client) []string {
 	t.Helper()
 	b.mu.Lock()
 	violations, lastUnknown := b.violations, b.lastUnknown
 	b.mu.Unlock()
 	proctest.Pause(t.Context(), time.Until(lastUnknown.Add(lateCommitWindow)))
-	poll.Until(t, 20*time.Second, "the end of all locks", func(ctx context.Context) string {
+	poll.Until(t, 20*time.Second, "all locks to be released", func(ctx context.Context) string {
 		r, err := c.Cluster.Locks(ctx, &almanacv1.LocksRequest{})
 		if err != nil || r.GetTotal() > 0 || len(r.GetMissingNodeIds()) > 0 {
 			return fmt.Sprintf("%v, %v", r, err)
@@ -47,7 +47,8 @@ func (b *Bank) Judge(t *testing.T, c *client.Client) []string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return slices.Concat(violations, checkTransfers(changes, b.transfers), checkOrders(keys, events, b.orders, b.cancelled))
+	return slices.Concat(violations, checkTransfers(changes, b.transfers),
+		checkOrders(keys, events, b.orders, b.cancelled))
 }
 
 // history reads all versions of all accounts.
@@ -74,8 +75,11 @@ func history(ctx context.Context, c *client.Client) (all []change, err error) {
 	return all, err
 }
 
-// readOrders returns the names of orders, by the revision of their keys, and how many events each has.
-func (b *Bank) readOrders(ctx context.Context, c *client.Client) (keys map[string]uint64, events map[string]int, _ error) {
+// readOrders returns the revision of each order's key and the number of its events that are not
+// cancelled. Both maps are keyed by the order's name.
+func (b *Bank) readOrders(
+	ctx context.Context, c *client.Client,
+) (keys map[string]uint64, events map[string]int, _ error) {
 	keys, events = map[string]uint64{}, map[string]int{}
 	for kv, err := range c.WithKeyspace(keyspaces[1]).Scan(ctx, client.Prefix([]byte(orderPrefix)),
 		client.ScanOptions{}) {
@@ -95,9 +99,9 @@ func (b *Bank) readOrders(ctx context.Context, c *client.Client) (keys map[strin
 	return keys, events, nil
 }
 
-// checkTransfers replays all changes of accounts. After each revision they must have the same sum,
-// and each transfer must have changed two accounts at one revision, the one that its client was
-// told.
+// checkTransfers replays all account changes in revision order. The total balance must be the same
+// after every revision. Each transfer must have changed both of its accounts at one revision, which
+// must be the revision that was reported to its client.
 func checkTransfers(changes []change, reported map[string]outcome) (violations []string) {
 	slices.SortFunc(changes, func(a, b change) int {
 		return cmp.Or(cmp.Compare(a.revision, b.revision), cmp.Compare(a.account, b.account))
@@ -110,47 +114,51 @@ func checkTransfers(changes []change, reported map[string]outcome) (violations [
 			total += x.balance - balances[x.account]
 			balances[x.account] = x.balance
 			if x.by != at.by {
-				violations = append(violations, fmt.Sprintf("revision %d is one of the transfers %s and %s",
+				violations = append(violations, fmt.Sprintf("revision %d contains writes of both transfers %s and %s",
 					x.revision, at.by, x.by))
 			}
 		}
 		if total != accounts*openingBalance {
-			violations = append(violations, fmt.Sprintf("after revision %d, transfer %s, the accounts have %d, not %d: %+v",
-				at.revision, at.by, total, accounts*openingBalance, changes[:n]))
-			total = accounts * openingBalance // so that what follows is judged by itself
+			violations = append(violations,
+				fmt.Sprintf("after revision %d, transfer %s, the total balance is %d, want %d: %+v",
+					at.revision, at.by, total, accounts*openingBalance, changes[:n]))
+			total = accounts * openingBalance // so that this violation is not reported again for later revisions
 		}
 		if before, twice := done[at.by]; twice {
-			violations = append(violations, fmt.Sprintf("transfer %s was done twice, at revisions %d and %d",
+			violations = append(violations, fmt.Sprintf("transfer %s was committed twice, at revisions %d and %d",
 				at.by, before, at.revision))
 		}
 		if o, known := reported[at.by]; !known && at.by != openingWriter {
-			violations = append(violations, fmt.Sprintf("nobody began the transfer %s", at.by))
+			violations = append(violations, fmt.Sprintf("no client started transfer %s", at.by))
 		} else if known && !o.unknown && o.revision != at.revision {
 			violations = append(violations,
-				fmt.Sprintf("transfer %s was done at revision %d, and its client was told %d (0: not done)",
+				fmt.Sprintf("transfer %s was committed at revision %d, but its client received %d (0: not committed)",
 					at.by, at.revision, o.revision))
 		}
 		done[at.by], changes = at.revision, changes[n:]
 	}
 	for name, o := range reported {
 		if o.revision != 0 && done[name] == 0 {
-			violations = append(violations, fmt.Sprintf("transfer %s was acknowledged at revision %d, and is lost",
+			violations = append(violations, fmt.Sprintf("transfer %s was acknowledged at revision %d, but is lost",
 				name, o.revision))
 		}
 	}
 	return violations
 }
 
-// checkOrders compares keys with events, and both with what clients were told.
-func checkOrders(keys map[string]uint64, events map[string]int, reported, cancelled map[string]outcome) (violations []string) {
+// checkOrders checks that each order has either both its key and one event, or neither, and that
+// this matches the outcomes reported to the clients.
+func checkOrders(
+	keys map[string]uint64, events map[string]int, reported, cancelled map[string]outcome,
+) (violations []string) {
 	for name := range events {
 		if _, known := reported[name]; !known {
-			violations = append(violations, fmt.Sprintf("nobody gave the order %q, which has an event", name))
+			violations = append(violations, fmt.Sprintf("no client placed order %q, which has an event", name))
 		}
 	}
 	for name := range keys {
 		if _, known := reported[name]; !known {
-			violations = append(violations, fmt.Sprintf("nobody gave the order %q, which has a key", name))
+			violations = append(violations, fmt.Sprintf("no client placed order %q, which has a key", name))
 		}
 	}
 	for name, o := range reported {
@@ -162,11 +170,12 @@ func checkOrders(keys map[string]uint64, events map[string]int, reported, cancel
 				name, revision, n))
 		case o.unknown || cancellation.unknown:
 		case revision != 0 && cancellation.revision != 0:
-			violations = append(violations, fmt.Sprintf("order %s was taken back at revision %d, and is there",
+			violations = append(violations, fmt.Sprintf("order %s was cancelled at revision %d, but still exists",
 				name, cancellation.revision))
 		case cancellation.revision == 0 && revision != o.revision:
-			violations = append(violations, fmt.Sprintf("order %s has revision %d, and its client was told %d (0: not done)",
-				name, revision, o.revision))
+			violations = append(violations,
+				fmt.Sprintf("order %s has revision %d, but its client received %d (0: not committed)",
+					name, revision, o.revision))
 		}
 	}
 	return violations

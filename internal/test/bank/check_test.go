@@ -10,12 +10,13 @@ import (
 // judged checks that exactly one thing is wrong, and that it has this text; none if says is empty.
 func judged(t *testing.T, violations []string, says string) {
 	t.Helper()
-	if says == "" && len(violations) != 0 || says != "" && (len(violations) != 1 || !strings.Contains(violations[0], says)) {
+	if says == "" && len(violations) != 0 ||
+		says != "" && (len(violations) != 1 || !strings.Contains(violations[0], says)) {
 		t.Errorf("want %q, found %q", says, violations)
 	}
 }
 
-// TestCheckTransfersDetectsAnomalies plants one mistake after the other in a good history.
+// TestCheckTransfersDetectsAnomalies injects one anomaly at a time into a correct history.
 func TestCheckTransfersDetectsAnomalies(t *testing.T) {
 	var good []change
 	for a := range account(accounts) {
@@ -32,26 +33,26 @@ func TestCheckTransfersDetectsAnomalies(t *testing.T) {
 		{"half a transfer", "after revision 30, transfer 4", func(c []change, _ map[string]outcome) []change {
 			return c[:len(c)-1]
 		}},
-		{"lost", "transfer 6 was acknowledged at revision 40, and is lost",
+		{"lost", "transfer 6 was acknowledged at revision 40, but is lost",
 			func(c []change, reported map[string]outcome) []change {
 				reported["6"] = outcome{revision: 40}
 				return c
 			}},
-		{"other revision", "its client was told 21", func(c []change, reported map[string]outcome) []change {
+		{"other revision", "its client received 21", func(c []change, reported map[string]outcome) []change {
 			reported["2"] = outcome{revision: 21}
 			return c
 		}},
-		{"refused", "its client was told 0", func(c []change, reported map[string]outcome) []change {
+		{"refused", "its client received 0", func(c []change, reported map[string]outcome) []change {
 			reported["4"] = outcome{}
 			return c
 		}},
-		{"twice", "transfer 4 was done twice", func(c []change, _ map[string]outcome) []change {
+		{"twice", "transfer 4 was committed twice", func(c []change, _ map[string]outcome) []change {
 			return append(c, change{2, 40, 93, "4"}, change{3, 40, 110, "4"})
 		}},
-		{"invented", "nobody began the transfer 5", func(c []change, _ map[string]outcome) []change {
+		{"invented", "no client started transfer 5", func(c []change, _ map[string]outcome) []change {
 			return append(c, change{2, 40, 93, "5"}, change{3, 40, 110, "5"})
 		}},
-		{"mixed", "revision 30 is one of the transfers 4 and 6", func(c []change, _ map[string]outcome) []change {
+		{"mixed", "revision 30 contains writes of both transfers 4 and 6", func(c []change, _ map[string]outcome) []change {
 			c[len(c)-1].by = "6"
 			return c
 		}},
@@ -63,7 +64,7 @@ func TestCheckTransfersDetectsAnomalies(t *testing.T) {
 	}
 }
 
-// TestCheckOrdersDetectsAnomalies does the same with keys and events.
+// TestCheckOrdersDetectsAnomalies injects one anomaly at a time into correct keys and events.
 func TestCheckOrdersDetectsAnomalies(t *testing.T) {
 	reported := map[string]outcome{
 		"1": {}, "3": {revision: 30}, "5": {revision: 50}, "7": {unknown: true}, "9": {unknown: true},
@@ -85,19 +86,19 @@ func TestCheckOrdersDetectsAnomalies(t *testing.T) {
 			delete(events, "11")
 		}},
 		{"two events", "2 events", func(_ map[string]uint64, events map[string]int) { events["7"] = 2 }},
-		{"refused and done", "its client was told 0", func(keys map[string]uint64, events map[string]int) {
+		{"refused and done", "its client received 0", func(keys map[string]uint64, events map[string]int) {
 			keys["1"], events["1"] = 9, 1
 		}},
 		{"lost", "order 5 has revision 0", func(keys map[string]uint64, events map[string]int) {
 			delete(keys, "5")
 			delete(events, "5")
 		}},
-		{"back again", "order 3 was taken back", func(keys map[string]uint64, events map[string]int) {
+		{"back again", "order 3 was cancelled", func(keys map[string]uint64, events map[string]int) {
 			keys["3"], events["3"] = 30, 1
 		}},
-		{"invented event", "nobody gave the order \"13\", which has an event",
+		{"invented event", "no client placed order \"13\", which has an event",
 			func(_ map[string]uint64, events map[string]int) { events["13"] = 1 }},
-		{"invented key", "nobody gave the order \"13\", which has a key",
+		{"invented key", "no client placed order \"13\", which has a key",
 			func(keys map[string]uint64, _ map[string]int) { keys["13"] = 1 }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
