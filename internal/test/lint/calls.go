@@ -7,7 +7,8 @@ import (
 	"strings"
 )
 
-// mustBePure says whether a package must be pure: words, machines and the oracle.
+// mustBePure reports whether a package must be deterministic and free of side effects. This applies
+// to the core layer, the state machines and the timestamp oracle.
 func mustBePure(dir string) bool {
 	f := layerOf(dir)
 	return f == core || f == statemachine || dir == "internal/cluster/oracle"
@@ -24,15 +25,16 @@ var impureCalls = map[string][]string{
 	"time": {"Now", "Sleep", "Since", "Until", "After", "AfterFunc", "Tick", "NewTimer", "NewTicker"},
 }
 
-// impureAllowed are the exceptions, each with its reason.
+// impureAllowed lists the exceptions to Purity. A key is a directory followed by an import path or
+// a function, and its value is the reason for the exception.
 var impureAllowed = map[string]string{
-	"internal/core/clock sync":            "the manual clock is shared by all of a test's nodes",
+	"internal/core/clock sync":            "all nodes of a test share the manual clock",
 	"internal/core/clock sync/atomic":     "all goroutines of a node read its clock",
-	"internal/core/clock time.Now":        "the system's clock is where time comes from",
-	"internal/core/clock time.Since":      "the system's clock is where time comes from",
-	"internal/core/plant os":              "only builds for tests have the file that reads which bug is on",
-	"internal/statemachine/raft log/slog": "upstream's log goes to a logger that the host gives; nothing comes back",
-	"internal/statemachine/raft context":  "slog asks for one",
+	"internal/core/clock time.Now":        "this package implements the system clock",
+	"internal/core/clock time.Since":      "this package implements the system clock",
+	"internal/core/plant os":              "only test builds read which injected bug is enabled",
+	"internal/statemachine/raft log/slog": "the Raft library logs to the host's logger, which cannot affect state",
+	"internal/statemachine/raft context":  "slog requires a context argument",
 }
 
 // Purity checks that pure packages use no goroutine, lock, wall clock, randomness, file, socket
@@ -45,7 +47,7 @@ func Purity(t *Tree) []Violation {
 		}
 		report := func(n ast.Node, what string) {
 			if impureAllowed[f.Dir+" "+what] == "" {
-				out = append(out, t.at(n, "%s is pure and has no %s", f.Dir, what))
+				out = append(out, t.at(n, "%s must be pure, but uses %s", f.Dir, what))
 			}
 		}
 		for i, p := range f.Imports() {
@@ -73,45 +75,46 @@ func Purity(t *Tree) []Violation {
 	return out
 }
 
-// injectedImports give access to disk, network and randomness. Callers pass these to the floors from
-// disk to route.
+// injectedImports are the packages that give access to the disk, the network and randomness. The
+// layers from disk to route must receive these facilities from their callers instead.
 var injectedImports = []string{"os", "net", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log"}
 
-// injectedCalls read the time or sleep without the clock that callers pass to the floors from disk
-// to route. Timers that only wake a goroutine are fine, and so is the time left until a context's
-// deadline.
+// injectedCalls are the functions that bypass the clock which the layers from disk to route receive
+// from their callers. Timers that only wake a goroutine are allowed, and so is computing the time
+// left until a context's deadline.
 var injectedCalls = map[string][]string{"time": {"Now", "Since", "Sleep"}}
 
-// injectionExceptions are the exceptions, each with its reason.
+// injectionExceptions lists the exceptions to Injection, in the same format as impureAllowed.
 var injectionExceptions = map[string]string{
 	"internal/network/transport net":          "the gRPC transport opens sockets",
-	"internal/network/transport math/rand/v2": "the default of the randomness that it is given",
-	"internal/network/transport time.Now":     "sockets live in real time",
-	"internal/network/transport time.Since":   "sockets live in real time",
+	"internal/network/transport math/rand/v2": "the default random source, if the caller passes none",
+	"internal/network/transport time.Now":     "sockets operate in real time",
+	"internal/network/transport time.Since":   "sockets operate in real time",
 	"internal/network/ports net":              "it opens the ports of a node",
-	"internal/network/ports os":               "to know a missing address by its error",
-	"internal/network/ports syscall":          "to know a missing address by its error",
-	"internal/network/ports time.Now":         "sockets live in real time",
+	"internal/network/ports os":               "to recognize the error for an unavailable address",
+	"internal/network/ports syscall":          "to recognize the error for an unavailable address",
+	"internal/network/ports time.Now":         "sockets operate in real time",
 	"internal/route/router math/rand/v2":      "jitter between attempts",
-	"internal/route/events math/rand/v2":      "the partition of events without a key",
-	"internal/disk/statestore os":             "the disk floor opens files",
-	"internal/disk/engine os":                 "the disk floor opens files",
-	"internal/disk/engine syscall":            "to know a full disk by its error",
-	"internal/disk/logstore os":               "the disk floor opens files",
-	"internal/disk/datadir os":                "the disk floor opens files",
-	"internal/disk/datadir syscall":           "the data directory is locked",
-	"internal/disk/certs os":                  "the disk floor opens files",
-	"internal/disk/audit os":                  "the disk floor opens files",
-	"internal/disk/archive os":                "the disk floor opens files",
-	"internal/disk/archive syscall":           "to know a full disk by its error",
-	"internal/disk/certs crypto/rand":         "keys are random",
+	"internal/route/events math/rand/v2":      "to choose a partition for events without a key",
+	"internal/disk/statestore os":             "the disk layer opens files",
+	"internal/disk/engine os":                 "the disk layer opens files",
+	"internal/disk/engine syscall":            "to recognize the error for a full disk",
+	"internal/disk/logstore os":               "the disk layer opens files",
+	"internal/disk/datadir os":                "the disk layer opens files",
+	"internal/disk/datadir syscall":           "to lock the data directory",
+	"internal/disk/certs os":                  "the disk layer opens files",
+	"internal/disk/audit os":                  "the disk layer opens files",
+	"internal/disk/archive os":                "the disk layer opens files",
+	"internal/disk/archive syscall":           "to recognize the error for a full disk",
+	"internal/disk/certs crypto/rand":         "to generate private keys",
 	"internal/disk/journal os":                "the disk layer opens files",
 	"internal/disk/journal crypto/rand":       "clients must not be able to predict the salt of the journal",
 	"internal/network/tlsconn net":            "it encrypts connections",
 }
 
-// Injection checks that the floors from disk to route use only the clock, randomness, network and
-// disk that their callers pass to them. So one seed decides a test of a whole cluster.
+// Injection checks that the layers from disk to route use only the clock, randomness, network and
+// disk that their callers pass to them. This dependency injection lets a single seed determine the
+// whole run of a simulated cluster.
 func Injection(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
@@ -120,7 +123,7 @@ func Injection(t *Tree) []Violation {
 		}
 		report := func(n ast.Node, what string) {
 			if injectionExceptions[f.Dir+" "+what] == "" {
-				out = append(out, t.at(n, "%s takes %s itself instead of from outside", f.Dir, what))
+				out = append(out, t.at(n, "%s uses %s directly: inject this dependency", f.Dir, what))
 			}
 		}
 		for i, p := range f.Imports() {
@@ -144,28 +147,26 @@ func Injection(t *Tree) []Violation {
 // panicsAllowed lists the functions outside package invariant that may panic, each with its
 // reason.
 var panicsAllowed = map[string]string{
-	"internal/statemachine/chain/machine.go (*Machine).broken": "a broken invariant, or a log that cannot be read, " +
-		"as a fault that names the range",
-	"internal/statemachine/raft/logger.go (*logger).broken": "upstream reports its broken invariants through its " +
-		"logger and relies on not returning; the fault names the range",
-	"internal/statemachine/raft/machine.go (*Machine).broken": "a broken invariant, as a fault that names the range",
-	"internal/statemachine/raft/step.go (*received).forgot": "the disk lost what the replica acknowledged; the " +
+	"internal/statemachine/chain/machine.go (*Machine).broken": "a violated invariant or an unreadable log, " +
+		"reported as an error that identifies the range",
+	"internal/statemachine/raft/logger.go (*logger).broken": "the Raft library reports violated invariants to its " +
+		"logger and requires that the call does not return; the error identifies the range",
+	"internal/statemachine/raft/machine.go (*Machine).broken": "a violated invariant; the error identifies the range",
+	"internal/statemachine/raft/step.go (*received).panicLostLog": "the disk lost acknowledged entries; the " +
 		"node needs new stores",
-	"internal/cluster/replica/apply.go (*applier).applyTo": "a broken invariant: a gap in the log",
-	"internal/cluster/replica/writes.go (*orderer).order": "a broken invariant: a command of ours that does " +
-		"not encode",
-	"internal/network/wire/frame.go AppendMessage": "a broken invariant: a message of ours with " +
-		"nothing in it",
+	"internal/cluster/replica/apply.go (*applier).applyTo": "a violated invariant: a gap in the log",
+	"internal/cluster/replica/writes.go (*leaderState).proposeInternal": "a violated invariant: an internal " +
+		"command cannot be encoded",
 }
 
-// exitCalls are functions that end the process.
+// exitCalls are the functions that terminate the process or panic.
 var exitCalls = map[string][]string{
 	"os":  {"Exit"},
 	"log": {"Fatal", "Fatalf", "Fatalln", "Panic", "Panicf", "Panicln"},
 }
 
-// Exits checks that only cmd/ ends the process, and that code panics only for a broken
-// invariant.
+// Exits checks that only code in cmd/ terminates the process, and that other code panics only for a
+// violated invariant.
 func Exits(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
@@ -187,7 +188,7 @@ func Exits(t *Tree) []Violation {
 					}
 				case *ast.SelectorExpr:
 					if p, name := qualifiedName(names, fun); slices.Contains(exitCalls[p], name) {
-						out = append(out, t.at(n, "calls %s.%s: only cmd/ ends the process", p, name))
+						out = append(out, t.at(n, "calls %s.%s: only cmd/ may terminate the process", p, name))
 					}
 				}
 				return true
@@ -197,7 +198,7 @@ func Exits(t *Tree) []Violation {
 	return out
 }
 
-// sleepsAllowed lists the tests that wait for real time, with the reason.
+// sleepsAllowed lists the test files that may call time.Sleep, each with its reason.
 var sleepsAllowed = map[string]string{}
 
 // Sleeps checks that no test sleeps. A test waits for the event that it needs.
@@ -215,7 +216,8 @@ func Seeds(t *Tree) []Violation {
 	})
 }
 
-// testsUse reports each use of a forbidden name of another package in test code.
+// testsUse reports each reference in test code to an imported name for which forbidden returns
+// true.
 func (t *Tree) testsUse(message string, forbidden func(f *File, pkg, name string) bool) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
@@ -253,7 +255,7 @@ func packageNames(f *File) map[string]string {
 }
 
 // qualifiedName returns the import path and the name in an expression such as time.Now. The path is
-// empty if the expression is not on a package.
+// empty if the expression does not start with a package name.
 func qualifiedName(names map[string]string, sel *ast.SelectorExpr) (pkg, name string) {
 	if x, ok := sel.X.(*ast.Ident); ok {
 		return names[x.Name], sel.Sel.Name
@@ -261,7 +263,8 @@ func qualifiedName(names map[string]string, sel *ast.SelectorExpr) (pkg, name st
 	return "", ""
 }
 
-// funcName names a function or method declaration, as in "(*T).M"; else "".
+// funcName returns the name of a function, or of a method in the form "(*T).M". It returns "" for
+// other declarations.
 func funcName(decl ast.Decl) string {
 	fn, ok := decl.(*ast.FuncDecl)
 	if !ok {

@@ -40,14 +40,14 @@ func PackageComments(t *Tree) []Violation {
 
 var bannedNames = []string{"util", "utils", "common", "types", "impl", "helpers", "misc", "shared"}
 
-// PackageNames checks that no package has a name that says nothing.
+// PackageNames checks that no package has a generic name such as util.
 func PackageNames(t *Tree) []Violation {
 	var out []Violation
 	seen := make(map[string]bool)
 	for _, f := range t.Files {
 		if slices.Contains(bannedNames, f.AST.Name.Name) && !seen[f.Dir] {
 			seen[f.Dir] = true
-			out = append(out, t.at(f.AST, "package name %q says nothing", f.AST.Name.Name))
+			out = append(out, t.at(f.AST, "package name %q is too generic", f.AST.Name.Name))
 		}
 	}
 	return out
@@ -99,7 +99,7 @@ func (t *Tree) undocumented(d *ast.GenDecl) []Violation {
 	return out
 }
 
-// isEnumeration says whether d lists constants of a named type.
+// isEnumeration reports whether d declares constants of an exported named type.
 func isEnumeration(d *ast.GenDecl) bool {
 	if d.Tok != token.CONST || len(d.Specs) == 0 {
 		return false

@@ -44,7 +44,7 @@ func section(t *testing.T, text, heading string) string {
 }
 
 func TestEveryPackageIsOnTheMap(t *testing.T) {
-	text := section(t, document(t, "ARCHITECTURE.md"), "The folders")
+	text := section(t, document(t, "ARCHITECTURE.md"), "Layers")
 	exists := make(map[string]bool)
 	for _, f := range source(t).Files {
 		exists[f.Dir] = true
@@ -117,7 +117,8 @@ func constants(tree *Tree, dir, prefix string) (list []string) {
 	return list
 }
 
-// The Go code of a page must also be in a test that compiles, with or without a function around it.
+// Each Go code block of these pages must also appear in a test file, so that it is known to
+// compile. It may be indented there as the body of a function.
 func TestCodeOfPagesCompiles(t *testing.T) {
 	for page, source := range map[string]string{
 		"docs/developing/go-client.md":    "client/example_test.go",
@@ -136,7 +137,7 @@ func TestCodeOfPagesCompiles(t *testing.T) {
 	}
 }
 
-// anchors returns what links may name behind #, as GitHub makes it from a page's headings.
+// anchors returns the link fragments that GitHub generates from the headings of a page.
 func anchors(page string) map[string]bool {
 	names := make(map[string]bool)
 	for line := range strings.Lines(page) {

@@ -7,24 +7,26 @@ import (
 	"strings"
 )
 
-// A decoder turns bytes or a string into values. We recognise decoders by their names. Only
-// decoders may call the parsers below.
+// decoderName matches the names of decoders, which are the functions that convert bytes or a string
+// into values.
 var decoderName = regexp.MustCompile(`^(Decode|decode|Parse|parse|Unmarshal)([A-Z]|$)`)
 
-// parsers are functions that only decoders may call, and methods of codec.Reader.
+// parsers lists, by import path, the library functions that only decoders and the methods of
+// codec.Reader may call. Code that parses input therefore has a decoder's name, and needs a fuzz
+// target.
 var parsers = map[string][]string{
 	"encoding/json":                    {"Unmarshal", "NewDecoder"},
 	"encoding/binary":                  {"Uvarint", "Varint"},
 	"google.golang.org/protobuf/proto": {"Unmarshal"},
 }
 
-// unfuzzedAllowed are the exceptions, each with its reason, by file and function.
+// unfuzzedAllowed lists the exceptions to Fuzzed by file and function, each with its reason.
 var unfuzzedAllowed = map[string]string{}
 
 // Fuzzed checks that every decoder has a fuzz target: a test file that declares fuzz targets must
 // mention the function. For a method, the tests of the package must also mention its type.
 func Fuzzed(t *Tree) []Violation {
-	fuzzed, tested := make(map[string]bool), make(map[string]bool) // directory and name
+	fuzzed, tested := make(map[string]bool), make(map[string]bool) // both are keyed by directory and identifier
 	for _, f := range t.Files {
 		if !f.Test {
 			continue
@@ -57,7 +59,7 @@ func Fuzzed(t *Tree) []Violation {
 				ok = ok && tested[f.Dir+" "+typeName(fn.Recv.List[0].Type)]
 			}
 			if !ok {
-				out = append(out, t.at(fn, "%s decodes and has no fuzz target", funcName(fn)))
+				out = append(out, t.at(fn, "%s is a decoder, but has no fuzz target", funcName(fn)))
 			}
 		}
 	}
@@ -71,14 +73,14 @@ func declaresTarget(f *File) bool {
 	})
 }
 
-// isDecoder says whether a function has a decoder's name and takes bytes or a string.
+// isDecoder reports whether a function has a decoder's name and takes bytes or a string.
 func isDecoder(fn *ast.FuncDecl) bool {
 	return decoderName.MatchString(fn.Name.Name) && slices.ContainsFunc(fn.Type.Params.List, func(p *ast.Field) bool {
 		switch e := p.Type.(type) {
 		case *ast.ArrayType:
 			return typeName(e.Elt) == "byte"
 		case *ast.SelectorExpr:
-			return e.Sel.Name == "BufferSlice" // of gRPC
+			return e.Sel.Name == "BufferSlice" // gRPC's type for received bytes
 		default:
 			return typeName(e) == "string"
 		}
@@ -96,7 +98,8 @@ func (t *Tree) strayParsers(f *File, fn *ast.FuncDecl) []Violation {
 	ast.Inspect(fn, func(n ast.Node) bool {
 		if sel, ok := n.(*ast.SelectorExpr); ok {
 			if p, name := qualifiedName(names, sel); slices.Contains(parsers[p], name) {
-				out = append(out, t.at(n, "%s calls %s.%s and is not named as a decoder is", funcName(fn), p, name))
+				out = append(out, t.at(n, "%s calls %s.%s, so its name must start with decode or parse",
+					funcName(fn), p, name))
 			}
 		}
 		return true

@@ -6,8 +6,9 @@ import (
 	"strings"
 )
 
-// The floors, in the order of ARCHITECTURE.md's table. Each has a folder, and a package may import
-// the folders above its own in that table, and packages beside it that beside lists.
+// These are the layers, in the order of the table in ARCHITECTURE.md. Each layer is a folder. A
+// package may import the layers listed before its own, and the packages of its own layer that
+// siblingImports allows.
 const (
 	core = iota
 	statemachine
@@ -19,8 +20,9 @@ const (
 	server
 	harness
 	cmd
-	public // api and client see nothing of the rest
-	tests  // only tests import these
+	public // api and client, which must not import any other layer
+	tests  // packages that only tests may import
+	// noLayer is the layer of a package outside all known folders.
 	noLayer
 )
 
@@ -37,7 +39,7 @@ var folders = [...]string{
 	cmd:          "cmd",
 }
 
-// siblingImports lists, for each package, the packages in the same folder that it may import.
+// siblingImports lists, for each package, the packages of the same layer that it may import.
 var siblingImports = map[string][]string{
 	"core/fault":   {"base"},
 	"core/keys":    {"base"},
@@ -87,12 +89,13 @@ var siblingImports = map[string][]string{
 	"server/config":  {"node"},
 }
 
-// layerOf returns a package's floor; dir is from the module's root.
+// layerOf returns the layer of a package. dir is relative to the module's root.
 func layerOf(dir string) int {
 	switch {
 	case isUnder(dir, "api") || isUnder(dir, "client"):
 		return public
-	case isUnder(dir, "internal/test") || isUnder(dir, "specs") || isUnder(dir, "internal") && strings.HasSuffix(dir, "test"):
+	case isUnder(dir, "internal/test") || isUnder(dir, "specs") ||
+		isUnder(dir, "internal") && strings.HasSuffix(dir, "test"):
 		return tests
 	}
 	for layer, folder := range folders {
@@ -103,14 +106,14 @@ func layerOf(dir string) int {
 	return noLayer
 }
 
-// Layers checks every import of the module's own packages. Tests may import any package. Only
-// tests may import packages that exist for tests.
+// Layers checks that imports within the module follow the order of the layers. Tests may import any
+// package, and only tests may import the test support packages.
 func Layers(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
 		from := layerOf(f.Dir)
 		if from == noLayer {
-			out = append(out, t.at(f.AST, "package %s stands in no folder of ARCHITECTURE.md's table", f.Dir))
+			out = append(out, t.at(f.AST, "package %s belongs to no layer of ARCHITECTURE.md", f.Dir))
 		}
 		if f.Test || from == tests || from == noLayer {
 			continue
@@ -127,7 +130,8 @@ func Layers(t *Tree) []Violation {
 	return out
 }
 
-// mayImport says whether product code in package from may import package to of this module.
+// mayImport reports whether product code in the directory from may import the package in the
+// directory to.
 func mayImport(from, to string) bool {
 	a, b := layerOf(from), layerOf(to)
 	switch {
@@ -147,8 +151,8 @@ func mayImport(from, to string) bool {
 
 func isUnder(dir, root string) bool { return dir == root || strings.HasPrefix(dir, root+"/") }
 
-// libraryImporters lists the packages that may import a library. The rest of the product uses it only
-// through them.
+// libraryImporters lists the packages that may import each third-party library. The rest of the
+// product uses the library only through those packages. An empty list restricts it to tests.
 var libraryImporters = map[string][]string{
 	"go.etcd.io/raft/v3":                {"internal/statemachine/raft"},
 	"github.com/cockroachdb/pebble":     {"internal/disk/engine", "internal/disk/journal"},
@@ -161,8 +165,8 @@ var libraryImporters = map[string][]string{
 	"github.com/cockroachdb/datadriven": {},
 }
 
-// Libraries checks that words import only the standard library, and that only its homes
-// import a library.
+// Libraries checks that the core layer imports no third-party library, and that the other layers
+// follow libraryImporters.
 func Libraries(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
@@ -172,13 +176,15 @@ func Libraries(t *Tree) []Violation {
 		for i, p := range f.Imports() {
 			if layerOf(f.Dir) == core && strings.Contains(strings.Split(p, "/")[0], ".") &&
 				!strings.HasPrefix(p, Module+"/") {
-				out = append(out, t.at(f.AST.Imports[i], "words import %q, which is not of the standard library", p))
+				out = append(out, t.at(f.AST.Imports[i],
+					"the core layer imports %q, which is not in the standard library", p))
 			}
 			for lib, allowed := range libraryImporters {
 				if isUnder(p, lib) && !slices.ContainsFunc(allowed, func(importer string) bool {
 					return isUnder(f.Dir, importer)
 				}) {
-					out = append(out, t.at(f.AST.Imports[i], "%s imports %q, whose home is %s",
+					out = append(out, t.at(f.AST.Imports[i],
+						"%s imports %q, which only tests and these packages may import: %s",
 						f.Dir, path.Clean(p), strings.Join(allowed, ", ")))
 				}
 			}

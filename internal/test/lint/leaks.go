@@ -2,15 +2,15 @@ package lint
 
 import "slices"
 
-// leaksAllowed lists the packages whose tests need not look for leaked goroutines, each with
-// its reason.
+// leaksAllowed lists the packages whose tests need not check for leaked goroutines, each with its
+// reason.
 var leaksAllowed = map[string]string{
-	"internal/disk/engine":          "tests of crashes abandon an open Pebble",
+	"internal/disk/engine":          "crash tests abandon an open Pebble store",
 	"internal/harness/localcluster": "runs processes",
 }
 
-// Leaks checks that the tests of the floors from disk up look for leaked goroutines. Those of
-// commands end with their process.
+// Leaks checks that the tests of every package in the layers from disk to harness check for leaked
+// goroutines. Packages in cmd are exempt, because their goroutines end with the process.
 func Leaks(t *Tree) []Violation {
 	checked := make(map[string]bool)
 	for _, f := range t.Files {
@@ -22,8 +22,8 @@ func Leaks(t *Tree) []Violation {
 			leaksAllowed[f.Dir] != "" {
 			continue
 		}
-		checked[f.Dir] = true // once is enough
-		out = append(out, t.at(f.AST, "the tests of %s don't look for goroutines left behind: call leaktest.Main",
+		checked[f.Dir] = true // report each package only once
+		out = append(out, t.at(f.AST, "the tests of %s do not check for leaked goroutines: call leaktest.Main",
 			f.Dir))
 	}
 	return out

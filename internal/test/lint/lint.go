@@ -1,7 +1,7 @@
-// Package lint checks the source against ARCHITECTURE.md's floors and the house rules: which
-// package may import which, what pure code may not use, which decoders need a fuzz target, and
-// which names need a comment. It reads only the syntax, so it is quick and needs no build. How
-// long a file or a function may be, readers judge.
+// Package lint checks the source against the layers of ARCHITECTURE.md and the project's other
+// conventions: the allowed imports, the restrictions on pure code, fuzz targets for decoders, and
+// doc comments. It only parses the source, so it is fast and needs no build. The length of files
+// and functions is left to code review.
 package lint
 
 import (
@@ -16,13 +16,13 @@ import (
 	"strings"
 )
 
-// Module is the path that the tree's own imports start with.
+// Module is the module path, with which the import paths of the project's own packages start.
 const Module = "github.com/almanacdb/almanac"
 
 // File is one parsed source file.
 type File struct {
-	Path      string // slash-separated, from the module's root
-	Dir       string // of Path: names the package
+	Path      string // slash-separated, relative to the module's root
+	Dir       string // the directory of Path, which identifies the package
 	Test      bool   // ends in _test.go
 	Generated bool
 	AST       *ast.File
@@ -39,7 +39,7 @@ func (f *File) Imports() []string {
 	return paths
 }
 
-// Tree is the source of the module, in the order of paths.
+// Tree is the parsed source of the module. Its files are sorted by path.
 type Tree struct {
 	Files []*File
 	fset  *token.FileSet
@@ -51,7 +51,7 @@ type Violation struct {
 	What  string
 }
 
-// String returns the violation as compilers write errors.
+// String formats the violation like a compiler error.
 func (v Violation) String() string { return v.Where + ": " + v.What }
 
 // Rule is a named check of a source tree.
@@ -63,16 +63,16 @@ type Rule struct {
 // All returns every rule.
 func All() []Rule {
 	return []Rule{
-		{"floors", Layers},
-		{"libraries stay at home", Libraries},
-		{"few know a protocol", Protocols},
+		{"layers", Layers},
+		{"library imports", Libraries},
+		{"protocol independence", Protocols},
 		{"purity", Purity},
-		{"taken from outside", Injection},
-		{"no sudden ends", Exits},
+		{"dependency injection", Injection},
+		{"exits and panics", Exits},
 		{"no sleeping tests", Sleeps},
 		{"property tests are seeded", Seeds},
 		{"decoders are fuzzed", Fuzzed},
-		{"tests leave nothing behind", Leaks},
+		{"goroutine leak checks", Leaks},
 		{"package comments", PackageComments},
 		{"package names", PackageNames},
 		{"documentation", Documentation},

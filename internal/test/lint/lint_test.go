@@ -10,8 +10,8 @@ import (
 	"testing/fstest"
 )
 
-// sourceFiles is a tree of files: path to source. Load adds a package clause and a package comment to
-// sources without one.
+// sourceFiles maps paths to source text. Its method load adds a package clause and a package
+// comment to sources that have none.
 type sourceFiles map[string]string
 
 func (p sourceFiles) load(t *testing.T) *Tree {
@@ -40,29 +40,31 @@ func imports(dirs ...string) string {
 	return b.String()
 }
 
-// TestPlanted runs each rule on a violation that it must find, and on similar code that is
-// fine.
+// TestPlanted runs each rule on code with a violation that it must report, and on similar code that
+// it must accept.
 func TestPlanted(t *testing.T) {
 	for _, tc := range []struct {
 		name  string
 		rule  func(*Tree) []Violation
 		files sourceFiles
-		want  string // part of the only violation; "" for none
+		want  string // a substring of the only violation; empty if none is expected
 	}{
-		{"down", Layers, sourceFiles{"internal/route/router/a.go": imports("internal/cluster/replica", "internal/core/base")},
+		{"down", Layers, sourceFiles{
+			"internal/route/router/a.go": imports("internal/cluster/replica", "internal/core/base"),
+		},
 			""},
 		{"up", Layers, sourceFiles{"internal/cluster/replica/a.go": imports("internal/route/router")},
 			"may not import internal/route/router"},
-		{"from words up", Layers, sourceFiles{"internal/core/base/a.go": imports("internal/statemachine/mvcc")},
+		{"from core up", Layers, sourceFiles{"internal/core/base/a.go": imports("internal/statemachine/mvcc")},
 			"may not import internal/statemachine/mvcc"},
-		{"beside", Layers, sourceFiles{"internal/cluster/scheduler/a.go": imports("internal/cluster/oracle")},
+		{"sibling", Layers, sourceFiles{"internal/cluster/scheduler/a.go": imports("internal/cluster/oracle")},
 			"internal/cluster/scheduler may not import internal/cluster/oracle"},
-		{"beside by the list", Layers,
+		{"allowed sibling", Layers,
 			sourceFiles{"internal/cluster/replica/a.go": imports("internal/cluster/scheduler")}, ""},
-		{"words among themselves", Layers, sourceFiles{"internal/core/clock/a.go": imports("internal/core/base")},
+		{"core among themselves", Layers, sourceFiles{"internal/core/clock/a.go": imports("internal/core/base")},
 			"may not import internal/core/base"},
-		{"no floor", Layers, sourceFiles{"internal/stuff/a.go": "var x int"}, "stands in no folder"},
-		{"import of no floor", Layers, sourceFiles{"internal/server/node/a.go": imports("internal/stuff")},
+		{"no layer", Layers, sourceFiles{"internal/stuff/a.go": "var x int"}, "belongs to no layer"},
+		{"import of no layer", Layers, sourceFiles{"internal/server/node/a.go": imports("internal/stuff")},
 			"may not import internal/stuff"},
 		{"test package", Layers, sourceFiles{"internal/server/node/a.go": imports("internal/test/simtest")},
 			"may not import internal/test/simtest"},
@@ -70,74 +72,84 @@ func TestPlanted(t *testing.T) {
 			sourceFiles{"internal/server/node/a_test.go": imports("internal/test/simtest")}, ""},
 		{"tests among themselves", Layers,
 			sourceFiles{"internal/test/simtest/a.go": imports("internal/test/lincheck", "internal/server/node")}, ""},
-		{"package testing", Layers, sourceFiles{"internal/server/node/a.go": `import _ "testing"`}, `imports "testing"`},
+		{"package testing", Layers, sourceFiles{"internal/server/node/a.go": `import _ "testing"`},
+			`imports "testing"`},
 		{"package testing in a test", Layers, sourceFiles{"internal/server/node/a_test.go": `import _ "testing"`}, ""},
 		{"gateway", Layers, sourceFiles{"internal/gateway/etcd/a.go": imports("internal/route/router")}, ""},
 		{"gateways apart", Layers, sourceFiles{"internal/gateway/etcd/a.go": imports("internal/gateway/grpc")},
 			"may not import internal/gateway/grpc"},
 		{"api from below", Layers, sourceFiles{"internal/statemachine/mvcc/a.go": imports("api/almanac/v1")},
 			"may not import api/almanac/v1"},
-		{"api from a face", Layers, sourceFiles{"internal/gateway/events/a.go": imports("api/almanac/v1")}, ""},
+		{"api from a gateway", Layers, sourceFiles{"internal/gateway/events/a.go": imports("api/almanac/v1")}, ""},
 		{"api looks inside", Layers, sourceFiles{"api/almanac/v1/a.go": imports("internal/core/base")},
 			"may not import internal/core/base"},
 		{"client looks inside", Layers, sourceFiles{"client/a.go": imports("internal/core/fault")},
 			"may not import internal/core/fault"},
 		{"client", Layers, sourceFiles{"client/a.go": imports("api/almanac/v1")}, ""},
-		{"client from a face", Layers, sourceFiles{"internal/gateway/admin/a.go": imports("client")},
+		{"client from a gateway", Layers, sourceFiles{"internal/gateway/admin/a.go": imports("client")},
 			"may not import client"},
 		{"client from the command", Layers, sourceFiles{"cmd/almanac/a.go": imports("client")}, ""},
 
-		{"words and a library", Libraries, sourceFiles{"internal/core/base/a.go": `import _ "github.com/google/btree"`},
-			"not of the standard library"},
-		{"words and the standard library", Libraries, sourceFiles{"internal/core/base/a.go": `import _ "encoding/hex"`}, ""},
-		{"library away", Libraries, sourceFiles{"internal/cluster/replica/a.go": `import _ "go.etcd.io/raft/v3/raftpb"`},
-			"whose home is internal/statemachine/raft"},
-		{"library at home", Libraries,
+		{"core and a library", Libraries, sourceFiles{"internal/core/base/a.go": `import _ "github.com/google/btree"`},
+			"not in the standard library"},
+		{"core and the standard library", Libraries,
+			sourceFiles{"internal/core/base/a.go": `import _ "encoding/hex"`}, ""},
+		{"library in another package", Libraries, sourceFiles{
+			"internal/cluster/replica/a.go": `import _ "go.etcd.io/raft/v3/raftpb"`,
+		},
+			"may import: internal/statemachine/raft"},
+		{"library in an allowed package", Libraries,
 			sourceFiles{"internal/statemachine/raft/a.go": `import _ "go.etcd.io/raft/v3/raftpb"`}, ""},
 		{"library in a test", Libraries,
 			sourceFiles{"internal/cluster/replica/a_test.go": `import _ "pgregory.net/rapid"`}, ""},
 
-		{"a machine of the factory", Protocols,
+		{"a protocol imported by node", Protocols,
 			sourceFiles{"internal/server/node/a.go": imports("internal/statemachine/chain")}, ""},
-		{"a machine of its host", Protocols, sourceFiles{
+		{"a protocol imported by replica", Protocols, sourceFiles{
 			"internal/cluster/replica/a.go": imports("internal/statemachine/raft"),
 		}, "internal/cluster/replica imports a protocol"},
-		{"a protocol named above its machine", Protocols, sourceFiles{
+		{"a protocol named by the router", Protocols, sourceFiles{
 			"internal/route/router/a.go": "var x = base.ProtocolChain",
-		}, "internal/route/router names ProtocolChain"},
-		{"a protocol named by a face", Protocols,
+		}, "internal/route/router refers to ProtocolChain"},
+		{"a protocol named by a gateway", Protocols,
 			sourceFiles{"internal/gateway/grpcapi/a.go": "var x = base.ProtocolChain"}, ""},
 		{"a protocol named by a test", Protocols,
 			sourceFiles{"internal/route/router/a_test.go": "var x = base.ProtocolChain"}, ""},
 
 		{"pure now", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": "import \"time\"\nvar x = time.Now()"},
-			"has no time.Now"},
+			"uses time.Now"},
 		{"pure now renamed", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": "import t \"time\"\nvar x = t.Now"},
-			"has no time.Now"},
-		{"pure duration", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": "import \"time\"\nvar x = time.Second"}, ""},
+			"uses time.Now"},
+		{"pure duration", Purity, sourceFiles{
+			"internal/statemachine/mvcc/a.go": "import \"time\"\nvar x = time.Second",
+		}, ""},
 		{"pure sleep", Purity, sourceFiles{"internal/core/base/a.go": "import \"time\"\nfunc f() { time.Sleep(1) }"},
-			"has no time.Sleep"},
-		{"pure go", Purity, sourceFiles{"internal/statemachine/raft/a.go": "func f() { go f() }"}, "has no go statement"},
-		{"pure select", Purity, sourceFiles{"internal/statemachine/raft/a.go": "func f() { select {} }"}, "has no select"},
-		{"pure channel", Purity, sourceFiles{"internal/statemachine/raft/a.go": "type c chan int"}, "has no channel"},
-		{"pure lock", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": `import _ "sync"`}, "has no sync"},
-		{"pure atomic", Purity, sourceFiles{"internal/cluster/oracle/a.go": `import _ "sync/atomic"`}, "has no sync/atomic"},
+			"uses time.Sleep"},
+		{"pure go", Purity, sourceFiles{"internal/statemachine/raft/a.go": "func f() { go f() }"},
+			"uses go statement"},
+		{"pure select", Purity, sourceFiles{"internal/statemachine/raft/a.go": "func f() { select {} }"},
+			"uses select"},
+		{"pure channel", Purity, sourceFiles{"internal/statemachine/raft/a.go": "type c chan int"}, "uses channel"},
+		{"pure lock", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": `import _ "sync"`}, "uses sync"},
+		{"pure atomic", Purity, sourceFiles{"internal/cluster/oracle/a.go": `import _ "sync/atomic"`},
+			"uses sync/atomic"},
 		{"clock's lock", Purity, sourceFiles{"internal/core/clock/a.go": `import _ "sync"`}, ""},
 		{"pure random", Purity, sourceFiles{"internal/statemachine/raft/a.go": `import _ "math/rand/v2"`},
-			"has no math/rand/v2"},
-		{"pure file", Purity, sourceFiles{"internal/core/keys/a.go": `import _ "os"`}, "has no os"},
-		{"pure socket", Purity, sourceFiles{"internal/core/keys/a.go": `import _ "net/http"`}, "has no net/http"},
-		{"pure context", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": `import _ "context"`}, "has no context"},
+			"uses math/rand/v2"},
+		{"pure file", Purity, sourceFiles{"internal/core/keys/a.go": `import _ "os"`}, "uses os"},
+		{"pure socket", Purity, sourceFiles{"internal/core/keys/a.go": `import _ "net/http"`}, "uses net/http"},
+		{"pure context", Purity, sourceFiles{"internal/statemachine/mvcc/a.go": `import _ "context"`},
+			"uses context"},
 		{"pure test", Purity, sourceFiles{"internal/statemachine/mvcc/a_test.go": `import _ "os"`}, ""},
 		{"host", Purity, sourceFiles{"internal/cluster/scheduler/a.go": "import _ \"sync\"\nfunc f() { go f() }"}, ""},
 
 		{"own clock", Injection, sourceFiles{"internal/cluster/scheduler/a.go": "import \"time\"\nvar x = time.Now()"},
-			"takes time.Now itself"},
-		{"own file", Injection, sourceFiles{"internal/cluster/store/a.go": `import _ "os"`}, "takes os itself"},
+			"uses time.Now directly"},
+		{"own file", Injection, sourceFiles{"internal/cluster/store/a.go": `import _ "os"`}, "uses os directly"},
 		{"own randomness", Injection, sourceFiles{"internal/cluster/scheduler/a.go": `import _ "math/rand/v2"`},
-			"takes math/rand/v2 itself"},
-		{"the disk floor", Injection, sourceFiles{"internal/disk/engine/a.go": `import _ "os"`}, ""},
-		{"a face", Injection, sourceFiles{"internal/gateway/admin/a.go": `import _ "net"`}, ""},
+			"uses math/rand/v2 directly"},
+		{"the disk layer", Injection, sourceFiles{"internal/disk/engine/a.go": `import _ "os"`}, ""},
+		{"a gateway", Injection, sourceFiles{"internal/gateway/admin/a.go": `import _ "net"`}, ""},
 
 		{"panic", Exits, sourceFiles{"internal/server/node/a.go": "func f() { panic(1) }"}, "panics"},
 		{"panic in a method", Exits, sourceFiles{
@@ -160,14 +172,16 @@ func TestPlanted(t *testing.T) {
 		{"unseeded property", Seeds, sourceFiles{
 			"internal/core/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Check",
 		}, "random seed"},
-		{"generator", Seeds, sourceFiles{"internal/core/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Int"},
+		{"generator", Seeds, sourceFiles{
+			"internal/core/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Int",
+		},
 			""},
 		{"waiting test", Sleeps, sourceFiles{
 			"internal/server/node/a_test.go": "import \"time\"\nfunc f() { <-time.After(1) }",
 		}, ""},
 
 		{"decoder", Fuzzed, sourceFiles{"internal/network/wire/a.go": "func decodeX(b []byte) {}"},
-			"decodeX decodes and has no fuzz target"},
+			"decodeX is a decoder, but has no fuzz target"},
 		{"tested decoder", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":      "func decodeX(b []byte) {}",
 			"internal/network/wire/a_test.go": "func TestX() { decodeX(nil) }",
@@ -183,13 +197,14 @@ func TestPlanted(t *testing.T) {
 		{"decoding method", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":      "type X int\nfunc (*X) Decode(b []byte) {}",
 			"internal/network/wire/a_test.go": "func FuzzX() { x.Decode(nil) }",
-		}, "(*X).Decode decodes"},
+		}, "(*X).Decode is a decoder"},
 		{"fuzzed method", Fuzzed, sourceFiles{
 			"internal/network/wire/a.go":      "type X int\nfunc (*X) Decode(b []byte) {}",
 			"internal/network/wire/a_test.go": "func FuzzX() { x.Decode(nil) }",
 			"internal/network/wire/b_test.go": "var x X",
 		}, ""},
-		{"decoder of a part", Fuzzed, sourceFiles{"internal/network/wire/a.go": "func decodePart(r *codec.Reader) {}"}, ""},
+		{"decoder of a part", Fuzzed, sourceFiles{"internal/network/wire/a.go": "func decodePart(r *codec.Reader) {}"},
+			""},
 		{"stray parser", Fuzzed, sourceFiles{
 			"internal/server/node/a.go": "import \"encoding/json\"\nfunc load(b []byte) { json.Unmarshal(b, nil) }",
 		}, "load calls encoding/json.Unmarshal"},
@@ -200,8 +215,8 @@ func TestPlanted(t *testing.T) {
 			"internal/test/simtest/a.go": "import \"encoding/json\"\nfunc load(b []byte) { json.Unmarshal(b, nil) }",
 		}, ""},
 
-		{"leaky suite", Leaks, sourceFiles{"internal/cluster/store/a_test.go": "var x int"}, "goroutines left behind"},
-		{"suite that looks", Leaks, sourceFiles{
+		{"leaky suite", Leaks, sourceFiles{"internal/cluster/store/a_test.go": "var x int"}, "leaked goroutines"},
+		{"suite with a leak check", Leaks, sourceFiles{
 			"internal/cluster/store/a_test.go": "var x int",
 			"internal/cluster/store/b_test.go": `import _ "github.com/almanacdb/almanac/internal/test/leaktest"`,
 		}, ""},
@@ -214,14 +229,14 @@ func TestPlanted(t *testing.T) {
 		}, "second package comment"},
 		{"one package comment", PackageComments,
 			sourceFiles{"internal/server/node/a.go": "var x int", "internal/server/node/b.go": "package node"}, ""},
-		{"a comment that wanders", PackageComments,
+		{"package comment without the name", PackageComments,
 			sourceFiles{"internal/server/node/a.go": "// This is a node.\npackage node"}, "does not begin with"},
 		{"command's comment", PackageComments,
 			sourceFiles{"cmd/almanac/main.go": "// Command almanac runs a node.\npackage main"}, ""},
 
 		{"util", PackageNames, sourceFiles{"internal/server/node/a.go": "// Package util is it.\npackage util"},
-			"says nothing"},
-		{"types", PackageNames, sourceFiles{"internal/server/node/types/a_test.go": "package types"}, "says nothing"},
+			"is too generic"},
+		{"types", PackageNames, sourceFiles{"internal/server/node/types/a_test.go": "package types"}, "is too generic"},
 
 		{"func", Documentation, sourceFiles{"internal/server/node/a.go": "func F() {}"}, "F has no doc comment"},
 		{"type", Documentation, sourceFiles{"internal/server/node/a.go": "type T int"}, "T has no doc comment"},
@@ -241,7 +256,8 @@ func TestPlanted(t *testing.T) {
 		{"enumeration", Documentation,
 			sourceFiles{"internal/server/node/a.go": "// T is.\ntype T int\nconst (\n\tA T = iota\n\tB\n)"}, ""},
 		{"constant", Documentation, sourceFiles{"internal/server/node/a.go": "const A = 1"}, "A has no doc comment"},
-		{"unexported", Documentation, sourceFiles{"internal/server/node/a.go": "func f() {}\ntype t int\nvar v int"}, ""},
+		{"unexported", Documentation, sourceFiles{"internal/server/node/a.go": "func f() {}\ntype t int\nvar v int"},
+			""},
 	} {
 		got := tc.rule(tc.files.load(t))
 		switch {
@@ -273,7 +289,8 @@ func TestViolationIncludesPosition(t *testing.T) {
 	}
 }
 
-// If a package or a function that may panic is removed, its row in the tables must go too.
+// If a package, or a function that may panic, is removed or renamed, the tables must be updated
+// too.
 func TestTablesHaveNoStaleEntries(t *testing.T) {
 	exists := make(map[string]bool)
 	for _, f := range source(t).Files {

@@ -2,8 +2,9 @@ package lint
 
 import "go/ast"
 
-// protocolAware lists who may name a protocol: those that write records, those that read or check them,
-// and the faces. All others treat ranges alike.
+// protocolAware lists the packages that may refer to a specific replication protocol: those that
+// write, read or validate range records, and those that expose the protocol to users. All other
+// packages must treat Raft ranges and chains alike.
 var protocolAware = map[string]bool{
 	"internal/core/base":                true,
 	"internal/core/codec":               true,
@@ -22,8 +23,8 @@ var protocolAware = map[string]bool{
 	"cmd/almanac/bench":                 true,
 }
 
-// Protocols finds code that knows by which protocol a range replicates, and need not. Only
-// internal/server/node makes machines.
+// Protocols checks that only the packages in protocolAware depend on which replication protocol a
+// range uses, and that only internal/server/node imports the implementations of the protocols.
 func Protocols(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
@@ -34,7 +35,7 @@ func Protocols(t *Tree) []Violation {
 			isProtocol := p == Module+"/internal/statemachine/raft" || p == Module+"/internal/statemachine/chain"
 			if isProtocol && f.Dir != "internal/server/node" {
 				out = append(out, t.at(f.AST.Imports[i],
-					"%s imports a protocol; effect is the language of all machines", f.Dir))
+					"%s imports a protocol implementation: use package replication instead", f.Dir))
 			}
 		}
 		if protocolAware[f.Dir] {
@@ -42,7 +43,8 @@ func Protocols(t *Tree) []Violation {
 		}
 		ast.Inspect(f.AST, func(n ast.Node) bool {
 			if s, ok := n.(*ast.SelectorExpr); ok && (s.Sel.Name == "ProtocolRaft" || s.Sel.Name == "ProtocolChain") {
-				out = append(out, t.at(n, "%s names %s, and should treat all ranges alike", f.Dir, s.Sel.Name))
+				out = append(out, t.at(n, "%s refers to %s, but must be independent of the protocol",
+					f.Dir, s.Sel.Name))
 			}
 			return true
 		})

@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// InsertTable returns a page with the table under a heading replaced. Tests compare it with the
-// page, so that tables which code generates stay true.
+// InsertTable returns the Markdown page with the first table under the heading replaced by table.
+// Tests compare the result with the original page, to check that a generated table is up to date.
 func InsertTable(page, heading, table string) (string, error) {
 	start := strings.Index(page, "\n## "+heading+"\n")
 	if start < 0 {
@@ -36,7 +36,7 @@ func InsertTable(page, heading, table string) (string, error) {
 
 var flagName = regexp.MustCompile("`?(--[a-z][a-z-]*)`?")
 
-// Row returns a line of a table. Flags become code.
+// Row returns one row of a Markdown table, with command-line flags formatted as code.
 func Row(cells ...string) string {
 	return "| " + flagName.ReplaceAllString(strings.Join(cells, " | "), "`$1`") + " |\n"
 }
