@@ -1,13 +1,15 @@
-// Package chain searches the states of a small chain for one that breaks a promise. It holds the
-// same protocol as chain.qnt, by the same names. README.md says what it leaves out.
+// Package chain is an explicit-state model checker for chain replication. It searches all reachable
+// states of a small chain for one that violates an invariant. It models the same protocol as
+// chain.qnt, with the same invariant names. README.md lists the simplifications.
 package chain
 
 // size is the number of replicas.
 const size = 3
 
-// history is a log: a byte for each entry, the first one lowest. An entry holds its term, and what
-// it is: the number of a write, 8 plus the epoch that it configures, or the seal with which the log
-// ends before the range changes its protocol.
+// history is a log, packed as one byte per entry with the first entry in the lowest byte. The high
+// four bits of an entry are its term. The low four bits are the number of a write, or 8 plus the
+// epoch that the entry configures, or the seal that ends the log before the range changes its
+// protocol.
 type history uint64
 
 func (h history) length() (n uint8) {
@@ -19,7 +21,7 @@ func (h history) length() (n uint8) {
 
 func (h history) upTo(n uint8) history { return h & (1<<(8*n) - 1) }
 
-// at returns the nth entry, from 1 on; 0 if there is none.
+// at returns the nth entry, counting from 1, or 0 if there is none.
 func (h history) at(n uint8) history { return h >> (8 * (n - 1)) & 0xff }
 
 func (h history) term(n uint8) history { return h.at(n) >> 4 }
@@ -28,7 +30,7 @@ func (h history) what(n uint8) uint8 { return uint8(h.at(n) & 0xf) }
 
 func (h history) with(entry history) history { return h | entry<<(8*h.length()) }
 
-// common returns the number of entries that two logs begin with together.
+// common returns the length of the longest common prefix of two logs.
 func common(a, b history) (n uint8) {
 	for n < min(a.length(), b.length()) && a.at(n+1) == b.at(n+1) {
 		n++
@@ -40,7 +42,7 @@ func entry(term, what uint8) history { return history(term<<4 | what) }
 
 const (
 	seal       = 0
-	configures = 8 // plus the epoch
+	configures = 8 // a configuration entry holds this value plus its epoch
 )
 
 type role uint8
@@ -52,11 +54,11 @@ const (
 	serving
 )
 
-// record says who is in the chain in an epoch.
+// record is the chain's membership in one configuration epoch.
 type record struct {
 	term  uint8
-	after uint8       // the present protocol's log begins behind this index
-	path  [size]uint8 // the write path, from the head on: replicas from 1 on; 0: none
+	after uint8       // the current protocol's log begins after this index
+	path  [size]uint8 // the write path, head first; replicas are numbered from 1, and 0 is unused
 	roles [size]role
 }
 
@@ -69,7 +71,7 @@ func (r *record) tail() (last uint8) {
 	return last
 }
 
-// before returns the replica that feeds another one; 0: none does.
+// before returns the replica that sends entries to x, or 0 if there is none.
 func (r *record) before(x uint8) (last uint8) {
 	for _, y := range r.path {
 		if y == x {
@@ -87,20 +89,21 @@ func (r *record) before(x uint8) (last uint8) {
 
 func (r *record) writes(x uint8) bool { return r.roles[x-1] >= joining }
 
-// message is what a replica tells its neighbours in an epoch. In one epoch it only grows, so a message
-// that is late, lost or doubled says no more than the newest one.
+// message is the state that a replica reports to its neighbours in an epoch. It only grows within
+// an epoch, so a delayed, lost or duplicated message carries no more information than the newest
+// one. The model therefore needs no message queues.
 type message struct {
-	log    history // which surely equals the head's
-	saved  uint8   // of it
+	log    history // the prefix that is known to match the head's log
+	saved  uint8   // the number of those entries that are durable
 	commit uint8
 }
 
-// replica is one member. Its indexes count entries.
+// replica is one member of the chain. Its log indexes are numbers of entries.
 type replica struct {
-	epoch    uint8 // the latest that it took part in, or was fenced at
+	epoch    uint8 // the latest epoch in which it was active or was fenced
 	active   bool
-	log      history // accepted
-	disk     history // durable
+	log      history // the accepted entries
+	disk     history // the durable entries
 	verified uint8
 	commit   uint8
 }
@@ -108,7 +111,7 @@ type replica struct {
 // applied returns how many entries are committed and saved.
 func (r *replica) applied() uint8 { return min(r.commit, common(r.disk, r.log)) }
 
-// effective says whether the replica applied the entry that configures its epoch.
+// effective reports whether the replica has applied the entry that configures its epoch.
 func (r *replica) effective() bool {
 	for n := r.applied(); n > 0; n-- {
 		if what := r.log.what(n); what >= configures {
@@ -118,16 +121,17 @@ func (r *replica) effective() bool {
 	return r.epoch == 1
 }
 
-// state is one state of the whole chain. States are compared, so what no longer matters is zero.
+// state is one state of the whole chain. The search deduplicates equal states, so fields that no
+// longer matter must be zeroed.
 type state struct {
-	records  [maxEpochs]record // by epoch, from 1 on
-	latest   uint8             // epoch
+	records  [maxEpochs]record // indexed by epoch - 1
+	latest   uint8             // the latest epoch
 	replicas [size]replica
-	past     [maxEpochs][size]message // in epochs that a replica has left
-	// leases has the epoch in which each replica was when its node asked for its lease; 0: it has
-	// none.
+	past     [maxEpochs][size]message // each replica's last message in the epochs that it has left
+	// leases holds the epoch that each replica was in when its node requested its lease, or 0 if it
+	// has no lease.
 	leases    [size]uint8
-	committed history // ever
+	committed history // every entry that any replica has ever committed
 	written   uint8
 	crashes   uint8
 	seals     uint8
@@ -143,7 +147,7 @@ func (s *state) record(epoch uint8) *record { return &s.records[epoch-1] }
 
 func (s *state) replica(x uint8) *replica { return &s.replicas[x-1] }
 
-// lastMessage returns what a replica says, or said last, in an epoch.
+// lastMessage returns the latest message that replica x has sent in an epoch.
 func (s *state) lastMessage(epoch, x uint8) message {
 	r := s.replica(x)
 	if r.epoch != epoch || !r.active {
@@ -152,7 +156,7 @@ func (s *state) lastMessage(epoch, x uint8) message {
 	return s.currentMessage(x)
 }
 
-// currentMessage returns what an active replica tells the others.
+// currentMessage returns the message that an active replica would send.
 func (s *state) currentMessage(x uint8) message {
 	r := s.replica(x)
 	verified := r.verified
@@ -162,7 +166,7 @@ func (s *state) currentMessage(x uint8) message {
 	return message{r.log.upTo(verified), min(r.verified, common(r.disk, r.log)), r.commit}
 }
 
-// leave ends a replica's part in its epoch.
+// leave makes a replica inactive, and retains its last message of the epoch.
 func (s *state) leave(x uint8) {
 	if r := s.replica(x); r.active {
 		s.past[r.epoch-1][x-1] = s.currentMessage(x)
@@ -170,7 +174,8 @@ func (s *state) leave(x uint8) {
 	}
 }
 
-// end returns the seal of a replica's log; 0: there is none. What lies behind it is void.
+// end returns the index of the seal in a replica's log, or 0 if there is none. Entries after the
+// seal are void.
 func (s *state) end(x uint8) uint8 {
 	r := s.replica(x)
 	for n := s.record(r.epoch).after + 1; n <= r.log.length(); n++ {
@@ -181,13 +186,13 @@ func (s *state) end(x uint8) uint8 {
 	return 0
 }
 
-// sealed says whether a replica has applied the end of its log.
+// sealed reports whether a replica has applied the seal of its log.
 func (s *state) sealed(x uint8) bool {
 	end := s.end(x)
 	return end != 0 && s.replica(x).applied() >= end
 }
 
-// commit raises what a replica knows to be committed.
+// commit raises the commit index of replica x to n, but not beyond the end of its log.
 func (s *state) commit(x, n uint8) {
 	r := s.replica(x)
 	if end := s.end(x); end != 0 {
@@ -204,7 +209,7 @@ func (s *state) commit(x, n uint8) {
 	}
 }
 
-// install has a replica take part in an epoch as its record says.
+// install moves a replica to an epoch, in the role that the epoch's record assigns to it.
 func (s *state) install(x, epoch uint8) {
 	r, to := s.replica(x), s.record(epoch)
 	led := r.active && s.record(r.epoch).path[0] == x && s.record(r.epoch).term == to.term
@@ -227,13 +232,13 @@ func (s *state) install(x, epoch uint8) {
 	r.verified = r.log.length()
 }
 
-// leased says whether a replica's lease counts in its epoch.
+// leased reports whether a replica has a lease that is valid in its current epoch.
 func (s *state) leased(x uint8) bool {
 	l := s.leases[x-1]
 	return l != 0 && (l == s.replica(x).epoch || omit("lease-of-old-report"))
 }
 
-// check returns the promise that a state breaks; empty: none.
+// check returns the invariant that the state violates, or "" if all hold.
 func (s *state) check() invariant {
 	all := s.committed.length()
 	for x := uint8(1); x <= size; x++ {

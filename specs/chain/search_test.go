@@ -8,19 +8,20 @@ import (
 )
 
 var (
-	epochs  = flag.Int("epochs", 2, "how many records placement may write, with the first one; at most 5")
+	epochs  = flag.Int("epochs", 2, "how many records placement may write, including the first; at most 5")
 	writes  = flag.Int("writes", 1, "how many writes clients may send; at most 7")
 	seals   = flag.Int("seals", 0, "how many times the range may change its protocol")
-	crashes = flag.Int("crashes", 1, "how many crashes there may be")
+	crashes = flag.Int("crashes", 1, "how many crashes may occur")
 )
 
-// omitted is the rule that the present search leaves out. The names are those of the planted bugs.
+// omitted is the safety rule that the current search disables. The rules are named after the
+// corresponding injected bugs of the mutation tests.
 var omitted string
 
-// omit says whether the present search leaves out a rule.
+// omit reports whether the current search disables a rule.
 func omit(rule string) bool { return omitted == rule }
 
-// step leads to a state.
+// step is the last transition on a path from the initial state. It links to the previous step.
 type step struct {
 	before *step
 	action
@@ -34,15 +35,16 @@ func (s *step) trace() (lines []string) {
 	return lines
 }
 
-// search visits all states that can follow the first one, the nearest first. It returns how many
-// there are, and the shortest way to one that breaks a promise.
+// search visits all states reachable from first, breadth first. It returns the number of states
+// visited. If a state violates an invariant, it also returns that invariant and the shortest trace
+// to the state.
 func search(first state, l limits) (states int, broken invariant, trace []string) {
 	type place struct {
 		state
 		by *step
 	}
 	one, two := maphash.MakeSeed(), maphash.MakeSeed()
-	seen := make(map[[2]uint64]struct{}) // 128 bits of each state: two of them won't be equal by chance
+	seen := make(map[[2]uint64]struct{}) // 128-bit hashes of the states; collisions are negligible
 	var next []place
 	visit := func(s *state, by func() *step) {
 		key := [2]uint64{maphash.Comparable(one, *s), maphash.Comparable(two, *s)}
@@ -67,7 +69,7 @@ func search(first state, l limits) (states int, broken invariant, trace []string
 	return len(seen), broken, trace
 }
 
-// chainOf returns a chain in its first epoch. Replicas that do not serve are blank.
+// chainOf returns a chain in its first epoch, with empty logs and the given roles.
 func chainOf(roles ...role) state {
 	s := state{latest: 1}
 	first := s.record(1)
@@ -84,11 +86,11 @@ func chainOf(roles ...role) state {
 	return s
 }
 
-// TestEveryStateSatisfiesInvariants looks at every state of a chain that has three members, and of one that
-// gets a third.
+// TestEveryStateSatisfiesInvariants checks every reachable state of a chain with three members, and
+// of a chain that is adding a third member.
 func TestEveryStateSatisfiesInvariants(t *testing.T) {
 	if *epochs > maxEpochs || *writes >= configures {
-		t.Fatal("the search has no room for so many epochs or writes")
+		t.Fatal("-epochs must be at most 5, and -writes at most 7")
 	}
 	l := limits{uint8(*epochs), uint8(*writes), uint8(*crashes), uint8(*seals)}
 	for _, first := range []state{chainOf(serving, serving, serving), chainOf(serving, serving, syncing)} {
@@ -100,7 +102,7 @@ func TestEveryStateSatisfiesInvariants(t *testing.T) {
 	}
 }
 
-// TestEachRuleIsNeeded leaves out one rule after the other. The search must find what that breaks.
+// TestEachRuleIsNeeded disables one safety rule at a time. The search must then find a violation.
 func TestEachRuleIsNeeded(t *testing.T) {
 	defer func() { omitted = "" }()
 	for _, rule := range []struct {
@@ -128,9 +130,9 @@ func TestEachRuleIsNeeded(t *testing.T) {
 			omitted = rule.name
 			states, broken, trace := search(rule.first, rule.limits)
 			if broken == "" {
-				t.Fatalf("%d states break no promise", states)
+				t.Fatalf("none of %d states violates an invariant", states)
 			}
-			t.Logf("%d states; %q breaks:", states, broken)
+			t.Logf("%d states; %q is violated by this trace:", states, broken)
 			for _, line := range trace {
 				t.Log("  ", line)
 			}

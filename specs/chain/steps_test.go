@@ -5,7 +5,8 @@ import "fmt"
 // limits bound a search.
 type limits struct{ epochs, writes, crashes, seals uint8 }
 
-// action is a step of one replica. The format of what takes x, and n if it is not 0.
+// action describes a state transition. Its format string takes x, a replica, and also n if n is not
+// 0.
 type action struct {
 	format string
 	x, n   uint8
@@ -18,7 +19,7 @@ func (h action) String() string {
 	return fmt.Sprintf(h.format, h.x, h.n)
 }
 
-// visit calls f with each state that can follow s, and with what happened.
+// visit calls f with each successor state of s, and with the action that leads to it.
 func (s *state) visit(l limits, f func(next *state, by action)) {
 	perform := func(by action, change func(n *state)) {
 		next := *s
@@ -33,20 +34,20 @@ func (s *state) visit(l limits, f func(next *state, by action)) {
 		r := s.replica(x)
 		if r.active {
 			if leads := s.record(r.epoch).path[0] == x && s.end(x) == 0; leads && s.written < l.writes {
-				do("head %d takes a write", x, func(n *state) { n.write(x) })
+				do("head %d accepts a write", x, func(n *state) { n.write(x) })
 			}
 			if leads := s.record(r.epoch).path[0] == x && s.end(x) == 0; leads && s.seals < l.seals {
-				do("head %d ends the log", x, func(n *state) { n.seal(x) })
+				do("head %d seals the log", x, func(n *state) { n.seal(x) })
 			}
-			do("%d gets an entry", x, func(n *state) { n.receive(x) })
-			do("%d hears what is committed", x, func(n *state) { n.learnCommit(x) })
+			do("%d receives an entry", x, func(n *state) { n.receive(x) })
+			do("%d learns the commit index", x, func(n *state) { n.learnCommit(x) })
 		}
 		do("%d saves its log", x, func(n *state) { n.replica(x).disk = r.log })
 		for epoch := r.epoch + 1; epoch <= s.latest; epoch++ {
 			perform(action{"%d installs epoch %d", x, epoch}, func(n *state) { n.install(x, epoch) })
 		}
 		if s.crashes < l.crashes {
-			do("%d crashes and starts", x, func(n *state) { n.crash(x) })
+			do("%d crashes and restarts", x, func(n *state) { n.crash(x) })
 		}
 	}
 	if s.latest < l.epochs {
@@ -56,7 +57,7 @@ func (s *state) visit(l limits, f func(next *state, by action)) {
 				*n.record(n.latest) = to
 				for y, was := range s.record(s.latest).roles {
 					if was >= joining && to.roles[y] < joining && !omit("lease-not-waited") {
-						n.leases[y] = 0 // placement waited for that
+						n.leases[y] = 0 // placement has waited for the lease to expire
 					}
 				}
 			})
@@ -64,7 +65,8 @@ func (s *state) visit(l limits, f func(next *state, by action)) {
 	}
 }
 
-// lease has placement grant each lease that it may. Later ones would allow fewer reads.
+// lease grants every lease that placement may grant. Granting one later would only allow fewer
+// reads, so the search need not explore that.
 func (s *state) lease() {
 	for x := range s.replicas {
 		r := &s.replicas[x]
@@ -74,7 +76,8 @@ func (s *state) lease() {
 	}
 }
 
-// forget clears what nobody can hear any more.
+// forget clears the past messages that no replica can still receive, to reduce the number of
+// states.
 func (s *state) forget() {
 	for epoch := uint8(1); epoch <= s.latest; epoch++ {
 		for x := uint8(1); x <= size; x++ {
@@ -104,7 +107,8 @@ func (s *state) seal(x uint8) {
 	r.verified = r.log.length()
 }
 
-// receive takes the next entry of the replica before this one. What contradicts it goes.
+// receive appends the next entry from the replica's predecessor, and truncates local entries that
+// conflict with it.
 func (s *state) receive(x uint8) {
 	r := s.replica(x)
 	before := s.record(r.epoch).before(x)
@@ -131,8 +135,8 @@ func (s *state) receive(x uint8) {
 	r.verified = next
 }
 
-// learnCommit has a replica learn what is committed. The tail knows that of entries that all have saved,
-// and the others hear it from the tail.
+// learnCommit advances a replica's commit index. The tail commits the entries that the whole write
+// path has saved, and the other replicas learn the commit index from the tail.
 func (s *state) learnCommit(x uint8) {
 	r := s.replica(x)
 	in := s.record(r.epoch)
@@ -149,8 +153,8 @@ func (s *state) learnCommit(x uint8) {
 	s.commit(x, all)
 }
 
-// crash leaves a replica its disk. It may have lost what it knew to be committed, but not that it
-// has applied the end of the log.
+// crash restarts a replica from its disk. The replica loses its commit index, except that it
+// remembers having applied the seal.
 func (s *state) crash(x uint8) {
 	applied := uint8(0)
 	if s.sealed(x) && !omit("end-forgotten") {
@@ -162,7 +166,7 @@ func (s *state) crash(x uint8) {
 	r.log, r.commit, s.leases[x-1] = r.disk, applied, 0
 }
 
-// reconfigure offers each record that placement may write.
+// reconfigure calls offer with each record that placement may write next.
 func (s *state) reconfigure(offer func(to record, description string, x uint8)) {
 	now := s.record(s.latest)
 	write := func(to record, description string, x uint8) {
@@ -180,7 +184,7 @@ func (s *state) reconfigure(offer func(to record, description string, x uint8)) 
 	}
 	for _, x := range now.path {
 		if x != 0 && !s.replica(x).active {
-			write(*now, "placement has the chain begin again because of %d", x)
+			write(*now, "placement starts a new epoch because %d is inactive", x)
 		}
 	}
 	for x := uint8(1); x <= size; x++ {
@@ -188,7 +192,7 @@ func (s *state) reconfigure(offer func(to record, description string, x uint8)) 
 		switch now.roles[x-1] {
 		case out:
 			to.roles[x-1] = syncing
-			write(to, "placement has %d synced", x)
+			write(to, "placement marks %d as syncing", x)
 		case syncing:
 			for at := range to.path {
 				if at > 0 && to.path[at-1] == 0 || at == 0 && !omit("join-as-head") {
@@ -200,13 +204,13 @@ func (s *state) reconfigure(offer func(to record, description string, x uint8)) 
 				if omit("joined-counts-as-serving") || omit("join-as-head") {
 					to.roles[x-1] = serving
 				}
-				write(to, "placement has %d join", x)
+				write(to, "placement adds %d to the write path", x)
 			}
 			continue
 		case joining:
 			if r.active && r.epoch == s.latest && r.effective() {
 				to.roles[x-1] = serving
-				write(to, "placement has %d serve", x)
+				write(to, "placement marks %d as serving", x)
 			}
 		}
 		if now.writes(x) {
@@ -219,13 +223,14 @@ func (s *state) reconfigure(offer func(to record, description string, x uint8)) 
 					n++
 				}
 			}
-			write(to, "placement puts %d out", x)
+			write(to, "placement removes %d from the write path", x)
 		}
 	}
 }
 
-// nextProtocolRecord returns the first record of the next protocol and its head. Those serve that have
-// applied the end of the log, and the others are fed. The head is 0 if nobody has.
+// nextProtocolRecord returns the first record of the next protocol, and its head. Replicas that
+// have applied the seal become serving, and the others become syncing. The head is 0 if no replica
+// has applied the seal.
 func (s *state) nextProtocolRecord(now *record) (to record, head uint8) {
 	to = record{term: s.latest + 1, roles: now.roles}
 	n := 0
