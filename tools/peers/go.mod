@@ -1,5 +1,5 @@
-// The systems that Almanac is compared with end to end, pinned. A module of its own, so
-// that their requirements never touch the product's.
+// Pins the systems that Almanac is compared with. This is a separate module, so that their
+// dependencies do not affect the product's.
 module github.com/almanacdb/almanac/tools/peers
 
 go 1.26.0

@@ -1,7 +1,7 @@
 //go:build tools
 
-// Package peers pins the systems that Almanac is compared with end to end: etcd's
-// server and its command line client, and NATS.
+// Package peers pins the versions of the systems that end-to-end tests and benchmarks compare
+// Almanac with: the etcd server, etcdctl and NATS.
 package peers
 
 import (
