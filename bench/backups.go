@@ -43,7 +43,7 @@ func pauseMeasure(ranges int) measure {
 			return figures{
 				"p50":     pauses.percentile(50),
 				"p99":     pauses.percentile(99),
-				"errors":  float64(t.Errors + t.Refused),
+				"errors":  float64(t.Errors + t.Rejected),
 				"slowest": t.Quantile(100).Seconds(),
 			}, nil
 		}}

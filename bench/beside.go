@@ -101,10 +101,10 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	switch t := <-tally; {
 	case err != nil:
 		return nil, err
-	case t.Errors+t.Refused > 0 || saved == 0:
+	case t.Errors+t.Rejected > 0 || saved == 0:
 		return nil, fmt.Errorf(
 			"invalid measurement: %.0f bytes backed up, %d operations rejected, %d failed; first error: %v",
-			saved, t.Refused, t.Errors, t.FirstError)
+			saved, t.Rejected, t.Errors, t.FirstError)
 	}
 	return figures{"alone": alone / pairs, "during": during / pairs, "saved": saved / pairs}, nil
 }

@@ -76,7 +76,7 @@ func (c *cluster) deliverAlmanac(ctx context.Context, l workload.Load) (int64, t
 	}
 	defer done()
 	events.Members = deliverMembers
-	t, err := events.Through(ctx, l, io.Discard)
+	t, err := events.PublishAndConsume(ctx, l, io.Discard)
 	if err == nil && t.Errors > 0 {
 		err = fmt.Errorf("%d events were not delivered: %w", t.Errors, t.FirstError)
 	}

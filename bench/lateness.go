@@ -54,7 +54,7 @@ func latenessMeasure(s system, protocol string) measure {
 				"max":     f.Quantile(100).Seconds(),
 				"soonest": f.Soonest.Seconds(),
 				"early":   float64(f.Early),
-				"missing": float64(f.Missing + f.Refused + f.Errors),
+				"missing": float64(f.Missing + f.Rejected + f.Errors),
 			}, nil
 		}}
 }

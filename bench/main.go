@@ -282,16 +282,16 @@ func (b *bench) drive(ctx context.Context, c *cluster, l workload.Load) (figures
 	if err != nil {
 		return nil, err
 	}
-	if t.Ops == 0 || (t.Errors+t.Refused)*100 > t.Ops {
+	if t.Ops == 0 || (t.Errors+t.Rejected)*100 > t.Ops {
 		return nil, fmt.Errorf("invalid measurement: %d operations completed, %d rejected, %d failed; first error: %v",
-			t.Ops, t.Refused, t.Errors, t.FirstError)
+			t.Ops, t.Rejected, t.Errors, t.FirstError)
 	}
 	return figures{
 		"rate":   t.PerSecond(),
 		"p50":    t.Quantile(50).Seconds(),
 		"p99":    t.Quantile(99).Seconds(),
 		"cpu":    cpu.Seconds() / float64(t.Ops),
-		"uneven": float64(slices.Max(t.Each)) / float64(max(1, slices.Min(t.Each))),
+		"uneven": float64(slices.Max(t.OpsByClient)) / float64(max(1, slices.Min(t.OpsByClient))),
 	}, nil
 }
 
@@ -301,7 +301,7 @@ func (b *bench) runLoad(ctx context.Context, c *cluster, l workload.Load) (workl
 	var cpu time.Duration // Edge's two calls leave the difference of two readings here
 	var failed error
 	l.Warmup, l.Duration = b.warmup, b.duration
-	l.Edge = func() {
+	l.OnMeasureBoundary = func() {
 		now, err := c.cpu()
 		cpu, failed = now-cpu, cmp.Or(failed, err)
 	}

@@ -43,7 +43,7 @@ func pendingMeasure() measure {
 			if t.Ops < b.pending {
 				return nil, fmt.Errorf(
 					"%d of %d events were not published, %d of them because they were rejected; first error: %v",
-					b.pending-t.Ops, b.pending, t.Refused, t.FirstError)
+					b.pending-t.Ops, b.pending, t.Rejected, t.FirstError)
 			}
 			if !pause(ctx, b.idle) {
 				return nil, ctx.Err()

@@ -74,7 +74,7 @@ func pressureMeasure(s system, a api) measure {
 				"peak":       peak,
 				"share":      t.PerSecond() / peak,
 				"p99":        t.Quantile(99).Seconds(),
-				"refused":    float64(t.Refused) / float64(t.Ops+t.Refused+t.Errors),
+				"refused":    float64(t.Rejected) / float64(t.Ops+t.Rejected+t.Errors),
 				"open share": open.PerSecond() / peak,
 				"recovered":  after.PerSecond() / rate,
 			}, nil

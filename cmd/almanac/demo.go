@@ -131,7 +131,7 @@ func (d *demo) makeCerts() error {
 	if !dir.Empty() {
 		return nil
 	}
-	return errors.Join(dir.NewAuthority(), dir.KeepNode("localhost", "127.0.0.1", "::1"),
+	return errors.Join(dir.NewAuthority(), dir.EnsureNode("localhost", "127.0.0.1", "::1"),
 		dir.NewUser(d.Certs, certs.Root))
 }
 
@@ -172,7 +172,7 @@ func (d *demo) tour(ctx context.Context) error {
 	almanac := invocation(d.binary, os.TempDir())
 	d.printf("  export ALMANAC_ENDPOINTS=%s", d.cluster.Endpoints())
 	if d.secure {
-		d.printf("  export ALMANAC_CERTS=%s", fault.Word(d.Certs))
+		d.printf("  export ALMANAC_CERTS=%s", fault.ShellQuote(d.Certs))
 	}
 	d.printf("  %s kv put hello world", almanac)
 	d.printf("  %s kv get hello", almanac)
@@ -195,7 +195,7 @@ func invocation(binary, temporary string) string {
 			binary = "." + string(filepath.Separator) + below
 		}
 	}
-	return fault.Word(binary)
+	return fault.ShellQuote(binary)
 }
 
 func sameFile(a, b string) bool {

@@ -72,7 +72,7 @@ func TestFilesWithoutEvents(t *testing.T) {
 		}
 	}
 	if r := s.input("\x1f\x8b\x08\x00\x00\x00\x00\x00", "event", "publish", "t", "--file",
-		"-"); r.code != cli.ExitUsage || !strings.Contains(r.err, "packed with gzip") ||
+		"-"); r.code != cli.ExitUsage || !strings.Contains(r.err, "compressed with gzip") ||
 		!strings.Contains(r.err, "gunzip") {
 		t.Errorf("got %+v", r)
 	}

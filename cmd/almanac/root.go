@@ -43,18 +43,18 @@ var commands = []func(*cli.App) *cobra.Command{
 }
 
 const rootHelp = `Almanac is a distributed key-value store with a built-in event scheduler. It stores keys with
-their past versions, and events that it delivers when they are due. To try it, run "almanac
-demo". To run a server, use "almanac start".
+their past versions, and events that it delivers when they are due. To try it, run
+"almanac demo". To run a server, use "almanac start".
 
 Output: results go to stdout, messages and progress to stderr. With -o json, each result is one
 JSON object on its own line. Event positions are strings. Revisions are numbers, repeated as
 strings in <field>_str. Bytes that are not valid UTF-8 appear in <field>_base64.
 
-Times: use RFC 3339, milliseconds since 1970, or a form such as "2026-11-29 09:00", "29.11.2026
-9:00", "Nov 29 9am", "monday 17:30", "tomorrow 9:00" or "09:00". A time is local unless you pass
---tz or append an offset, as in "9:00 +0530". Ambiguous dates (01/02/2027) are rejected, and so
-are times that a daylight saving change skips or repeats. Where a time must be in the past,
-"monday" means last Monday.
+Times: use RFC 3339, milliseconds since 1970, or a form such as "2026-11-29 09:00",
+"29.11.2026 9:00", "Nov 29 9am", "monday 17:30", "tomorrow 9:00" or "09:00". A time is local
+unless you pass --tz or append an offset, as in "9:00 +0530". Ambiguous dates (01/02/2027) are
+rejected, and so are times that a daylight saving change skips or repeats. Where a time must be
+in the past, "monday" means last Monday.
 
 Durations: 100ms, 90m, 1d12h or 2w. A day is 24 hours.
 

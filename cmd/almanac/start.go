@@ -62,7 +62,7 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	o.Version = version
 	o.Logger = slog.New(logHandler(lines, c))
 	o.LogDropped = lines.Dropped
-	lines.Tell(func(lost uint64) {
+	lines.OnDropped(func(lost uint64) {
 		o.Logger.Warn("log lines were dropped because stderr was not read fast enough", "lines", lost)
 	})
 	for _, warning := range c.Warnings {
@@ -80,7 +80,7 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 		version, n.Address(), n.PeerAddress(), scheme, n.HTTPAddress(), n.DataDir())
 	if root := n.RootCerts(); root != "" {
 		fmt.Fprintf(a.Err, "connections use TLS; to connect as root, run for example: almanac kv put hello world "+
-			"--certs %s --endpoints %s\n", fault.Word(root), n.Address())
+			"--certs %s --endpoints %s\n", fault.ShellQuote(root), n.Address())
 	}
 	var failed error
 	select {

@@ -31,7 +31,7 @@ func TestUnreachableEndpointFailsFast(t *testing.T) {
 		{"json", []string{"topic", "list", "-o", "json"}, cli.ExitError, []string{
 			`{"trying":["` + address + `"]}`,
 			`{"error":"` + refused + "\",\"reason\":\"unavailable\",\"remedy\":\"start a node with `almanac start`, or " +
-				"name others with --endpoints\"}",
+				"specify other nodes with --endpoints\"}",
 		}},
 		{"init", []string{"init"}, cli.ExitError, []string{
 			"error: " + refused + " (unavailable)",

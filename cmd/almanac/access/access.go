@@ -32,8 +32,8 @@ func NewCommand(a *cli.App) *cobra.Command {
 		Example: "almanac access check ann read:shop/orders/17",
 		Short:   "Enable, disable and check access control",
 		Long: `Enable, disable and check access control. While access control is enabled, clients must
-authenticate, and each user has only the permissions granted with "almanac user" and "almanac
-role".`,
+authenticate, and each user has only the permissions granted with "almanac user" and
+"almanac role".`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}

@@ -120,7 +120,7 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 		return "", nil
 	}
 	if file == "" {
-		return "", cli.Usage(errors.New("specify a file, or - for stdin"), "name a file, or - for stdin")
+		return "", cli.Usage(errors.New("--new-password-file must not be empty"), "specify a file, or - for stdin")
 	}
 	password, err := a.ReadPassword(cmd.Context(), file, "password")
 	if err == nil && password == "" {
@@ -251,7 +251,8 @@ func newTokenAddCommand(a *cli.App) *cobra.Command {
 is printed only once and cannot be retrieved later. Pass it to commands with --token-file, or
 over HTTP in the header "Authorization: Bearer SECRET".
 
-The token has the permissions of USER. If you list grants, it is further restricted to those.` + grantsHelp,
+The token has the permissions of USER. If you list grants, it is further restricted to those.
+` + grantsHelp,
 		Example: "almanac token add billing ann --ttl 90d >billing.token",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -243,7 +243,7 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 	for _, g := range from.GetGaps() {
 		r.Gaps = append(r.Gaps, archive.Gap{After: g.GetAfter(), Before: g.GetBefore()})
 	}
-	if same, ok := s.to.Same(m.GetClusterId(), *r); ok {
+	if same, ok := s.to.UnchangedRange(m.GetClusterId(), *r); ok {
 		*r = same
 		for _, c := range r.Chunks {
 			s.count(c.Bytes)
@@ -254,7 +254,7 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 		Id: m.GetId(), NodeId: from.GetNodeId(), RangeId: r.ID, Hurry: s.noThrottle,
 	}
 	for {
-		chunk, sum := s.to.Known(r.ID, request.From)
+		chunk, sum := s.to.KnownChunk(r.ID, request.From)
 		request.Known = sum
 		got, err := s.client.Backups.Chunk(ctx, request)
 		if err != nil {

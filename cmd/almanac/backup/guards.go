@@ -147,7 +147,7 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 			WithRemedy("restore or create the keyspace first, or upgrade all nodes")
 	case k.existing == 0:
 		w.warn("guards in topic %q read keyspace %q, which does not exist; their events wait until you restore it "+
-			"(--keyspace %[3]s) or create it", topic.Name, k.owner.Keyspace, fault.Word(k.owner.Keyspace))
+			"(--keyspace %[3]s) or create it", topic.Name, k.owner.Keyspace, fault.ShellQuote(k.owner.Keyspace))
 	default:
 		return w.checkFilled(ctx, topic, k)
 	}
@@ -159,7 +159,7 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 // a keyspace that does not exist.
 func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
 	name := k.owner.Keyspace
-	if !k.omitted && !slices.ContainsFunc(w.backup.Of(k.owner), func(r *archive.Range) bool {
+	if !k.omitted && !slices.ContainsFunc(w.backup.RangesOf(k.owner), func(r *archive.Range) bool {
 		return len(r.Chunks) > 0
 	}) {
 		return nil
@@ -172,7 +172,7 @@ func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedK
 	}
 	problem := fmt.Sprintf("guards in topic %q read the keyspace %q, which is empty in this cluster, "+
 		"so the wrong events may be delivered", topic.Name, name)
-	remedy := "delete the empty keyspace, and restore both together: add --keyspace " + fault.Word(name)
+	remedy := "delete the empty keyspace, and restore both together: add --keyspace " + fault.ShellQuote(name)
 	switch {
 	case w.confirmed:
 		w.warn("%s", problem)

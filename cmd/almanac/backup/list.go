@@ -67,7 +67,7 @@ each of the others.`,
 			})
 			if err == nil && intact == 0 {
 				err = fault.New(fault.NotFound, "there is no backup in %s",
-					args[0]).WithRemedy("create one: almanac backup create %s", fault.Word(args[0]))
+					args[0]).WithRemedy("create one: almanac backup create %s", fault.ShellQuote(args[0]))
 			}
 			return err
 		},

@@ -103,7 +103,7 @@ func (w *restoreRun) confirmErasure(skipPrompt bool) error {
 		last := time.UnixMilli(base.Timestamp(t.ErasesUntil).Millis()).UTC().Format(time.RFC3339)
 		w.warn(
 			"the restore erases the history of keyspace %q, which has changes that the backup lacks (the last at %s); "+
-				"to keep it, restore under another name: --keyspace %s=NAME", t.Name, last, fault.Word(t.Name))
+				"to keep it, restore under another name: --keyspace %s=NAME", t.Name, last, fault.ShellQuote(t.Name))
 		return w.app.Confirm(skipPrompt, false, "erasing this history")
 	}
 	return nil

@@ -193,7 +193,7 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 		t := &almanacv1.BackupTarget{Name: name, Revision: m.Revision, HasGroups: true, Owner: &almanacv1.BackupOwner{
 			Keyspace: o.Keyspace, Topic: o.Topic, Id: o.ID, Record: o.Record, Groups: o.Groups, Made: o.Made,
 		}}
-		parts := m.Of(o)
+		parts := m.RangesOf(o)
 		for _, part := range parts {
 			r := &almanacv1.BackupRange{Horizon: part.Horizon, Start: part.Start, Partition: part.Partition}
 			for _, g := range part.Gaps {

@@ -220,7 +220,7 @@ func (w *restoreRun) printNotes() {
 			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and is left unchanged\n",
 				t.kind(), t.Name)
 		} else if t.Note != "" {
-			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.kind(), fault.Word(t.Name))
+			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.kind(), fault.ShellQuote(t.Name))
 		}
 	}
 }
@@ -252,7 +252,7 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 					more = "+"
 				}
 			}
-			of := fault.Word(t.Name) + " --group " + fault.Word(g.GetName())
+			of := fault.ShellQuote(t.Name) + " --group " + fault.ShellQuote(g.GetName())
 			list = append(list, (&cli.Record{}).Str("topic", t.Name).Str("group", g.GetName()).
 				Num("due", int64(due)).Shown(fmt.Sprint(due, more)).
 				Str("resume", "almanac group resume "+of).Named("paused; to let them come").

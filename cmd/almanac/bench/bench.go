@@ -278,7 +278,7 @@ func (f *benchFlags) record(work string, t workload.Tally) *cli.Record {
 	}
 	r.Num("clients", int64(f.clients)).Num("batch", int64(f.batch)).Num("size", int64(f.size)).
 		Shown(cli.ByteCount(uint64(f.size)))
-	r.Num("ops", t.Ops).Named("operations").Num("refused", t.Refused).Num("errors", t.Errors)
+	r.Num("ops", t.Ops).Named("operations").Num("refused", t.Rejected).Num("errors", t.Errors)
 	r.Float("seconds", t.Elapsed.Seconds(), 3).As("took", cli.SpanText(t.Elapsed))
 	r.Float("ops_per_s", t.PerSecond(), 1).Named("operations a second")
 	for _, q := range []struct {

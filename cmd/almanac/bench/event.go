@@ -22,7 +22,7 @@ type eventBench struct {
 func newEventBench(ctx context.Context, a *cli.App, f *benchFlags) (_ *eventBench, err error) {
 	b := &eventBench{a: a, f: f}
 	b.Topic = "bench-" + strconv.FormatInt(time.Now().UnixNano(), 36)
-	b.Groups, b.Members, b.Refused, b.Held = f.groups, f.members, f.nacked, f.held
+	b.Groups, b.Members, b.NackPercent, b.Held = f.groups, f.members, f.nacked, f.held
 	b.IDs, b.Ordered = f.ids, f.ordered
 	if f.keyed {
 		b.Keys = f.keys
@@ -95,7 +95,7 @@ func benchEvent(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 			t, err = b.Consume(ctx, t.Ops, f.duration)
 		}
 	case "mixed":
-		t, err = b.Through(ctx, l, a.Err)
+		t, err = b.PublishAndConsume(ctx, l, a.Err)
 	}
 	if err != nil {
 		return nil, err

@@ -88,8 +88,8 @@ func newChainReorderCommand(a *cli.App) *cobra.Command {
 		Example: "almanac cluster chain reorder 7 2 3 1",
 		Short:   "Change the order of the nodes in a replication chain",
 		Long: `Change the order of the nodes in a replication chain. List the IDs of all nodes that writes pass
-through, from the new head, where writes enter, to the new tail, which commits them. "almanac
-cluster chains" shows range IDs and the current order.`,
+through, from the new head, where writes enter, to the new tail, which commits them.
+"almanac cluster chains" shows range IDs and the current order.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) < 2 {
 				return cli.Usagef("arguments are missing: pass the range ID, then all nodes that its writes pass " +
@@ -119,8 +119,9 @@ func newChainAddCommand(a *cli.App) *cobra.Command {
 		Use:     "add RANGE NODE",
 		Example: "almanac cluster chain add 7 4\nalmanac cluster chain add 7 4 --at 1",
 		Short:   "Add a replica on another node to a replication chain",
-		Long: `Add a replica on another node to a replication chain. RANGE and NODE are IDs; see "almanac
-cluster chains" and "almanac cluster nodes". The command waits until the replica is serving.
+		Long: `Add a replica on another node to a replication chain. RANGE and NODE are IDs; see
+"almanac cluster chains" and "almanac cluster nodes". The command waits until the replica is
+serving.
 
 The new replica first copies the range's data, and then joins at the end of the chain, as its
 tail. It never joins as the head, where writes enter, because the head must have all data. With
@@ -206,8 +207,8 @@ func newChainRemoveCommand(a *cli.App) *cobra.Command {
 		Example: "almanac cluster chain remove 7 4",
 		Short:   "Remove a node's replica from a replication chain",
 		Long: `Remove a node's replica from a replication chain. The replica is not replaced: the chain's
-target number of replicas decreases by one. RANGE and NODE are IDs, as shown by "almanac cluster
-chains".`,
+target number of replicas decreases by one. RANGE and NODE are IDs, as shown by
+"almanac cluster chains".`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			node, err := parseID("NODE", args[1])

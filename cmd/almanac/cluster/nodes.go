@@ -135,9 +135,9 @@ func newDrainCommand(a *cli.App) *cobra.Command {
 		Use:     "drain NODE",
 		Example: "almanac cluster drain 3\nalmanac cluster drain 3 --leaders",
 		Short:   "Move all replicas off a node, before maintenance or removal",
-		Long: `Move all replicas off a node, before maintenance or removal. NODE is an ID, as shown by "almanac
-cluster nodes". The node keeps serving clients meanwhile. It stays drained until you run
-"almanac cluster undrain" or "almanac cluster remove".
+		Long: `Move all replicas off a node, before maintenance or removal. NODE is an ID, as shown by
+"almanac cluster nodes". The node keeps serving clients meanwhile. It stays drained until you
+run "almanac cluster undrain" or "almanac cluster remove".
 
 With --leaders, the node keeps its replicas and only transfers the leadership of its ranges to
 other nodes. That is enough before brief maintenance.`,
@@ -194,9 +194,10 @@ func newRemoveCommand(a *cli.App) *cobra.Command {
 		Use:     "remove NODE",
 		Example: "almanac cluster remove 3",
 		Short:   "Permanently remove a drained or dead node from the cluster",
-		Long: `Permanently remove a drained or dead node from the cluster. NODE is an ID, as shown by "almanac
-cluster nodes". If the node is dead, other nodes start to replace its replicas immediately. The
-ID is never reused, and a process that is started with the node's data exits with an error.`,
+		Long: `Permanently remove a drained or dead node from the cluster. NODE is an ID, as shown by
+"almanac cluster nodes". If the node is dead, other nodes start to replace its replicas
+immediately. The ID is never reused, and a process that is started with the node's data exits
+with an error.`,
 	}, func(ctx context.Context, c *client.Client, id uint64) error {
 		n, err := c.Cluster.Remove(ctx, id)
 		if err != nil {

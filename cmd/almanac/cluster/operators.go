@@ -20,8 +20,9 @@ func newMoveCommand(a *cli.App) *cobra.Command {
 		Use:     "move RANGE --from NODE --to NODE",
 		Example: "almanac cluster move 7 --from 1 --to 4",
 		Short:   "Move a replica of a range (shard) to another node",
-		Long: `Move a replica of a range (shard) to another node. RANGE and NODE are IDs, as shown by "almanac
-cluster ranges" and "almanac cluster nodes". The command waits until the move is complete.`,
+		Long: `Move a replica of a range (shard) to another node. RANGE and NODE are IDs, as shown by
+"almanac cluster ranges" and "almanac cluster nodes". The command waits until the move is
+complete.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("RANGE", args[0])
@@ -152,8 +153,8 @@ replace one on a dead node.`,
 		Use:     "cancel ID",
 		Example: "almanac cluster operators cancel 7",
 		Short:   "Cancel a replica move that a user requested",
-		Long: `Cancel a replica move that a user requested. ID is the operator's ID, as shown by "almanac
-cluster operators". Replicas that are already complete stay where they are.`,
+		Long: `Cancel a replica move that a user requested. ID is the operator's ID, as shown by
+"almanac cluster operators". Replicas that are already complete stay where they are.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("ID", args[0])

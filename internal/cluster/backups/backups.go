@@ -32,8 +32,8 @@ type Options struct {
 	Peers  *rpc.Peers
 	// After runs a function that may block, after a delay and on another goroutine.
 	After func(time.Duration, func())
-	// Spare returns the number of recently idle CPU cores.
-	Spare func() float64
+	// IdleCPUs returns the number of recently idle CPU cores.
+	IdleCPUs func() float64
 }
 
 // Store is the part of a node's replica store that backups use.
@@ -88,7 +88,7 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		return
 	}
 	held := b.ledRanges(m.Exclude)
-	if m.LastMS == 0 {
+	if m.DurationMS == 0 {
 		done(held.Append(nil), nil)
 		return
 	}
@@ -99,11 +99,11 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	b.mu.Lock()
 	b.attempts[m.Backup] = attempt
 	b.mu.Unlock()
-	last := time.Duration(m.LastMS) * time.Millisecond
+	last := time.Duration(m.DurationMS) * time.Millisecond
 	until := b.opts.Clock.Mono().Add(last)
 	fanOut(len(held.Ranges), func(i int, one func(error)) {
 		r := &held.Ranges[i]
-		b.store.Submit(r.Range, &replica.Hold{Backup: m.Backup, Last: last, Until: until,
+		b.store.Submit(r.Range, &replica.Hold{Backup: m.Backup, Duration: last, Until: until,
 			Done: func(span base.Span, err error) {
 				if r.Span, r.Reason = span, ""; err != nil {
 					r.Reason = fault.As(err).Text
@@ -220,7 +220,7 @@ func (b *Backups) release(
 	}, func(err error) {
 		var lasted time.Duration
 		for i := range all {
-			lasted = max(lasted, all[i].Lasted)
+			lasted = max(lasted, all[i].HeldFor)
 		}
 		done(lasted, err)
 	})
@@ -255,7 +255,7 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		if !same {
 			work *= sentCost
 		}
-		b.throttle.charge(now, work, b.opts.Spare())
+		b.throttle.charge(now, work, b.opts.IdleCPUs())
 		done(body, err)
 	})
 }

@@ -50,7 +50,7 @@ func TestBackupReadsAreThrottled(t *testing.T) {
 	var rested time.Duration
 	var spare float64
 	b := &Backups{attempts: map[uint64]*backup{1: {snapshot: from}},
-		opts: Options{Clock: now, Spare: func() float64 { return spare }, After: func(d time.Duration, f func()) {
+		opts: Options{Clock: now, IdleCPUs: func() float64 { return spare }, After: func(d time.Duration, f func()) {
 			rested = d
 			now.Advance(d)
 			f()

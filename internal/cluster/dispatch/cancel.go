@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// HandedOut reports whether this Dispatcher may have delivered a due event to any group.
-func (d *Dispatcher) HandedOut(p base.PartitionID, pos base.Position) bool {
+// MayHaveDelivered reports whether this Dispatcher may have delivered a due event to any group.
+func (d *Dispatcher) MayHaveDelivered(p base.PartitionID, pos base.Position) bool {
 	return pos.Compare(d.deliveredUpTo[p]) <= 0 ||
 		slices.ContainsFunc(d.partitions[p], func(l *partitionDispatcher) bool { return l.mayHaveDelivered(pos) })
 }
@@ -26,7 +26,7 @@ func (l *partitionDispatcher) mayHaveDelivered(pos base.Position) bool {
 }
 
 // saveDeliveredBound must be called before l discards its items. It records in the Dispatcher that
-// every event up to l.last may have been delivered, which keeps HandedOut conservative.
+// every event up to l.last may have been delivered, which keeps MayHaveDelivered conservative.
 func (l *partitionDispatcher) saveDeliveredBound() {
 	if l.last.Compare(l.parent.deliveredUpTo[l.partition]) > 0 {
 		l.parent.deliveredUpTo[l.partition] = l.last

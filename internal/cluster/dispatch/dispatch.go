@@ -644,7 +644,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 }
 
 // EndAll ends every session, because this replica is no longer the leader or the range is about to
-// be split. The Dispatcher keeps only the state that HandedOut needs.
+// be split. The Dispatcher keeps only the state that MayHaveDelivered needs.
 func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 	for _, s := range d.sessions {
 		emit(Batch{Session: s.id, End: cause})

@@ -664,7 +664,7 @@ func (m *model) Check(t *rapid.T) {
 	}()
 	for p, out := range m.out {
 		for pos := range out {
-			if !m.d.HandedOut(p, pos) {
+			if !m.d.MayHaveDelivered(p, pos) {
 				t.Fatalf("%v of partition %v was handed out, and the dispatcher does not know it", pos, p)
 			}
 		}

@@ -63,7 +63,7 @@ func TestHandedOutIsFalseForEventQueuedBehindItsKey(t *testing.T) {
 	knows := func(want ...bool) {
 		t.Helper()
 		for i, pos := range ps {
-			if got := f.d.HandedOut(modelParts[0], pos); got != want[i] {
+			if got := f.d.MayHaveDelivered(modelParts[0], pos); got != want[i] {
 				t.Errorf("event %d was handed out: %v", i, got)
 			}
 		}

@@ -52,12 +52,12 @@ func (r *Reporter) Report() *wire.Heartbeat {
 	// covers only replica states that the heartbeat reflects.
 	r.sent = r.Store.Clock().Mono()
 	b := &wire.Heartbeat{
-		Node:     catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
-		Knows:    r.catalogueAsOf,
-		Number:   r.number,
-		Full:     r.reported == nil,
-		Capacity: r.Capacity(),
-		Stopping: r.Stopping,
+		Node:      catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
+		NodesAsOf: r.catalogueAsOf,
+		Number:    r.number,
+		Full:      r.reported == nil,
+		Capacity:  r.Capacity(),
+		Stopping:  r.Stopping,
 	}
 	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // on error, a later heartbeat reports them
 	for _, id := range r.due() {

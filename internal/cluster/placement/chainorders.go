@@ -32,9 +32,9 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	switch {
 	case err != nil:
 		return err
-	case loses != "" && (o.Dry || !o.Loses):
+	case loses != "" && (o.DryRun || !o.AcceptDataLoss):
 		t.warnDataLoss(r, o, loses)
-	case step.Reason == "" || o.Dry:
+	case step.Reason == "" || o.DryRun:
 		t.show(r, o.Range, "")
 	case !t.begin(step): // wait until the departing replicas can no longer serve reads
 		retry(step.Reason)
@@ -75,7 +75,7 @@ func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string)
 					loses = fmt.Sprintf("node %d is known to have all writes up to revision %d; %s",
 						o.Nodes[0], has.At, loses)
 				}
-				if o.Dry {
+				if o.DryRun {
 					t.show(r, o.Range, loses)
 					return
 				}

@@ -72,7 +72,7 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 func (t *chains) endLogs(list []allocator.Ending) {
 	for _, x := range list {
 		if t.changing[x.Range] || t.splitting[x.Range] || t.sizes.halving[x.Range] {
-			delete(t.view.Passing, x.Range)
+			delete(t.view.Switching, x.Range)
 			continue
 		}
 		t.changing[x.Range] = true
@@ -81,7 +81,7 @@ func (t *chains) endLogs(list []allocator.Ending) {
 		t.call(x.To, wire.MethodSeal, x.Range, &x.Seal, replicaTimeout, func(err error) {
 			delete(t.changing, x.Range)
 			if err != nil {
-				delete(t.view.Passing, x.Range)
+				delete(t.view.Switching, x.Range)
 				log.Info("could not start the protocol change of a range; will retry", "err", err)
 			}
 		})

@@ -145,8 +145,8 @@ var requests = []func(s *script) *wire.PlacementRequest{
 	func(s *script) *wire.PlacementRequest { return &wire.PlacementRequest{Chain: base.RangeID(1 + s.id())} },
 	func(s *script) *wire.PlacementRequest {
 		o := &allocator.ChainOrder{
-			Range: base.RangeID(s.id()), Do: allocator.ChainVerb(s.n(7)), At: uint8(s.n(4)), Loses: s.n(2) > 0,
-			Dry: s.n(2) > 0,
+			Range: base.RangeID(s.id()), Do: allocator.ChainVerb(s.n(7)), At: uint8(s.n(4)), AcceptDataLoss: s.n(2) > 0,
+			DryRun: s.n(2) > 0,
 		}
 		for range s.n(4) {
 			o.Nodes = append(o.Nodes, base.NodeID(s.n(4)))

@@ -53,7 +53,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	cat := t.view.Catalogue
 	t.permissions[from] = permissionsReport{report.Permissions, t.now}
 	reply := &wire.HeartbeatReply{AsOf: t.asOf, SnapshotRate: t.view.Snapshots, Permissions: cat.Rules.Changes}
-	if report.Knows < t.nodesAt {
+	if report.NodesAsOf < t.nodesAt {
 		reply.Nodes = t.nodes()
 	}
 	if d := cat.Range(base.SystemRange); d != nil {
@@ -75,7 +75,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 		return reply
 	}
 	node := t.view.Report(from, report.Full, report.Replicas, report.Gone)
-	node.LastHeard, node.Knows, node.Capacity = t.now, report.Knows, report.Capacity
+	node.LastHeard, node.CatalogueAsOf, node.Capacity = t.now, report.NodesAsOf, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
 		t.planner.scheduleAt(t.now) // plan immediately: requests are blocked until the new protocol's record is written

@@ -79,7 +79,7 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		return err
 	}
 	k := *known
-	k.Domains = req.Of(k.Domains)
+	k.Domains = req.ApplyTo(k.Domains)
 	if req.Replicas != nil {
 		k.Replicas = *req.Replicas
 	}

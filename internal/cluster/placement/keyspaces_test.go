@@ -120,7 +120,7 @@ func TestDeletedNamesAreForgotten(t *testing.T) {
 		return in(p, func() bool {
 			node, gone := p.term.view.Nodes[1], p.term.view.Catalogue.Keyspace(3) == nil
 			if node.LastHeard = p.now; !gone {
-				node.Knows = p.term.asOf
+				node.CatalogueAsOf = p.term.asOf
 			}
 			return gone
 		})

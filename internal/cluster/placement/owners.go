@@ -61,7 +61,7 @@ const nameCacheTimeout = time.Second
 // that comes first.
 func (t *owners) awaitCatalogue(asOf base.Timestamp, until clock.Mono, done func()) {
 	for id, n := range t.view.Nodes {
-		if n.Knows < asOf && t.view.Alive(id, t.now) && t.now < until {
+		if n.CatalogueAsOf < asOf && t.view.Alive(id, t.now) && t.now < until {
 			t.after(pollInterval, func() { t.awaitCatalogue(asOf, until, done) })
 			return
 		}

@@ -166,7 +166,7 @@ func (p *Placement) replicas(of base.NodeID) []allocator.Replica {
 func (p *Placement) beat(n base.NodeID) {
 	in(p, func() bool {
 		node := p.term.view.Report(n, false, nil, nil)
-		node.LastHeard, node.Knows = p.now, base.MaxTimestamp
+		node.LastHeard, node.CatalogueAsOf = p.now, base.MaxTimestamp
 		return true
 	})
 }

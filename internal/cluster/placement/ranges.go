@@ -23,8 +23,8 @@ import (
 // range.
 func (t *term) noteDescriptors(ranges ...base.RangeDescriptor) {
 	for _, d := range ranges {
-		if known := t.view.Told[d.Range]; known == nil || allocator.Newer(&d, known) {
-			t.view.Told[d.Range] = &d
+		if known := t.view.Reported[d.Range]; known == nil || allocator.Newer(&d, known) {
+			t.view.Reported[d.Range] = &d
 		}
 	}
 }
@@ -32,10 +32,10 @@ func (t *term) noteDescriptors(ranges ...base.RangeDescriptor) {
 // follow updates the catalogue from the reported descriptors as far as possible, and then calls
 // done.
 func (t *term) follow(done func(error)) {
-	for _, id := range slices.Sorted(maps.Keys(t.view.Told)) {
-		d := t.view.Told[id]
+	for _, id := range slices.Sorted(maps.Keys(t.view.Reported)) {
+		d := t.view.Reported[id]
 		if known := t.view.Catalogue.Range(id); known != nil && !allocator.Newer(d, known) {
-			delete(t.view.Told, id)
+			delete(t.view.Reported, id)
 			continue
 		}
 		var ops []mvcc.Op
@@ -50,7 +50,7 @@ func (t *term) follow(done func(error)) {
 			ops = append(ops, put(key, catalogue.RangeTable.Encode(is)))
 		}
 		if len(t.view.Catalogue.Over(d.Span)) == 0 { // the range was split from a range of a deleted topic
-			delete(t.view.Told, id)
+			delete(t.view.Reported, id)
 			ops = []mvcc.Op{put(catalogue.DroppedKey(id), catalogue.RangeTable.Encode(d))}
 		}
 		if len(ops) > 0 {

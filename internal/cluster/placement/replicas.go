@@ -103,7 +103,7 @@ func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 			return r.Role.Writes() && gone[r.Replica]
 		})
 	}
-	for _, votes := range [...]func(base.Role) bool{base.Role.Stood, base.Role.Stays} {
+	for _, votes := range [...]func(base.Role) bool{base.Role.IsOldVoter, base.Role.IsNewVoter} {
 		all, left := 0, 0
 		for _, r := range d.Replicas {
 			if votes(r.Role) {

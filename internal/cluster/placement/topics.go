@@ -61,7 +61,7 @@ func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 		return catalogue.UnknownTopic(req.Name)
 	}
 	topic := *known
-	topic.Domains = req.Of(topic.Domains)
+	topic.Domains = req.ApplyTo(topic.Domains)
 	if err := topic.Check(); err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 	if err := wire.CheckTopicReplicas(cmp.Or(req.Protocol, topic.Protocol), topic.Replicas); err != nil {
 		return err
 	}
-	limits := req.LimitsOf(topic.Limits)
+	limits := req.ApplyToLimits(topic.Limits)
 	if err := catalogue.CheckLimits(&limits); err != nil {
 		return err
 	}

@@ -17,7 +17,7 @@ func (l *leaderState) refineCancelResults() {
 		for i := range c.Changes {
 			e := &c.Changes[i]
 			maybeDelivered := e.Position.DueMS <= l.beganMS ||
-				l.events.HandedOut(c.Partition, e.Position) && !plant.On(plant.WithdrawnBlindly)
+				l.events.MayHaveDelivered(c.Partition, e.Position) && !plant.On(plant.WithdrawnBlindly)
 			if e.Result == timeline.ResultDelivered && !maybeDelivered {
 				e.Result = timeline.ResultWithdrawn
 			}

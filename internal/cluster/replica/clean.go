@@ -59,14 +59,14 @@ type dirty struct {
 // Allows reports whether the replica may serve a read of a span from its local store now, given
 // that the read tolerates missing up to behind writes. now reads the node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
-	writes, known := c.Lacks(now, read)
+	writes, known := c.MissingWrites(now, read)
 	return known && (writes <= behind || plant.On(plant.TailUnasked)) || behind > 0 && plant.On(plant.MissingUncounted)
 }
 
-// Lacks returns the number of writes to a span that might be committed but have not been applied
+// MissingWrites returns the number of writes to a span that might be committed but have not been applied
 // here. known is false if the replica cannot determine that, for example because the node has no
 // valid lease.
-func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
+func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
 	// Read the clock before the lease: reading the clock detects pauses, which invalidate the
 	// lease.
 	at := now()
@@ -89,9 +89,9 @@ func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, kno
 	return writes, true
 }
 
-// NewestAt records that the replica has applied everything that was committed at time t. The caller
+// MarkFresh records that the replica has applied everything that was committed at time t. The caller
 // passes the time at which it sent the read index request.
-func (c *Clean) NewestAt(t clock.Mono) {
+func (c *Clean) MarkFresh(t clock.Mono) {
 	for was := c.freshAt.Load(); was < int64(t) && !c.freshAt.CompareAndSwap(was, int64(t)); {
 		was = c.freshAt.Load()
 	}
@@ -204,9 +204,9 @@ func (c *Clean) prune(applied uint64) {
 	c.suffix.Store(&next)
 }
 
-// AtOnce returns the read path by which the replica can serve a read from its local store without
+// LocalPath returns the read path by which the replica can serve a read from its local store without
 // contacting another replica, or 0 if it cannot. now reads the node's clock.
-func (v *Visible) AtOnce(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
+func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
 	switch {
 	case m.Local:
 		return wire.PathLocal
@@ -222,17 +222,17 @@ func (v *Visible) AtOnce(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPa
 	return 0
 }
 
-// Asked returns the read path of a read that needs a read index: it comes from either the chain's
+// ReadIndexPath returns the read path of a read that needs a read index: it comes from either the chain's
 // tail or the leader.
-func (v *Visible) Asked(m *wire.ReadRequest) wire.ReadPath {
-	if m.Newest && v.Commits != 0 {
+func (v *Visible) ReadIndexPath(m *wire.ReadRequest) wire.ReadPath {
+	if m.Newest && v.CommitNode != 0 {
 		return wire.PathTail
 	}
 	return wire.PathLeader
 }
 
 // Explain describes how the replica serves a read and how stale the result may be. path is the
-// result of AtOnce or Asked. The caller fills in the node.
+// result of LocalPath or Asked. The caller fills in the node.
 func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.ReadPath) *wire.ReadInfo {
 	info := &wire.ReadInfo{Path: path, Epoch: max(v.Descriptor.ConfigEpoch, v.Place.Epoch)}
 	if path == wire.PathTail || path == wire.PathLeader {
@@ -240,7 +240,7 @@ func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.
 	}
 	known := len(m.Reads) == 1
 	if known {
-		info.Behind, known = v.Clean.Lacks(now, m.Reads[0].Span)
+		info.Behind, known = v.Clean.MissingWrites(now, m.Reads[0].Span)
 	}
 	if known && info.Behind == 0 {
 		return info // the read is not stale

@@ -178,7 +178,7 @@ func TestCleanReadsAllocateNothing(t *testing.T) {
 	v, m := g.r.Visible(), &wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(key("a"))}}}
 	clean := 0
 	if n := testing.AllocsPerRun(100, func() {
-		if v.AtOnce(now.Mono, m) == wire.PathClean {
+		if v.LocalPath(now.Mono, m) == wire.PathClean {
 			clean++
 		}
 	}); n != 0 || clean == 0 {
@@ -191,8 +191,8 @@ func TestCleanAgeCountsFromLatestReadIndexRequest(t *testing.T) {
 	if _, known := c.Age(10); known {
 		t.Error("nobody has asked, and the age is known")
 	}
-	c.NewestAt(5)
-	c.NewestAt(3) // its answer came late
+	c.MarkFresh(5)
+	c.MarkFresh(3) // its answer came late
 	if age, known := c.Age(10); age != 5 || !known {
 		t.Errorf("the age is %v, %v", age, known)
 	}

@@ -90,7 +90,7 @@ func (l *leaderState) proposeDispatchReports() {
 	reportUntaken := l.r.state.FeatureLevel >= command.TakenLevel || l.r.opts.Features.Level() >= command.TakenLevel
 	for s := l.events.Reports(reportUntaken); s != nil; s = l.events.Reports(reportUntaken) {
 		events := l.events
-		l.proposeInternal(command.Timely(s), s, 0, func(res command.Result, err error) {
+		l.proposeInternal(command.SettleHeader(s), s, 0, func(res command.Result, err error) {
 			if res.Outcome(err) != nil {
 				res.Outcomes = nil
 			}

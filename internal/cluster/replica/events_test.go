@@ -509,7 +509,7 @@ func TestE2NackedEventWaitsInIdleRange(t *testing.T) {
 	p := base.PartitionID{Topic: topic}
 	nack := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: p, Group: 1, Failures: []timeline.Failure{
 		{Position: at, Kind: timeline.FailureNack, Attempt: 1, DelayMS: 1000}}}}}
-	h := command.Timely(nack)
+	h := command.SettleHeader(nack)
 	h.SpanEpoch = 1
 	env, err := command.Encode(h, nack)
 	g.must(err)

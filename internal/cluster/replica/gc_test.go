@@ -20,7 +20,7 @@ func (g *rig) collect(limit base.Timestamp) (c *Collect, err *error) {
 	g.must(e)
 	g.must(walk.Close())
 	err = new(error)
-	return &Collect{Of: d, Garbage: garbage, Done: func(e error) { *err = e }}, err
+	return &Collect{Descriptor: d, Garbage: garbage, Done: func(e error) { *err = e }}, err
 }
 
 // S1: the state record reflects what remains after a garbage collection step.

@@ -125,12 +125,12 @@ func TestRetiringReplicaDeclinesLeadership(t *testing.T) {
 func TestRequestsWaitForAnElection(t *testing.T) {
 	for _, winner := range []base.ReplicaID{101, 102, 0} {
 		g := newRig(t, userRange)
-		g.m.st.Standing = true
+		g.m.st.Campaigning = true
 		p, o := proposal(put("a", "1"))
 		if g.turn(p); o.done != 0 {
 			t.Fatalf("while nobody leads: %v", o)
 		}
-		g.m.st.Standing = false
+		g.m.st.Campaigning = false
 		if winner != 101 {
 			g.m.st.Leader = winner
 			if g.turn(); o.kind() != fault.NotLeader || fault.As(o.err).Leader != g.r.state.Descriptor.NodeOf(winner) {

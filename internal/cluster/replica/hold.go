@@ -23,9 +23,9 @@ import (
 // Hold asks the leader to pause writes to its range for a backup. It completes once the range has
 // drained: the whole log is applied, and no transaction holds locks in the range.
 type Hold struct {
-	Backup uint64        // unique ID of the backup attempt
-	Last   time.Duration // the hold expires after this duration
-	Until  clock.Mono    // deadline; 0 means none
+	Backup   uint64        // unique ID of the backup attempt
+	Duration time.Duration // the hold expires after this duration
+	Until    clock.Mono    // deadline; 0 means none
 	// Done receives the span of the drained range. It is called once, on the worker, and must not
 	// block.
 	Done func(base.Span, error)
@@ -49,7 +49,7 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 	default:
 		l.appendLazy()
 		// respondToHold checks later in this iteration whether the range has already drained.
-		l.hold = &backupHold{Hold: h, since: now, ends: now.Add(h.Last)}
+		l.hold = &backupHold{Hold: h, since: now, ends: now.Add(h.Duration)}
 		l.awaitingTimestamp = l.dropPrewrites(l.awaitingTimestamp)
 	}
 }
@@ -99,8 +99,8 @@ func (l *leaderState) endHold(now clock.Mono) {
 // confirms its leadership. As for a read at At, all later writes get higher timestamps.
 type Release struct {
 	ReadIndex
-	Backup uint64
-	Lasted time.Duration // how long the range was held; set before Done is called
+	Backup  uint64
+	HeldFor time.Duration // how long the range was held; set before Done is called
 }
 
 func (q *Release) deliver(r *Replica, now clock.Mono) {
@@ -112,7 +112,7 @@ func (q *Release) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	if held {
-		q.Lasted = now.Sub(l.hold.since)
+		q.HeldFor = now.Sub(l.hold.since)
 	}
 	if q.At == 0 || plant.On(plant.HolderUnconfirmed) {
 		q.Done(wire.ReadIndexReply{}, nil)

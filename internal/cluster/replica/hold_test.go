@@ -16,7 +16,7 @@ import (
 func (g *rig) held() *outcome {
 	g.t.Helper()
 	o := new(outcome)
-	g.turn(&Hold{Backup: 1, Last: 250 * time.Millisecond, Done: func(_ base.Span, err error) {
+	g.turn(&Hold{Backup: 1, Duration: 250 * time.Millisecond, Done: func(_ base.Span, err error) {
 		o.done++
 		o.err = err
 	}})
@@ -57,8 +57,8 @@ func TestARangeIsHeldUntilItsSnapshotIsTaken(t *testing.T) {
 	g.now = g.now.Add(20 * time.Millisecond)
 	let, o4 := release(500)
 	g.turn(let)
-	if o4.done != 1 || o4.err != nil || let.Lasted.Truncate(time.Millisecond) != 20*time.Millisecond {
-		t.Fatalf("the end of the hold: %v, after %v", o4, let.Lasted)
+	if o4.done != 1 || o4.err != nil || let.HeldFor.Truncate(time.Millisecond) != 20*time.Millisecond {
+		t.Fatalf("the end of the hold: %v, after %v", o4, let.HeldFor)
 	}
 	g.grant(499) // it was on its way when the moment was issued
 	if len(g.env.asks) == 0 {

@@ -60,7 +60,7 @@ func step(r *Replica, now clock.Mono, m replication.Message) error {
 // Campaign asks the replica to try to become leader, unless the range already has one.
 type Campaign struct{ notice }
 
-func (Campaign) deliver(r *Replica, now clock.Mono) { r.machine.Notice(now, replication.Stand{}) }
+func (Campaign) deliver(r *Replica, now clock.Mono) { r.machine.Notice(now, replication.Campaign{}) }
 
 // Configure gives the replica its range's protocol and membership as recorded by placement. If the
 // replica is waiting for a protocol change, this starts the new protocol.

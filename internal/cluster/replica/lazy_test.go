@@ -35,7 +35,7 @@ func TestLazyCommandIsAppendedOnWriteReadOrTimeout(t *testing.T) {
 			g.r.Notify(g.now)
 		}, appended: 1},
 		"a backup holds the range": {meet: func(g *rig) {
-			g.turn(&Hold{Backup: 1, Last: time.Second, Done: func(base.Span, error) {}})
+			g.turn(&Hold{Backup: 1, Duration: time.Second, Done: func(base.Span, error) {}})
 		}, appended: 1},
 		"a write, which comes after": {meet: func(g *rig) {
 			p, _ := proposal(put("a", "2"))

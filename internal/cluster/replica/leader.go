@@ -127,7 +127,7 @@ func (r *Replica) stopLeading(cause *fault.Error) {
 func (r *Replica) leaderFor(q Item) *leaderState {
 	// r.status may be stale, because a message earlier in this iteration may have changed the role.
 	if !r.status.IsLeader {
-		if now := r.switching.status(); !now.IsLeader && !now.Standing {
+		if now := r.switching.status(); !now.IsLeader && !now.Campaigning {
 			q.Reject(r.notLeader())
 			return nil
 		}

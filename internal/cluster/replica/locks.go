@@ -35,7 +35,7 @@ func (l *leaderState) recoverStaleTxns(now clock.Mono) {
 		return
 	}
 	ms, _ := l.oracleTime(now)
-	for _, h := range r.txnTable.Older(base.TimestampAt(ms - lockRecoveryDelay.Milliseconds())) {
+	for _, h := range r.txnTable.PreparedBefore(base.TimestampAt(ms - lockRecoveryDelay.Milliseconds())) {
 		r.env.Recover(&h)
 	}
 	if r.txnTable.Sweeps(base.TimestampAt(ms)) && !l.sweepingAttempts && !l.splitting() && !r.holds() {

@@ -58,7 +58,7 @@ func (l *leaderState) leaveJointConfig(now clock.Mono) {
 	if !c.Joint() || l.r.holds() {
 		return
 	}
-	if own, _ := d.ReplicaOn(l.r.opts.Node); !own.Role.Stays() {
+	if own, _ := d.ReplicaOn(l.r.opts.Node); !own.Role.IsNewVoter() {
 		Transfer{Prepared: true}.deliver(l.r, now)
 		return
 	}

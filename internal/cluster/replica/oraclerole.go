@@ -40,10 +40,10 @@ func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 // the reading as taken when it is received.
 type ClockSample struct {
 	notice
-	Node   base.NodeID
-	WallMS int64
-	Failed bool       // the request failed, so WallMS is not set
-	Asked  clock.Mono // local time at which Env.Samples sent the request
+	Node        base.NodeID
+	WallMS      int64
+	Failed      bool       // the request failed, so WallMS is not set
+	RequestedAt clock.Mono // local time at which Env.Samples sent the request
 }
 
 func (s ClockSample) deliver(r *Replica, now clock.Mono) {
@@ -52,7 +52,7 @@ func (s ClockSample) deliver(r *Replica, now clock.Mono) {
 	}
 	role := r.leader.oracle
 	if s.Failed {
-		role.oracle.Failed(s.Node, s.Asked, now)
+		role.oracle.Failed(s.Node, s.RequestedAt, now)
 	} else {
 		role.oracle.Sampled(s.Node, s.WallMS, now)
 	}
@@ -104,7 +104,7 @@ func (w *oracleRole) publishStatus(now clock.Mono) {
 // completes.
 func voters(d *base.RangeDescriptor) (nodes []base.NodeID) {
 	for _, rep := range d.Replicas {
-		if rep.Role.Stays() {
+		if rep.Role.IsNewVoter() {
 			nodes = append(nodes, rep.Node)
 		}
 	}

@@ -225,7 +225,7 @@ func TestT2OracleWaitsOnlyForVotersThatMayRespond(t *testing.T) {
 		g.serve()
 		g.turn(sampled()[:2]...)
 		if dead {
-			g.turn(ClockSample{Node: 3, Failed: true, Asked: g.now})
+			g.turn(ClockSample{Node: 3, Failed: true, RequestedAt: g.now})
 		}
 		if at := g.r.Visible(); at.Oracle != nil && at.Oracle.Phase == oracle.Issuing {
 			t.Fatal("bad script: the status is of the last tick")

@@ -91,7 +91,7 @@ func (s *switchState) sealed() bool {
 func (s *switchState) status() replication.Status {
 	st := s.r.machine.Status()
 	if s.r.state.Next != 0 {
-		st.LeaseAfter, st.IsLeader, st.Standing = 0, false, st.IsLeader || st.Standing
+		st.LeaseAfter, st.IsLeader, st.Campaigning = 0, false, st.IsLeader || st.Campaigning
 	}
 	return st
 }
@@ -129,13 +129,13 @@ func (s *switchState) prepareNext(epoch *logstore.ProtocolEpoch) {
 	r, at := s.r, s.r.state.Applied
 	r.machine.Stop()
 	r.machine = idleMachine{replication.Status{
-		Epoch:     r.state.Descriptor.ConfigEpoch,
-		Term:      r.status.Term,
-		Standing:  epoch.Members[0].Replica == r.state.Replica,
-		LastIndex: at.Index,
-		LastTerm:  at.Term,
-		Commit:    at.Index,
-		Applied:   at.Index,
+		Epoch:       r.state.Descriptor.ConfigEpoch,
+		Term:        r.status.Term,
+		Campaigning: epoch.Members[0].Replica == r.state.Replica,
+		LastIndex:   at.Index,
+		LastTerm:    at.Term,
+		Commit:      at.Index,
+		Applied:     at.Index,
 	}}
 	r.status = s.status()
 	s.next = epoch
@@ -147,7 +147,7 @@ func (s *switchState) saveNext(t *scheduler.Iteration) {
 		return
 	}
 	r := s.r
-	t.Batch.Begin(r.opts.Log, s.next, r.state.Applied, s.hardState())
+	t.Batch.BeginProtocolEpoch(r.opts.Log, s.next, r.state.Applied, s.hardState())
 	t.MustSync()
 	t.NotifySaved(r)
 	r.unsaved.begin(true)
@@ -176,7 +176,7 @@ func (s *switchState) begin(now clock.Mono) {
 	*s = switchState{r: r}
 	m.Notice(now, replication.Configure{Configuration: epoch.Configuration})
 	if epoch.Members[0].Replica == state.Replica {
-		m.Notice(now, replication.Stand{})
+		m.Notice(now, replication.Campaign{})
 	}
 }
 

@@ -26,7 +26,7 @@ func (l *fakeLives) Machine(st *command.State, hs replication.HardState) (Machin
 	l.next = &fakeMachine{self: st.Replica, before: st.Applied, handed: st.Applied.Index}
 	l.next.st = replication.Status{
 		Term: hs.Term, LastIndex: st.Applied.Index, LastTerm: st.Applied.Term, Commit: hs.Commit, Applied: hs.Commit,
-		Standing: true,
+		Campaigning: true,
 	}
 	return l.next, nil
 }

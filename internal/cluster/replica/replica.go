@@ -446,7 +446,7 @@ func (r *Replica) noteRole(now clock.Mono) {
 		r.opts.Observe.LeadershipWon(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
 	}
 	switch {
-	case !r.status.IsLeader && !r.status.Standing && len(r.held) > 0: // this replica did not win the election
+	case !r.status.IsLeader && !r.status.Campaigning && len(r.held) > 0: // this replica did not win the election
 		rejectAll(r.held, r.notLeader())
 		r.held = nil
 	case !r.status.IsLeader:

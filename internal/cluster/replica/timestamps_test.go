@@ -333,8 +333,8 @@ func TestK3WriteIsRejectedOnceLaterTermCommitsBelowIt(t *testing.T) {
 			if o.done != 0 {
 				t.Fatalf("answered before the other orderer committed anything: %v", o)
 			}
-			if end(g); o.done != 1 || o.kind() != fault.NotLeader || g.r.Visible().Unanswered != 0 {
-				t.Errorf("%v, and %d writes are unanswered", o, g.r.Visible().Unanswered)
+			if end(g); o.done != 1 || o.kind() != fault.NotLeader || g.r.Visible().PendingWrites != 0 {
+				t.Errorf("%v, and %d writes are unanswered", o, g.r.Visible().PendingWrites)
 			}
 		})
 	}

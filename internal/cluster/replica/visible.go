@@ -26,13 +26,13 @@ type Visible struct {
 	IsLeader      bool
 	Serving       bool
 	Fenced        bool        // a chain replica that applies nothing for now; send reads elsewhere
-	Commits       base.NodeID // the node that provides read indexes for the newest versions; 0 means Leader
+	CommitNode    base.NodeID // the node that provides read indexes for the newest versions; 0 means Leader
 	Place         Place
 	Oracle        *oracle.Status // set only on the leader of the system range
 	NextDueMS     int64          // next due time of an event; 0 if none is pending or this is not the leader
 	Sessions      int
 	Dispatch      dispatch.Load // set only on the leader
-	Unanswered    int           // writes appended by this replica whose outcome is not known yet
+	PendingWrites int           // writes appended by this replica whose outcome is not known yet
 	// Live is the size in bytes of the range's keys and their newest values. It is valid only if
 	// Counted is set.
 	Live    uint64
@@ -98,9 +98,9 @@ func (r *Replica) publish() {
 		Level:         r.state.FeatureLevel,
 		IsLeader:      r.status.IsLeader,
 		Fenced:        r.status.Fenced,
-		Commits:       r.state.Descriptor.NodeOf(r.status.Commits),
+		CommitNode:    r.state.Descriptor.NodeOf(r.status.Commits),
 		Serving:       r.leader != nil,
-		Unanswered:    len(r.appended.list),
+		PendingWrites: len(r.appended.list),
 		Clean:         &r.clean,
 	}
 	if st := &r.status; st.Role != 0 || st.Fenced {
@@ -114,7 +114,7 @@ func (r *Replica) publish() {
 	if r.switching.durable {
 		v.Next = r.state.Next
 	}
-	v.Locks, v.Settled = r.state.Locks, r.txnTable.Settled(v.LastTimestamp)
+	v.Locks, v.Settled = r.state.Locks, r.txnTable.ClosedTimestamp(v.LastTimestamp)
 	v.Loading, v.Gaps = r.state.Restoring(), r.state.Gaps
 	v.Closing, v.Closed = r.state.Closing, r.state.Closing && !r.txnTable.Needed()
 	if live, counted := r.state.LiveBytes(); counted {

@@ -329,7 +329,7 @@ func (w *Worker) iterateRecovering() (again bool) {
 
 // panicked marks the worker as failed and reports the panic as a fatal error.
 func (w *Worker) panicked(cause any) {
-	if w.iteration.Batch != nil && !w.iteration.Batch.FinalizedBatch() {
+	if w.iteration.Batch != nil && !w.iteration.Batch.IsFinalized() {
 		w.iteration.Batch.Close()
 	}
 	where := "a worker"

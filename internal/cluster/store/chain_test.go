@@ -82,7 +82,7 @@ func (m *member) latest(k string, clean bool) (value string) {
 			}
 		} else {
 			_, err = await(t, func(done func(base.Timestamp, error)) {
-				m.store.Allow(id, m.store.Replica(id).Leader,
+				m.store.AwaitReadIndex(id, m.store.Replica(id).Leader,
 					replica.ReadIndex{Newest: true, Until: m.Mono().Add(time.Second)}, done)
 			})
 		}
@@ -144,7 +144,7 @@ func TestReadsAreCounted(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
 	m := c.members[1]
-	if m.latest("a", false); m.store.Reads().Asked == 0 || m.store.Reads().Lease != 0 {
+	if m.latest("a", false); m.store.Reads().TailQueries == 0 || m.store.Reads().Lease != 0 {
 		t.Errorf("after a question to the tail: %+v", m.store.Reads())
 	}
 	m.latest("a", true)

@@ -28,13 +28,13 @@ type Disk struct {
 // Set updates the restrictions from the disk's current free space.
 func (d *Disk) Set(c allocator.Capacity) {
 	var f *fault.Error
-	if c.Scarce() {
+	if c.LowDisk() {
 		f = fault.New(fault.DiskFull,
 			"the disk of node %d has %d MiB left and must keep %d MiB in reserve, so it accepts no new data",
 			d.node, c.DiskFree>>20, c.Reserve()>>20).
 			WithRemedy("free up space on that disk or delete unneeded data; writes then resume automatically")
 	}
-	full := c.Scarce() && c.DiskFree < c.Reserve()/2
+	full := c.LowDisk() && c.DiskFree < c.Reserve()/2
 	old, wasFull := d.scarce.Swap(f), d.full.Swap(full)
 	if (old == nil) != (f == nil) {
 		d.observe.DiskScarce(observe.Space{Scarce: f != nil, Free: c.DiskFree, Reserve: c.Reserve()})

@@ -126,7 +126,7 @@ func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	h.store.Allow(c.Range, h.store.Node(), replica.ReadIndex{
+	h.store.AwaitReadIndex(c.Range, h.store.Node(), replica.ReadIndex{
 		At: req.At, Newest: req.At == 0, Until: h.peers.Deadline(c),
 	}, func(_ base.Timestamp, err error) {
 		if err != nil {

@@ -19,20 +19,20 @@ import (
 // Collect configures MVCC garbage collection. The zero value selects the defaults; the simulator
 // uses shorter intervals.
 type Collect struct {
-	Every time.Duration // interval between the starts of rounds over all ranges; default 10 s
-	Least int64         // minimum bytes of old versions that justify a pass; default 1 MiB
-	Looks int           // number of versions that one step examines; default 1024
-	// Piece is how many bytes of versions a pass scans before it compacts that part of the range to
+	Interval        time.Duration // interval between the starts of rounds over all ranges; default 10 s
+	MinBytes        int64         // minimum bytes of old versions that justify a pass; default 1 MiB
+	VersionsPerStep int           // number of versions that one step examines; default 1024
+	// PieceBytes is how many bytes of versions a pass scans before it compacts that part of the range to
 	// reclaim disk space. The default is 64 MiB.
-	Piece int64
-	Pause time.Duration // delay between steps, which leaves capacity for clients; default 5 ms
+	PieceBytes int64
+	Pause      time.Duration // delay between steps, which leaves capacity for clients; default 5 ms
 }
 
 func (c *Collect) setDefaults() {
-	c.Every = cmp.Or(c.Every, 10*time.Second)
-	c.Least = cmp.Or(c.Least, 1<<20)
-	c.Looks = cmp.Or(c.Looks, 1024)
-	c.Piece = cmp.Or(c.Piece, 64<<20)
+	c.Interval = cmp.Or(c.Interval, 10*time.Second)
+	c.MinBytes = cmp.Or(c.MinBytes, 1<<20)
+	c.VersionsPerStep = cmp.Or(c.VersionsPerStep, 1024)
+	c.PieceBytes = cmp.Or(c.PieceBytes, 64<<20)
 	c.Pause = cmp.Or(c.Pause, 5*time.Millisecond)
 }
 
@@ -79,7 +79,7 @@ func (c *collector) beginRound() {
 	}
 	defer c.mu.Unlock()
 	now := c.s.opts.Clock.Coarse()
-	if c.closed || c.pass != nil || c.lastRoundAt != 0 && now < c.lastRoundAt.Add(c.s.opts.Collect.Every) {
+	if c.closed || c.pass != nil || c.lastRoundAt != 0 && now < c.lastRoundAt.Add(c.s.opts.Collect.Interval) {
 		return
 	}
 	c.lastRoundAt = now
@@ -133,7 +133,7 @@ func (c *collector) oracleMS(now clock.Mono) int64 {
 // have become collectable since the last pass. A large enough range whose old versions have not
 // been counted also needs a pass, to count them.
 func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
-	least := c.s.opts.Collect.Least
+	least := c.s.opts.Collect.MinBytes
 	if !v.OldCounted {
 		return rep.Size(now).Bytes >= uint64(least)
 	}
@@ -202,7 +202,7 @@ func (c *collector) walk() (err error) {
 			return err
 		}
 	}
-	garbage, more, err := p.walk.Next(o.Collect.Looks)
+	garbage, more, err := p.walk.Next(o.Collect.VersionsPerStep)
 	if fault.KindOf(err) == fault.Corrupt {
 		o.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
 	}
@@ -210,10 +210,10 @@ func (c *collector) walk() (err error) {
 		return err
 	}
 	p.freed += garbage.Bytes
-	if next, between := p.walk.Rest(); !more || between && p.walk.Bytes >= o.Collect.Piece {
+	if next, between := p.walk.Rest(); !more || between && p.walk.Bytes >= o.Collect.PieceBytes {
 		p.endPiece(next)
 	}
-	item := &replica.Collect{Of: p.initial.Descriptor, Garbage: garbage, Done: func(err error) {
+	item := &replica.Collect{Descriptor: p.initial.Descriptor, Garbage: garbage, Done: func(err error) {
 		o.After(o.Collect.Pause, func() { c.step(err) })
 	}}
 	p.finished = !more

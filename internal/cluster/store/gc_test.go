@@ -54,7 +54,7 @@ func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
 func TestGCDeletesOldVersionsOnEveryReplica(t *testing.T) {
 	keepHistory(t, 300*time.Millisecond)
 	c := newCluster(t, 3, func(o *Options) {
-		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 7, Piece: 200}
+		o.Collect = Collect{Interval: time.Millisecond, MinBytes: 1, VersionsPerStep: 7, PieceBytes: 200}
 	})
 	c.found()
 	var last base.Timestamp
@@ -92,7 +92,7 @@ func TestGCDeletesOldVersionsOnEveryReplica(t *testing.T) {
 // pass counts them, even if none can be collected.
 func TestOldVersionsAreCounted(t *testing.T) {
 	c := newCluster(t, 1, func(o *Options) {
-		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 20}
+		o.Collect = Collect{Interval: time.Millisecond, MinBytes: 1, VersionsPerStep: 2, PieceBytes: 20}
 	})
 	c.found()
 	m := c.members[0]
@@ -138,7 +138,7 @@ func TestOldVersionsAreCounted(t *testing.T) {
 func TestGCSurvivesPowerCuts(t *testing.T) {
 	keepHistory(t, time.Millisecond)
 	c := newCluster(t, 1, func(o *Options) {
-		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 200}
+		o.Collect = Collect{Interval: time.Millisecond, MinBytes: 1, VersionsPerStep: 2, PieceBytes: 200}
 	})
 	c.found()
 	m := c.members[0]
@@ -203,7 +203,7 @@ func TestGCBoundsSizeOfOverwrittenKey(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	c := newCluster(t, 1, func(o *Options) { o.Engine, o.Collect = disk, Collect{Every: time.Millisecond} })
+	c := newCluster(t, 1, func(o *Options) { o.Engine, o.Collect = disk, Collect{Interval: time.Millisecond} })
 	c.found()
 	random, most := rand.NewChaCha8([32]byte{}), uint64(0)
 	lower, upper := keys.FamilySpan(keys.FamilyVersion, keys.KeyspaceSpan(base.DefaultKeyspace))
@@ -283,7 +283,7 @@ func TestVersionsStayAboveTheOldestLock(t *testing.T) {
 // must not keep the others from being collected.
 func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
 	keepHistory(t, time.Millisecond)
-	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Every: 24 * time.Hour, Least: 1} })
+	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Interval: 24 * time.Hour, MinBytes: 1} })
 	c.found()
 	s := c.members[0].store
 	c.split("m", 10)

@@ -35,7 +35,7 @@ func (s *Store) OpenEvents(r base.RangeID, fn func(OpenEvent) bool) error {
 	}
 	dueMS, more := min(st.Clock.Millis(), s.Timestamps().OracleTime()), true
 	for id := from; more && st.Descriptor.Span.ContainsKey(keys.Partition(id)); id.Partition++ {
-		err := timeline.OpenEvents(snapshot, id, dueMS, func(e *timeline.Event) bool {
+		err := timeline.UndecidedEvents(snapshot, id, dueMS, func(e *timeline.Event) bool {
 			more = fn(OpenEvent{Partition: id, Position: e.Position, OnlyIf: e.OnlyIf})
 			return more
 		})

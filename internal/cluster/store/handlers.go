@@ -114,7 +114,7 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		})
 	}
 	if v != nil {
-		if path = v.AtOnce(h.store.opts.Clock.Mono, &m); path != 0 {
+		if path = v.LocalPath(h.store.opts.Clock.Mono, &m); path != 0 {
 			read(0, nil)
 			return
 		}
@@ -122,7 +122,7 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			leader = cmp.Or(v.Leader, leader)
 		}
 	}
-	h.store.Allow(c.Range, leader,
+	h.store.AwaitReadIndex(c.Range, leader,
 		replica.ReadIndex{At: m.At, Newest: m.Newest, Spans: m.Spans(), Until: h.peers.Deadline(c)}, read)
 }
 

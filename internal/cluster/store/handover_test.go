@@ -48,7 +48,7 @@ func TestHandOver(t *testing.T) {
 	attempt := 0
 	poll.True(t, "successors", func() bool { attempt++; return leaves.store.HandOver(attempt-1) == 0 })
 	for _, v := range leaves.store.Replicas() {
-		if v.IsLeader || v.Leader == 0 || v.Leader == leaves.id || v.Unanswered > 0 {
+		if v.IsLeader || v.Leader == 0 || v.Leader == leaves.id || v.PendingWrites > 0 {
 			t.Errorf("range %d still needs the node: %+v", v.Descriptor.Range, v)
 		}
 	}

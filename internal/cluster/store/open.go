@@ -98,10 +98,10 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 		return err
 	}
 	v := s.Replica(d.Range)
-	if v != nil && v.Next == d.Protocol || d.Protocol == base.ProtocolChain && (v != nil || !command.First(&d)) {
+	if v != nil && v.Next == d.Protocol || d.Protocol == base.ProtocolChain && (v != nil || !command.IsInitial(&d)) {
 		return snapshotStore{s}.follow(&d, own)
 	}
-	if !command.First(&d) {
+	if !command.IsInitial(&d) {
 		return fault.New(fault.Invalid,
 			"range %d has changed since it was created, so a new replica must start from a snapshot",
 			d.Range).OnRange(d.Range)

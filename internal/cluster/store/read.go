@@ -22,16 +22,16 @@ import (
 // leader's next heartbeat.
 const maxLagWait = 300 * time.Millisecond
 
-// Allow obtains a read index, and calls done once the local replica has applied up to it. The read
+// AwaitReadIndex obtains a read index, and calls done once the local replica has applied up to it. The read
 // index comes from the range's leader or, for a read of the newest versions in a chain, from the
 // tail. If the local replica takes too long to catch up, it is marked as behind, and the caller
 // should retry on another replica.
-func (s *Store) Allow(
+func (s *Store) AwaitReadIndex(
 	r base.RangeID, leader base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
 ) {
 	v, sent := s.Replica(r), s.opts.Clock.Coarse()
-	if b.Newest && v != nil && v.Commits != 0 {
-		leader = v.Commits
+	if b.Newest && v != nil && v.CommitNode != 0 {
+		leader = v.CommitNode
 		s.reads.tailQueries.Add(1)
 	}
 	if leader == s.opts.Node {
@@ -76,7 +76,7 @@ func (s *Store) Allow(
 // its read index request was sent. Bounded-staleness reads rely on this.
 func noteFresh(v *replica.Visible, sent clock.Mono, err error) {
 	if err == nil && v != nil {
-		v.Clean.NewestAt(sent)
+		v.Clean.MarkFresh(sent)
 	}
 }
 
@@ -88,7 +88,7 @@ func (s *Store) Serve(
 ) (wire.ReadReply, error) {
 	var info *wire.ReadInfo
 	if v := s.Replica(r); v != nil {
-		path = cmp.Or(path, v.Asked(m))
+		path = cmp.Or(path, v.ReadIndexPath(m))
 		if m.Explain {
 			info = v.Explain(s.opts.Clock.Mono, m, path) // before the read, so staleness is never understated
 			info.Node = s.opts.Node

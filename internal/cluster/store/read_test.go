@@ -86,7 +86,7 @@ func TestBoundedReadIsServedLocallyWhileFresh(t *testing.T) {
 		m = c.members[1]
 	}
 	path := func(age time.Duration) wire.ReadPath {
-		return m.store.Replica(base.DefaultRange).AtOnce(m.Mono,
+		return m.store.Replica(base.DefaultRange).LocalPath(m.Mono,
 			&wire.ReadRequest{Newest: true, Age: age, Reads: []wire.Read{{Span: base.PointSpan(key("a"))}}})
 	}
 	if path(time.Hour) != 0 {
@@ -94,7 +94,7 @@ func TestBoundedReadIsServedLocallyWhileFresh(t *testing.T) {
 	}
 	poll.True(t, "a barrier", func() bool {
 		_, err := await(t, func(done func(base.Timestamp, error)) {
-			m.store.Allow(base.DefaultRange, leader.id,
+			m.store.AwaitReadIndex(base.DefaultRange, leader.id,
 				replica.ReadIndex{Newest: true, Until: m.Mono().Add(patience)}, done)
 		})
 		return err == nil

@@ -9,9 +9,9 @@ import (
 
 // Reads holds statistics about the reads that a node's replicas have served.
 type Reads struct {
-	Served [wire.ReadPaths]uint64 // number of reads by read path
-	Asked  uint64                 // read index requests sent to chain tails; several reads can share one
-	Lease  time.Duration          // time left on the node's lease for chain reads; 0 if it has none
+	Served      [wire.ReadPaths]uint64 // number of reads by read path
+	TailQueries uint64                 // read index requests sent to chain tails; several reads can share one
+	Lease       time.Duration          // time left on the node's lease for chain reads; 0 if it has none
 }
 
 // reads holds the counters behind Reads. They are atomic so that counting adds no lock to clean
@@ -23,7 +23,7 @@ type reads struct {
 
 // Reads returns the read statistics since the node started.
 func (s *Store) Reads() Reads {
-	r := Reads{Asked: s.reads.tailQueries.Load()}
+	r := Reads{TailQueries: s.reads.tailQueries.Load()}
 	for p := range r.Served {
 		r.Served[p] = s.reads.served[p].Load()
 	}

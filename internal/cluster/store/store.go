@@ -79,14 +79,14 @@ type Options struct {
 	// After runs a function that may block, after a delay and on another goroutine. The default
 	// starts a goroutine. The simulator runs functions with no delay inline.
 	After func(time.Duration, func())
-	// Spare returns the number of recently idle CPU cores. Backups are throttled harder when it is
+	// IdleCPUs returns the number of recently idle CPU cores. Backups are throttled harder when it is
 	// below one. Nil means always one.
-	Spare func() float64
+	IdleCPUs func() float64
 	// Fatal is called on an unrecoverable error. The node must then stop (S6).
 	Fatal func(error)
-	// LogDamaged is called instead of Fatal when a replica finds that its log is corrupt or has
+	// LogCorrupt is called instead of Fatal when a replica finds that its log is corrupt or has
 	// lost its last entries, which other replicas can repair. If it is nil, Fatal is called.
-	LogDamaged func(error)
+	LogCorrupt func(error)
 }
 
 // Machines maps each supported replication protocol to its constructor.
@@ -130,8 +130,8 @@ func (o *Options) setDefaults() {
 	if o.After == nil {
 		o.After = after
 	}
-	if o.Spare == nil {
-		o.Spare = func() float64 { return 1 }
+	if o.IdleCPUs == nil {
+		o.IdleCPUs = func() float64 { return 1 }
 	}
 	o.Collect.setDefaults()
 	if plant.On(plant.PauseIgnored) {
@@ -223,7 +223,7 @@ func Open(o Options) (*Store, error) {
 		After: o.After, Logger: o.Logger, Observe: o.Observe,
 	}, snapshotStore{s})
 	s.backups = backups.New(backups.Options{
-		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare,
+		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, IdleCPUs: o.IdleCPUs,
 	}, s)
 	s.disk.dropBackups = s.backups.DropAll
 	s.commits = scheduler.NewCommitter(o.Transport, o.Fatal)
@@ -387,8 +387,8 @@ func (s *Store) Size(r base.RangeID) replica.Size {
 // panicked stops the node after an unrecoverable error in a replica. An error of kind Corrupt means
 // that the replica's log is corrupt.
 func (s *Store) panicked(err error) {
-	if s.opts.LogDamaged != nil && fault.KindOf(err) == fault.Corrupt {
-		s.opts.LogDamaged(err)
+	if s.opts.LogCorrupt != nil && fault.KindOf(err) == fault.Corrupt {
+		s.opts.LogCorrupt(err)
 		return
 	}
 	s.opts.Fatal(err)
@@ -426,7 +426,7 @@ func (s *Store) HandOver(attempt int) int {
 			continue
 		}
 		_ = s.Post(v.Descriptor.Range, replica.Transfer{Prepared: attempt < oraclePrepareAttempts})
-		if v.IsLeader || v.Leader == 0 || v.Unanswered > 0 {
+		if v.IsLeader || v.Leader == 0 || v.PendingWrites > 0 {
 			n++
 		}
 	}

@@ -74,7 +74,7 @@ func (r Role) String() string {
 func (r Role) Writes() bool { return r == RoleServing || r == RoleJoining }
 
 // Reads reports whether replicas with this role serve reads.
-func (r Role) Reads() bool { return r.Newest() || r.Stood() || r.Stays() }
+func (r Role) Reads() bool { return r.Newest() || r.IsOldVoter() || r.IsNewVoter() }
 
 // Newest reports whether replicas with this role can serve reads of the newest versions without
 // contacting the leader.
@@ -87,13 +87,13 @@ func (r Role) Joint() bool { return r == RoleIncoming || r == RoleOutgoing || r 
 // reconfigured if all its replicas have such a role.
 func (r Role) Settled() bool { return r == RoleVoter || r == RoleServing }
 
-// Stood reports whether the replica is a voter in the old configuration, that is, before any
+// IsOldVoter reports whether the replica is a voter in the old configuration, that is, before any
 // membership change in progress.
-func (r Role) Stood() bool { return r == RoleVoter || r == RoleOutgoing || r == RoleDemoting }
+func (r Role) IsOldVoter() bool { return r == RoleVoter || r == RoleOutgoing || r == RoleDemoting }
 
-// Stays reports whether the replica is a voter in the new configuration, that is, after any
+// IsNewVoter reports whether the replica is a voter in the new configuration, that is, after any
 // membership change in progress.
-func (r Role) Stays() bool { return r == RoleVoter || r == RoleIncoming }
+func (r Role) IsNewVoter() bool { return r == RoleVoter || r == RoleIncoming }
 
 // ReplicaDescriptor describes where a replica is located. A replica belongs to one instance of a
 // node. If the node loses its stores, it may get another replica of the range, but this replica
@@ -147,10 +147,10 @@ func (d *RangeDescriptor) ReplicaOn(n NodeID) (ReplicaDescriptor, bool) {
 func (d *RangeDescriptor) Voters() int {
 	old, next := 0, 0
 	for i := range d.Replicas {
-		if d.Replicas[i].Role.Stood() || d.Replicas[i].Role == RoleServing {
+		if d.Replicas[i].Role.IsOldVoter() || d.Replicas[i].Role == RoleServing {
 			old++
 		}
-		if d.Replicas[i].Role.Stays() || d.Replicas[i].Role == RoleServing {
+		if d.Replicas[i].Role.IsNewVoter() || d.Replicas[i].Role == RoleServing {
 			next++
 		}
 	}

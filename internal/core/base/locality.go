@@ -48,9 +48,9 @@ func (l Locality) Shared(o Locality) (labels int, same bool) {
 	return labels, false
 }
 
-// Around returns the locality followed by the localities that enclose it, each with one label
+// Enclosing returns the locality followed by the localities that enclose it, each with one label
 // fewer. The last one is empty and means anywhere.
-func (l Locality) Around() []Locality {
+func (l Locality) Enclosing() []Locality {
 	list := []Locality{l}
 	for l != "" {
 		l = l[:max(0, strings.LastIndexByte(string(l), ','))]

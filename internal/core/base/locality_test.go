@@ -29,7 +29,7 @@ func TestLocality(t *testing.T) {
 	if !l.In("r=eu") || !l.In("z=a") || !l.In("") || l.In("z=") || l.In("eu") || Locality("").In("z=a") {
 		t.Error("labels are not found")
 	}
-	if got := l.Around(); !slices.Equal(got, []Locality{"r=eu,z=a", "r=eu", ""}) {
+	if got := l.Enclosing(); !slices.Equal(got, []Locality{"r=eu,z=a", "r=eu", ""}) {
 		t.Errorf("around %s: %q", l, got)
 	}
 }

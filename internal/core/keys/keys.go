@@ -38,11 +38,11 @@ const (
 	// FamilyRequest records publish requests, to deduplicate their retries. The suffix is the
 	// minute, the request ID, the first event and the number of events.
 	FamilyRequest Family = 0x2b
-	// FamilyMilestone holds count checkpoints: the number of events up to a position below the
+	// FamilyCountCheckpoint holds count checkpoints: the number of events up to a position below the
 	// range clock. The suffix is that position.
-	FamilyMilestone Family = 0x2c
-	FamilyKeyIndex  Family = 0x2d // index of events by ordering key and sequence, if the topic enables it
-	FamilyGuard     Family = 0x2e // events whose guard is not evaluated yet; the suffix is the position
+	FamilyCountCheckpoint Family = 0x2c
+	FamilyKeyIndex        Family = 0x2d // index of events by ordering key and sequence, if the topic enables it
+	FamilyGuard           Family = 0x2e // events whose guard is not evaluated yet; the suffix is the position
 )
 
 // SpanFamilies are the families that belong to the logical span of a range, in the order of
@@ -50,12 +50,12 @@ const (
 var SpanFamilies = []Family{
 	FamilyVersion, FamilyLock, FamilyTxn, FamilyPartition, FamilyTimeline, FamilyMessageID,
 	FamilyMoved, FamilyGroup, FamilyAcked, FamilyRetry, FamilyDead,
-	FamilyIntent, FamilyTimer, FamilyRequest, FamilyMilestone, FamilyKeyIndex, FamilyGuard,
+	FamilyIntent, FamilyTimer, FamilyRequest, FamilyCountCheckpoint, FamilyKeyIndex, FamilyGuard,
 }
 
-// LastingFamilies are the SpanFamilies except those that hold only the state of transactions in
+// PersistentFamilies are the SpanFamilies except those that hold only the state of transactions in
 // progress.
-var LastingFamilies = slices.DeleteFunc(slices.Clone(SpanFamilies), func(f Family) bool {
+var PersistentFamilies = slices.DeleteFunc(slices.Clone(SpanFamilies), func(f Family) bool {
 	return f == FamilyLock || f == FamilyTxn || f == FamilyIntent
 })
 

@@ -230,7 +230,7 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	text, err := a.files.read(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound, "there is no backup %q in %s",
-			name, a.location).WithRemedy("see almanac backup list %s", fault.Word(a.location))
+			name, a.location).WithRemedy("see almanac backup list %s", fault.ShellQuote(a.location))
 	}
 	if err != nil {
 		return nil, err
@@ -240,7 +240,7 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 
 func (a *Archive) noBackup() error {
 	return fault.New(fault.NotFound, "there is no backup in %s", a.location).
-		WithRemedy("check the location, or create a backup: almanac backup create %s", fault.Word(a.location))
+		WithRemedy("check the location, or create a backup: almanac backup create %s", fault.ShellQuote(a.location))
 }
 
 func decode(name string, text []byte) (*Manifest, error) {
@@ -283,8 +283,8 @@ func (m *Manifest) Chunks() iter.Seq[*Chunk] {
 	}
 }
 
-// Of returns the ranges that belong to the keyspace or topic o.
-func (m *Manifest) Of(o *Owner) (list []*Range) {
+// RangesOf returns the ranges that belong to the keyspace or topic o.
+func (m *Manifest) RangesOf(o *Owner) (list []*Range) {
 	for i := range m.Ranges {
 		r := &m.Ranges[i]
 		if cmp.Or(r.Keyspace, r.Topic) == o.ID && (r.Topic != 0) == (o.Topic != "") {

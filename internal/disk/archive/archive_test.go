@@ -51,7 +51,7 @@ func TestBackupRoundTrip(t *testing.T) {
 		t.Fatalf("got %+v, %v; want %+v", got, err, m)
 	}
 	for i, want := range []byte{9, 10} {
-		r := got.Of(&got.Owners[i])
+		r := got.RangesOf(&got.Owners[i])
 		if len(r) != 1 || r[0].ID != uint64(want) {
 			t.Fatalf("owner %d has %+v", i, r)
 		}

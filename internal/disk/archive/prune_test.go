@@ -43,7 +43,7 @@ func chunked(t *testing.T, s *Saving, letters string) Range {
 	r := Range{ID: 7}
 	for i := range len(letters) {
 		from, records := []byte{byte(i + 1)}, bytes.Repeat([]byte{letters[i]}, 100)
-		c, sum := s.Known(r.ID, from)
+		c, sum := s.KnownChunk(r.ID, from)
 		if !bytes.Equal(sum, sumOf(records)) {
 			var err error
 			c, err = s.Put(t.Context(), r.ID, from, records)
@@ -129,7 +129,7 @@ func TestSavingReusesUnchangedRanges(t *testing.T) {
 	same := func(cluster string, r Range) bool {
 		s, err := a.Begin(t.Context(), b2, time.Now())
 		must(t, err)
-		_, ok := s.Same(cluster, r)
+		_, ok := s.UnchangedRange(cluster, r)
 		return ok
 	}
 	if !same("c", Range{ID: 7, Index: 5, Term: 2}) {

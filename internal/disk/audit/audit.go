@@ -96,9 +96,9 @@ func (l *Log) isFirstFailure(e Entry) bool {
 	return false
 }
 
-// Repeat writes one line for each failure that has recurred since the previous call, with the
+// FlushRepeats writes one line for each failure that has recurred since the previous call, with the
 // number of repetitions. Call it once a minute.
-func (l *Log) Repeat() {
+func (l *Log) FlushRepeats() {
 	l.mu.Lock()
 	repeated := make(map[Entry]int)
 	for e, times := range l.failed {

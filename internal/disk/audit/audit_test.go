@@ -30,10 +30,10 @@ func TestLogCountsIdenticalDenials(t *testing.T) {
 		l.Add(ann)
 		l.Add(Entry{User: "root", Request: `{"name":"ann"}`, Outcome: Done})
 	}
-	l.Repeat()
+	l.FlushRepeats()
 	l.Add(ann)
-	l.Repeat()
-	l.Repeat() // a minute without refusals
+	l.FlushRepeats()
+	l.FlushRepeats() // a minute without refusals
 	l.Add(ann)
 	changed := `{"user":"root","outcome":"done","request":{"name":"ann"}}` + "\n"
 	refused := `{"user":"ann","needs":"read:shop/a","outcome":"refused"`
@@ -52,7 +52,7 @@ func TestLogAggregatesExcessDenials(t *testing.T) {
 		t.Errorf("%d lines with %d bytes", lines, out.Len())
 	}
 	out.Reset()
-	l.Repeat()
+	l.FlushRepeats()
 	want(t, out.String(), `{"outcome":"refused","times":5}`+"\n")
 }
 

@@ -32,7 +32,7 @@ func TestLogBoundsTheMemoryOfFailures(t *testing.T) {
 	if kept > maxFailureBytes {
 		t.Errorf("the log keeps %d bytes", kept)
 	}
-	l.Repeat()
+	l.FlushRepeats()
 	if l.bytes != 0 {
 		t.Errorf("%d bytes are still counted after the failures were dropped", l.bytes)
 	}

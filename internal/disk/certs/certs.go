@@ -165,7 +165,7 @@ func checkUnencrypted(path string, key []byte) error {
 		return nil
 	}
 	return fault.New(fault.Invalid, "the key in %s is encrypted with a passphrase", path).
-		WithRemedy("replace the file with the output of `openssl pkey -in %s`", fault.Word(path))
+		WithRemedy("replace the file with the output of `openssl pkey -in %s`", fault.ShellQuote(path))
 }
 
 // checkValidity returns an error if a certificate has expired or is not yet valid. The error

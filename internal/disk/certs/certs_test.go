@@ -126,7 +126,7 @@ func TestWrongClockIsReported(t *testing.T) {
 			t.Fatal(err)
 		}
 		d.Now = func() time.Time { return now.Add(off) }
-		if f := fault.As(d.KeepNode("db.example")); f == nil || f.Kind != fault.Invalid ||
+		if f := fault.As(d.EnsureNode("db.example")); f == nil || f.Kind != fault.Invalid ||
 			!strings.Contains(f.Remedy, "clock") {
 			t.Errorf("%s: %v", what, f)
 		}
@@ -161,7 +161,7 @@ func TestKeepNodeRenewsOnlyWhenNeeded(t *testing.T) {
 	} {
 		x.change()
 		before, _ := os.ReadFile(filepath.Join(d.Path, pairFile))
-		if err := d.KeepNode(x.hosts...); err != nil {
+		if err := d.EnsureNode(x.hosts...); err != nil {
 			t.Fatalf("%s: %v", x.what, err)
 		}
 		after, err := d.read(pairFile)
@@ -182,11 +182,11 @@ func TestMadeReturnsIssueTime(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := Made(list[0]); !got.Equal(made) {
+	if got := IssuedAt(list[0]); !got.Equal(made) {
 		t.Errorf("made %v, and says %v", made, got)
 	}
 	list[0].SerialNumber = big.NewInt(1)
-	if got := Made(list[0]); !got.Equal(now.Add(-backdate)) {
+	if got := IssuedAt(list[0]); !got.Equal(now.Add(-backdate)) {
 		t.Errorf("one of another tool says %v", got)
 	}
 }

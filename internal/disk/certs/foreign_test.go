@@ -121,7 +121,7 @@ func TestKeepNodeAcceptsCommonKeyFormats(t *testing.T) {
 		// The CA was renewed with the same key, and its expired certificate is still in the file.
 		authorities := bundle(newForeign("CA", x.key, nil, -1), newForeign("CA", x.key, nil, 900))
 		d := dirWith(t, map[string][]byte{authorityFile: authorities, authorityKeyFile: x.text})
-		if err := d.KeepNode("db.example"); err != nil {
+		if err := d.EnsureNode("db.example"); err != nil {
 			t.Errorf("%s: %v", name, err)
 		} else if _, err := d.Load(); err != nil {
 			t.Errorf("%s: %v", name, err)
@@ -134,7 +134,7 @@ func TestEncryptedKeyIsReported(t *testing.T) {
 	move(t, dirWith(t, map[string][]byte{authorityKeyFile: encrypted, pairKeyFile: encrypted}), d, authorityKeyFile,
 		pairKeyFile)
 	_, loadErr := d.Load()
-	for _, err := range []error{loadErr, d.KeepNode("db.example")} {
+	for _, err := range []error{loadErr, d.EnsureNode("db.example")} {
 		if err == nil || !strings.Contains(err.Error(), "passphrase") {
 			t.Errorf("got %v", err)
 		}
@@ -168,7 +168,7 @@ func TestKeepNodeFollowsTheFileInstalledLast(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		err := d.KeepNode("db.example")
+		err := d.EnsureNode("db.example")
 		if kept := bytes.Equal(must(d.read(pairFile)), bundle(x.leaf)); kept != x.kept || (err != nil) != x.kept {
 			t.Errorf("%s: the certificate was kept: %v, %v", name, kept, err)
 		}

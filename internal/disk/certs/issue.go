@@ -77,11 +77,11 @@ func (d Dir) issueNode(to string, hosts []string) error {
 	return d.issue(to, Node, hosts, x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth)
 }
 
-// KeepNode ensures that the directory has a node certificate from the CA whose key is in ca.key. It
+// EnsureNode ensures that the directory has a node certificate from the CA whose key is in ca.key. It
 // issues a new one if the current one is invalid, expires soon, lacks one of the hosts, or comes
 // from another CA. The exception is a certificate of another CA that an operator has installed as a
-// replacement. KeepNode leaves that one unchanged, and returns an error because it cannot renew it.
-func (d Dir) KeepNode(hosts ...string) error {
+// replacement. EnsureNode leaves that one unchanged, and returns an error because it cannot renew it.
+func (d Dir) EnsureNode(hosts ...string) error {
 	ca, err := d.issuer()
 	if err != nil {
 		return err
@@ -233,10 +233,10 @@ func newKey() (key *ecdsa.PrivateKey, text string, err error) {
 // issue time in milliseconds since the Unix epoch, as in a version 7 UUID.
 const serialRandomBits = 79
 
-// Made returns the time at which a certificate was issued. Certificates from this package are
+// IssuedAt returns the time at which a certificate was issued. Certificates from this package are
 // backdated, and record their true issue time in the serial number. For other certificates, Made
 // returns NotBefore.
-func Made(c *x509.Certificate) time.Time {
+func IssuedAt(c *x509.Certificate) time.Time {
 	made := time.UnixMilli(new(big.Int).Rsh(c.SerialNumber, serialRandomBits).Int64())
 	if made.Add(-backdate).Truncate(time.Second).Equal(c.NotBefore) {
 		return made

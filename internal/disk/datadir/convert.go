@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// First is the data format of the first release. Convert upgrades a directory from this format.
-	First = 1
+	// FirstFormat is the data format of the first release. Convert upgrades a directory from this format.
+	FirstFormat = 1
 	// lastPebbleLogFormat is the last data format whose log store was a Pebble store, in the
 	// directory OldLog. ReplaceLog replaces that store with a journal.
 	lastPebbleLogFormat = 8
@@ -128,7 +128,7 @@ func exists(path string) bool {
 
 // Outdated reports whether the directory has the format First. If so, Convert must run before the
 // stores are opened for any other purpose.
-func (d *Dir) Outdated() bool { return d.format == First }
+func (d *Dir) Outdated() bool { return d.format == FirstFormat }
 
 // Convert replaces the stores and the identity of an outdated directory. It calls write to create
 // the new ones in an empty directory. The old ones are kept in Former, a complete data directory
@@ -165,7 +165,9 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 }
 
 // Former returns the directory in which Convert keeps the old stores and identity.
-func (d *Dir) Former() string { return filepath.Join(d.path, formerDirPrefix+strconv.Itoa(First)) }
+func (d *Dir) Former() string {
+	return filepath.Join(d.path, formerDirPrefix+strconv.Itoa(FirstFormat))
+}
 
 // finishConversion moves the contents of convertedDir into place, if that directory exists. It
 // updates FORMAT first, so that the old release rejects a partly converted directory.
@@ -179,7 +181,7 @@ func (d *Dir) finishConversion() error {
 	if err := makeDir(former.path); err != nil {
 		return err
 	}
-	if err := errors.Join(former.writeFile(formatFile, formatText(First)), d.writeFormat()); err != nil {
+	if err := errors.Join(former.writeFile(formatFile, formatText(FirstFormat)), d.writeFormat()); err != nil {
 		return err
 	}
 	file := func(name string) func(*Dir) string { return func(d *Dir) string { return filepath.Join(d.path, name) } }

@@ -21,7 +21,7 @@ func outdated(t *testing.T) string {
 	}
 	manifest := d.writeFile("log/MANIFEST-000001", "old")
 	if err := errors.Join(manifest, d.SaveIdentity([]byte("old")),
-		d.writeFile(formatFile, formatText(First))); err != nil {
+		d.writeFile(formatFile, formatText(FirstFormat))); err != nil {
 		t.Fatal(err)
 	}
 	return path
@@ -61,7 +61,7 @@ func TestConvert(t *testing.T) {
 	if err := d.Convert(func(to *Dir) error { fill(t, to, "half"); return full }); !errors.Is(err, full) {
 		t.Fatal(err)
 	}
-	isWhole(t, path, "old", First)
+	isWhole(t, path, "old", FirstFormat)
 	d.Close()
 	if d = open(t, path); !d.Outdated() {
 		t.Fatal("the directory should still be outdated")
@@ -70,7 +70,7 @@ func TestConvert(t *testing.T) {
 		t.Fatal(err)
 	}
 	isWhole(t, path, "new", Format)
-	isWhole(t, d.Former(), "old", First)
+	isWhole(t, d.Former(), "old", FirstFormat)
 }
 
 // A crash may come between any two steps once the new directory is complete.
@@ -81,7 +81,7 @@ func TestConvertResumesAfterCrash(t *testing.T) {
 	steps := []func(path string) error{
 		func(path string) error { return os.Mkdir(filepath.Join(path, "format-1"), 0o750) },
 		func(path string) error {
-			return (&Dir{path: filepath.Join(path, "format-1")}).writeFile(formatFile, formatText(First))
+			return (&Dir{path: filepath.Join(path, "format-1")}).writeFile(formatFile, formatText(FirstFormat))
 		},
 		func(path string) error { return (&Dir{path: path}).writeFormat() },
 		move(identityFile, "format-1/IDENTITY"), move("converted/IDENTITY", identityFile),
@@ -107,7 +107,7 @@ func TestConvertResumesAfterCrash(t *testing.T) {
 			t.Errorf("after %d steps the next start does not finish the conversion", done)
 		}
 		isWhole(t, path, "new", Format)
-		isWhole(t, d.Former(), "old", First)
+		isWhole(t, d.Former(), "old", FirstFormat)
 	}
 }
 
@@ -145,7 +145,7 @@ func TestConvertRejectsMissingLogStore(t *testing.T) {
 	if err := os.Rename(away, d.OldLog()); err != nil {
 		t.Fatal(err)
 	}
-	isWhole(t, path, "old", First)
+	isWhole(t, path, "old", FirstFormat)
 }
 
 // An operator's directories survive a start and a repair, even if earlier formats used their names.

@@ -102,20 +102,20 @@ func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
 	return quarantined, syncDir(d.path)
 }
 
-// Renewed completes a quarantine by durably removing the marker that MarkCorrupt wrote.
-func (d *Dir) Renewed() error {
+// ClearCorruption completes a quarantine by durably removing the marker that MarkCorrupt wrote.
+func (d *Dir) ClearCorruption() error {
 	if err := os.Remove(filepath.Join(d.path, corruptionFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return ioFault(err, "cannot remove the corruption marker from %s after quarantining its stores", d.path)
 	}
 	return syncDir(d.path)
 }
 
-// MarkRefused durably records that the cluster has rejected this data directory, because it uses
+// MarkRejected durably records that the cluster has rejected this data directory, because it uses
 // another data directory for the same node. reason describes how the node detected this.
-func (d *Dir) MarkRefused(reason string) error { return d.writeFile(rejectedFile, reason+"\n") }
+func (d *Dir) MarkRejected(reason string) error { return d.writeFile(rejectedFile, reason+"\n") }
 
-// Refused returns the reason that MarkRefused recorded. ok is false if there is none.
-func (d *Dir) Refused() (reason string, ok bool, err error) {
+// Rejection returns the reason that MarkRejected recorded. ok is false if there is none.
+func (d *Dir) Rejection() (reason string, ok bool, err error) {
 	text, ok, err := d.readFile(rejectedFile)
 	return strings.TrimSpace(text), ok, err
 }

@@ -101,7 +101,7 @@ func TestQuarantine(t *testing.T) {
 	if _, ok, _ := d.Corruption(); !ok {
 		t.Error("a crash now would leave stores that nobody made")
 	}
-	if err := d.Renewed(); err != nil {
+	if err := d.ClearCorruption(); err != nil {
 		t.Fatal(err)
 	}
 	if _, ok, _ := d.Corruption(); ok {

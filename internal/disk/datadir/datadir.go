@@ -157,7 +157,7 @@ func (d *Dir) checkFormat() error {
 	n, ok := parseFormat(string(b))
 	d.format = n
 	switch {
-	case !ok || n == First && exists(d.Log()):
+	case !ok || n == FirstFormat && exists(d.Log()):
 		return fault.New(fault.Corrupt, "data directory %s: its FORMAT file is corrupt", d.path).
 			WithRemedy("copy %s from another node that runs the same version; no other file has been read",
 				filepath.Join(d.path, formatFile))
@@ -168,7 +168,7 @@ func (d *Dir) checkFormat() error {
 			WithRemedy("run the version of Almanac that last used the directory, or a newer one; if no version has " +
 				"that format, the " +
 				"FORMAT file is corrupt: copy it from another node")
-	case n < lastPebbleLogFormat && n != First:
+	case n < lastPebbleLogFormat && n != FirstFormat:
 		return fault.New(fault.Unimplemented,
 			"data directory %s has format %d according to its FORMAT file, but no release of Almanac uses that format",
 			d.path, n).

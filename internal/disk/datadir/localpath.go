@@ -39,7 +39,7 @@ func LocalPath(path string) (string, error) {
 	if !hasVolume && (remotePath.MatchString(path) || hasHost && !exists) {
 		return "", fault.New(fault.Invalid, "%q is a remote location, not a path on this machine", path).
 			WithRemedy("mount it and use the mount point; for a local path with this name, write %s",
-				fault.Word("./"+path))
+				fault.ShellQuote("./"+path))
 	}
 	if exists {
 		return path, nil

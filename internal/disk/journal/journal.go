@@ -75,8 +75,8 @@ var _ engine.KV = (*Journal)(nil)
 
 // Options configure a journal.
 type Options struct {
-	// PartBytes is the size at which the journal starts a new segment. The default is 4 MiB.
-	PartBytes int64
+	// SegmentBytes is the size at which the journal starts a new segment. The default is 4 MiB.
+	SegmentBytes int64
 	// FS is the file system. The default is the operating system's, monitored for slow operations.
 	FS vfs.FS
 	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6), and
@@ -92,7 +92,7 @@ func Open(dir string, opts Options) (engine.KV, error) {
 	j := &Journal{
 		opts:          opts,
 		dir:           dir,
-		segmentBytes:  cmp.Or(opts.PartBytes, defaultSegmentBytes),
+		segmentBytes:  cmp.Or(opts.SegmentBytes, defaultSegmentBytes),
 		locations:     newIndex(),
 		compactSignal: make(chan struct{}, 1),
 		compactDone:   make(chan struct{}),

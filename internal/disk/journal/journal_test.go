@@ -86,7 +86,7 @@ func journalBytes(t failer, fs vfs.FS) (total int64) {
 // prefix of the commits that includes all synced ones.
 func TestJournalModel(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
-		o := Options{PartBytes: int64(rapid.SampledFrom([]int{1, 200, 4000, 1 << 20}).Draw(rt, "part"))}
+		o := Options{SegmentBytes: int64(rapid.SampledFrom([]int{1, 200, 4000, 1 << 20}).Draw(rt, "part"))}
 		fs := vfs.NewCrashableMem()
 		j := openTestJournal(rt, fs, o)
 		states := []map[string]string{{}} // after the last synced commit, and after each later one
@@ -232,7 +232,7 @@ func TestJournalLargeCommit(t *testing.T) {
 // them.
 func TestJournalReclaimsSegments(t *testing.T) {
 	fs := vfs.NewMem()
-	j := openTestJournal(t, fs, Options{PartBytes: 64 << 10})
+	j := openTestJournal(t, fs, Options{SegmentBytes: 64 << 10})
 	write(t, j, true, func(b engine.Batch) error { return b.Set([]byte("a"), []byte("old")) })
 	key := func(i int) []byte { return fmt.Appendf(nil, "e%09d", i) }
 	value, keep := make([]byte, 1000), 100
@@ -244,7 +244,7 @@ func TestJournalReclaimsSegments(t *testing.T) {
 	if err := j.Close(); err != nil {
 		t.Fatal(err)
 	}
-	j = openTestJournal(t, fs, Options{PartBytes: 64 << 10}) // tidies what Close left
+	j = openTestJournal(t, fs, Options{SegmentBytes: 64 << 10}) // tidies what Close left
 	compact := func() bool {
 		j.mu.Lock()
 		defer j.mu.Unlock()
@@ -267,7 +267,7 @@ func TestJournalReclaimsSegments(t *testing.T) {
 // frame records as durable.
 func TestJournalDetectsCorruption(t *testing.T) {
 	fs := vfs.NewMem()
-	o := Options{PartBytes: 500}
+	o := Options{SegmentBytes: 500}
 	j := openTestJournal(t, fs, o)
 	want := map[string]string{}
 	for i := range 20 {
@@ -301,7 +301,7 @@ func TestJournalDetectsCorruption(t *testing.T) {
 				}
 				putFile(t, damaged, n, b)
 			}
-			j, err := Open("log", Options{PartBytes: o.PartBytes, FS: damaged})
+			j, err := Open("log", Options{SegmentBytes: o.SegmentBytes, FS: damaged})
 			if err != nil {
 				if f := fault.As(err); f.Kind != fault.Corrupt || !strings.Contains(f.Error(), "log/") {
 					t.Fatalf("byte %d of %s: %v", i, name, err)
@@ -330,7 +330,7 @@ func TestJournalDetectsCorruption(t *testing.T) {
 				putFile(t, damaged, n, b)
 			}
 		}
-		if j, err := Open("log", Options{PartBytes: o.PartBytes, FS: damaged}); err == nil {
+		if j, err := Open("log", Options{SegmentBytes: o.SegmentBytes, FS: damaged}); err == nil {
 			if got := contents(t, j); !maps.Equal(got, want) {
 				t.Errorf("without %s: %s", name, brief(got))
 			}

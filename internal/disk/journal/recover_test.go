@@ -38,7 +38,7 @@ func TestJournalDetectsLossOfNewestFile(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			fs := vfs.NewCrashableMem()
-			j := openTestJournal(t, fs, Options{PartBytes: 4000})
+			j := openTestJournal(t, fs, Options{SegmentBytes: 4000})
 			defer j.Close()
 			for _, key := range strings.Split("abcdefg", "") {
 				putSynced(t, j, key, make([]byte, 1000))
@@ -95,7 +95,7 @@ func TestJournalIgnoresFramesInStaleData(t *testing.T) {
 // obsolete. The next process loses power before its first sync.
 func TestJournalSyncsBeforeRemovingObsoleteFiles(t *testing.T) {
 	fs := vfs.NewCrashableMem()
-	j := openTestJournal(t, fs, Options{PartBytes: 4000})
+	j := openTestJournal(t, fs, Options{SegmentBytes: 4000})
 	putSynced(t, j, "old", make([]byte, 4000))
 	putSynced(t, j, "new", []byte("v"))
 	want := contents(t, j)

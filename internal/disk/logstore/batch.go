@@ -111,10 +111,10 @@ func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 	m.hard, m.exists = hs, true
 }
 
-// Begin starts a new protocol epoch, after the range has changed its replication protocol (C7). It
+// BeginProtocolEpoch starts a new protocol epoch, after the range has changed its replication protocol (C7). It
 // empties the log, whose next entry is the one after mark, and writes the epoch and its first hard
 // state.
-func (b *Batch) Begin(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
+func (b *Batch) BeginProtocolEpoch(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
 	b.set(appendRecord(b.key[:0], l.r, recordProtocolEpoch), epoch.append(newValue(b.val)))
@@ -234,8 +234,8 @@ func (b *Batch) Finalize() {
 	b.finalized = true
 }
 
-// FinalizedBatch reports whether Finalize has been called.
-func (b *Batch) FinalizedBatch() bool { return b.finalized }
+// IsFinalized reports whether Finalize has been called.
+func (b *Batch) IsFinalized() bool { return b.finalized }
 
 // Write writes a finalized batch to the engine. If sync is set, it waits until this batch and all
 // earlier ones are durable. If it fails, all later writes fail too, because the state on disk is

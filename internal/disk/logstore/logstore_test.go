@@ -332,7 +332,7 @@ func TestModel(t *testing.T) {
 		testModel(t, func() (engine.KV, func() engine.KV) {
 			fs := vfs.NewCrashableMem()
 			openFS := func() engine.KV {
-				e, err := journal.Open("log", journal.Options{FS: faultfs.Cloneable(fs), PartBytes: 4000})
+				e, err := journal.Open("log", journal.Options{FS: faultfs.Cloneable(fs), SegmentBytes: 4000})
 				if err != nil {
 					t.Fatal(err)
 				}

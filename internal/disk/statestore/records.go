@@ -43,7 +43,7 @@ func ReadRecords(
 	buf []byte, r storage.Reader, st *command.State, from []byte, size int,
 ) (records, next []byte, err error) {
 	records = buf[:0]
-	for _, f := range keys.LastingFamilies {
+	for _, f := range keys.PersistentFamilies {
 		lower, upper := keys.FamilySpan(f, st.Descriptor.Span)
 		if bytes.Compare(from, upper) >= 0 {
 			continue

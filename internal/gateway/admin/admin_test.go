@@ -97,7 +97,7 @@ func TestHealth(t *testing.T) {
 	if code, body := get(t, s, "/healthz"); code != 200 || body != "ok\n" {
 		t.Errorf("a member without a leader is alive: %d %q", code, body)
 	}
-	s.Stopping()
+	s.SetStopping()
 	if code, _ := get(t, s, "/healthz"); code != 200 {
 		t.Errorf("a node that shuts down is alive: %d", code)
 	}
@@ -152,7 +152,7 @@ func TestReady(t *testing.T) {
 			s.SetMember(tt.member)
 		}
 		if tt.stop {
-			s.Stopping()
+			s.SetStopping()
 		}
 		if is, err := s.Checks().Check(t.Context(), &healthpb.HealthCheckRequest{}); err != nil ||
 			(is.Status == healthpb.HealthCheckResponse_SERVING) != (tt.want == "") {

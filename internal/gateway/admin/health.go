@@ -42,7 +42,7 @@ func (s *Server) healthz(w http.ResponseWriter, _ *http.Request) {
 		return
 	}
 	lines := []string{"ok"}
-	if c := s.disk(); c.Scarce() {
+	if c := s.disk(); c.LowDisk() {
 		lines = append(lines, fmt.Sprintf("the disk of the data directory has %d MiB left and must keep %d MiB in "+
 			"reserve; ranges led by this node reject new data until space is freed",
 			c.DiskFree>>20, c.Reserve()>>20))

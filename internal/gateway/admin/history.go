@@ -102,7 +102,7 @@ func (s *Server) Series() (step int64, list []wire.Series) {
 	defer h.mu.Unlock()
 	for _, d := range h.charts {
 		list = append(list, wire.Series{
-			Metric: d.name, Worst: d.chart == chartMax, Points: append([]uint64(nil), d.points...),
+			Metric: d.name, IsMax: d.chart == chartMax, Points: append([]uint64(nil), d.points...),
 		})
 	}
 	return h.step, list

@@ -77,11 +77,11 @@ func exercised(m Member) *Server {
 		Parts: func() []MemoryPart {
 			return []MemoryPart{{Name: "requests", Budget: 10, Used: 1, Counted: true}}
 		},
-		Disk:            func() (uint64, uint64) { return 100, 60 },
-		StoreBytes:      func() uint64 { return 40 },
-		LogDropped:      func() uint64 { return 3 },
-		AuditLost:       func() uint64 { return 4 },
-		CertificateEnds: func() time.Time { return time.Unix(5, 0) },
+		Disk:              func() (uint64, uint64) { return 100, 60 },
+		StoreBytes:        func() uint64 { return 40 },
+		LogDropped:        func() uint64 { return 3 },
+		AuditLost:         func() uint64 { return 4 },
+		CertificateExpiry: func() time.Time { return time.Unix(5, 0) },
 	})
 	s.SetMember(m)
 	tl := s.TransportListener()
@@ -368,8 +368,8 @@ func TestReadsAndChains(t *testing.T) {
 		chained(replica.Place{Role: base.RoleSyncing, Active: true}),
 		chained(replica.Place{Role: base.RoleServing})) // it has started, and waits for a record
 	m.reads = store.Reads{
-		Served: [wire.ReadPaths]uint64{wire.PathClean: 5, wire.PathTail: 4, wire.PathLeader: 3, wire.PathLocal: 2},
-		Asked:  1, Lease: 2500 * time.Millisecond,
+		Served:      [wire.ReadPaths]uint64{wire.PathClean: 5, wire.PathTail: 4, wire.PathLeader: 3, wire.PathLocal: 2},
+		TailQueries: 1, Lease: 2500 * time.Millisecond,
 	}
 	s := exercised(m)
 	l := s.Listener()

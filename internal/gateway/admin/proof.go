@@ -28,7 +28,7 @@ type encrypted interface {
 // is authorized individually and may carry other credentials.
 func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if p, ok := peer.FromContext(r.Context()); ok && !s.Judges() && r.URL.Path != "/healthz" &&
+		if p, ok := peer.FromContext(r.Context()); ok && !s.AccessControlEnabled() && r.URL.Path != "/healthz" &&
 			r.URL.Path != "/readyz" {
 			if c, ok := p.Addr.(encrypted); ok && c.Encrypted() &&
 				(c.CommonName() == "" || c.CommonName() == certs.Node) {

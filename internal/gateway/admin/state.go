@@ -63,7 +63,7 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 		c := s.disk()
 		ch.put(nodeDiskSize, float64(c.DiskTotal))
 		ch.put(nodeDiskFree, float64(c.DiskFree))
-		ch.put(nodeDiskScarce, boolValue(c.Scarce()))
+		ch.put(nodeDiskScarce, boolValue(c.LowDisk()))
 	}
 	if s.opts.LogDropped != nil {
 		ch.put(nodeLogDropped, float64(s.opts.LogDropped()))
@@ -71,8 +71,8 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	if s.opts.AuditLost != nil {
 		ch.put(nodeAuditLost, float64(s.opts.AuditLost()))
 	}
-	if s.opts.CertificateEnds != nil {
-		ch.put(nodeCertificate, float64(max(s.opts.CertificateEnds().Unix(), 0)))
+	if s.opts.CertificateExpiry != nil {
+		ch.put(nodeCertificate, float64(max(s.opts.CertificateExpiry().Unix(), 0)))
 	}
 	if s.opts.StoreBytes != nil {
 		ch.put(stateBytes, float64(s.opts.StoreBytes()))
@@ -110,7 +110,7 @@ func collectReads(ch sink, r store.Reads, s *summary) {
 	for p := wire.PathClean; p < wire.ReadPaths; p++ {
 		ch.put(readsServed, float64(r.Served[p]), p.String())
 	}
-	ch.put(chainQuestions, float64(r.Asked))
+	ch.put(chainQuestions, float64(r.TailQueries))
 	ch.put(chainLease, r.Lease.Seconds())
 	ch.put(chainDirty, float64(s.dirty))
 	for role := base.RoleServing; role <= base.RoleOut; role++ {

@@ -17,7 +17,7 @@ func TestWithholdLastsUntilSetAuthorizer(t *testing.T) {
 			t.Errorf("%s: status %d, want %d", path, w.Code, code)
 		}
 	}
-	s.Withhold()
+	s.RequireAuthorizer()
 	wants("/metrics", http.StatusServiceUnavailable)
 	wants("/debug/pprof/heap", http.StatusServiceUnavailable)
 	wants("/healthz", http.StatusOK)

@@ -13,7 +13,7 @@ import (
 // point converts a raw sample of a series to the API's unit: a rate per second for a counter, or
 // seconds for a duration.
 func point(s *wire.Series, n uint64) float64 {
-	if s.Worst {
+	if s.IsMax {
 		return (time.Duration(n) * time.Millisecond).Seconds()
 	}
 	return float64(n) / wire.SeriesStep.Seconds()
@@ -72,7 +72,7 @@ func addPoints(sum []float64, s *wire.Series, late int64) []float64 {
 		for int64(len(sum)) <= age {
 			sum = append(sum, 0)
 		}
-		if v := point(s, n); s.Worst {
+		if v := point(s, n); s.IsMax {
 			sum[age] = max(sum[age], v)
 		} else {
 			sum[age] += v

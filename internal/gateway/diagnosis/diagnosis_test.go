@@ -19,7 +19,7 @@ func TestChartsAlignAndSumNodes(t *testing.T) {
 	of := func(step int64, points ...uint64) *wire.Stats {
 		return &wire.Stats{
 			Step: step, Series: []wire.Series{
-				{Metric: "m", Points: points}, {Metric: "late", Worst: true, Points: points},
+				{Metric: "m", Points: points}, {Metric: "late", IsMax: true, Points: points},
 			},
 		}
 	}

@@ -170,11 +170,11 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 			continue
 		}
 		resp.NodesAlive++
-		if v.Nodes[i].Heartbeat.Capacity.Scarce() {
+		if v.Nodes[i].Heartbeat.Capacity.LowDisk() {
 			scarce = append(scarce, v.Nodes[i].Node.Node)
 		}
 	}
-	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count, v.Below.Count
+	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count, v.UnderReplicated.Count
 	if len(down) > 0 {
 		text := enumerate("node", "is", "are", down) + " unreachable (no recent heartbeat)"
 		if v.Touched > 0 {
@@ -192,11 +192,11 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 		one, many, text string
 	}{
 		{v.Leaderless, "has", "have", "no known leader"},
-		{v.Below, "has", "have", "fewer replicas than the policy requires"},
+		{v.UnderReplicated, "has", "have", "fewer replicas than the policy requires"},
 		{v.Waiting, "waits", "wait",
 			"for the only nodes that have all the data; run almanac cluster chains to see which nodes, and " +
 				"what to do if they are lost"},
-		{v.Bereft, "has", "have",
+		{v.LostChains, "has", "have",
 			"lost every replica known to have all the data; run almanac cluster chains for recovery options"},
 		{v.Orphaned, "has", "have",
 			"orphans: replicas with data that a recovery abandoned; delete them with almanac cluster chain discard"},

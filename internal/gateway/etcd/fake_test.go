@@ -173,7 +173,7 @@ func (f *fakeAccess) ChangeAccess(
 	if err := change(f.book, to); err != nil {
 		return "", err
 	}
-	after, err := to.Of(f.book)
+	after, err := to.ApplyTo(f.book)
 	if err != nil {
 		return "", err
 	}

@@ -40,8 +40,8 @@ func (s *accessServer) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (
 	if err != nil {
 		return nil, s.status(err)
 	}
-	resp := &almanacv1.WhoAmIResponse{User: c.User, EndMs: c.EndMS, On: !s.authorizer.Open()}
-	if c.User != rbac.Root || c.Only != nil {
+	resp := &almanacv1.WhoAmIResponse{User: c.User, EndMs: c.ExpiresMS, On: !s.authorizer.Open()}
+	if c.User != rbac.Root || c.Restriction != nil {
 		resp.Grants = grantStrings(c.Grants())
 	}
 	return resp, nil
@@ -129,8 +129,8 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 	if !to.Rules.On {
 		return nil
 	}
-	after, err := to.Of(snapshot)
-	if err != nil || s.authorizer.Keeps(ctx, after) {
+	after, err := to.ApplyTo(snapshot)
+	if err != nil || s.authorizer.KeepsAdmin(ctx, after) {
 		return err
 	}
 	if root := after.Users[rbac.Root]; !snapshot.Rules.On && root != nil && len(root.Password) > 0 {
@@ -365,16 +365,16 @@ func (s *accessServer) CreateToken(
 ) (*almanacv1.CreateTokenResponse, error) {
 	secret := "almanac-" + rand.Text()
 	t := &rbac.Token{
-		Name:  r.GetToken().GetName(),
-		User:  r.GetToken().GetUser(),
-		EndMS: r.GetToken().GetEndMs(),
-		Hash:  sha256.Sum256([]byte(secret)),
+		Name:      r.GetToken().GetName(),
+		User:      r.GetToken().GetUser(),
+		ExpiresMS: r.GetToken().GetEndMs(),
+		Hash:      sha256.Sum256([]byte(secret)),
 	}
 	err := catalogue.CheckName("token", t.Name)
 	if err == nil {
 		t.Grants, err = rbac.ParseAll(r.GetToken().GetGrants())
 	}
-	if err == nil && (t.EndMS < 0 || t.EndMS > 0 && t.EndMS <= s.now().UnixMilli()) {
+	if err == nil && (t.ExpiresMS < 0 || t.ExpiresMS > 0 && t.ExpiresMS <= s.now().UnixMilli()) {
 		err = fault.New(fault.Invalid, "the token's expiry time must be in the future").
 			WithRemedy("use a later time, or 0 for no expiry")
 	}
@@ -419,5 +419,5 @@ func (s *accessServer) ListTokens(
 }
 
 func tokenInfo(t *rbac.Token) *almanacv1.Token {
-	return &almanacv1.Token{Name: t.Name, User: t.User, EndMs: t.EndMS, Grants: grantStrings(t.Grants)}
+	return &almanacv1.Token{Name: t.Name, User: t.User, EndMs: t.ExpiresMS, Grants: grantStrings(t.Grants)}
 }

@@ -22,7 +22,7 @@ func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *al
 	if err != nil {
 		return err
 	}
-	for _, users := range [...]map[string]*rbac.User{snapshot.Users, snapshot.Former} {
+	for _, users := range [...]map[string]*rbac.User{snapshot.Users, snapshot.DeletedUsers} {
 		for _, name := range slices.Sorted(maps.Keys(users)) {
 			to.Users = append(to.Users, catalogue.UserTable.Encode(users[name]))
 		}
@@ -97,7 +97,7 @@ func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) er
 				to.PutUser(&revoked)
 			}
 		case u.Deleted:
-			if was := b.Former[u.Name]; was == nil || u.SinceMS > was.SinceMS {
+			if was := b.DeletedUsers[u.Name]; was == nil || u.SinceMS > was.SinceMS {
 				deleted = append(deleted, &u)
 			}
 		default:

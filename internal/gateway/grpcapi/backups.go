@@ -185,7 +185,7 @@ func (s *backupsServer) Load(
 		err = fault.New(fault.Invalid, "a restore request without check or open must have exactly one target, not %d",
 			len(targets))
 	case targets[0].ID == 0:
-		err = s.backups.Make(ctx, &targets[0], r.Resume)
+		err = s.backups.CreateTarget(ctx, &targets[0], r.Resume)
 		r.Targets[0].Id, r.Targets[0].Restore = targets[0].ID, uint64(targets[0].Restore.Name)
 		describeTarget(r.Targets[0], &targets[0])
 	default:

@@ -63,7 +63,7 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 func (s *clusterServer) ChangeChain(
 	ctx context.Context, r *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {
-	req := &allocator.ChainOrder{Range: base.RangeID(r.RangeId), Loses: r.AcceptDataLoss, Dry: r.DryRun}
+	req := &allocator.ChainOrder{Range: base.RangeID(r.RangeId), AcceptDataLoss: r.AcceptDataLoss, DryRun: r.DryRun}
 	nodes := make([]uint64, 1)
 	switch change := r.Change.(type) {
 	case *almanacv1.ChangeChainRequest_Reorder:
@@ -114,13 +114,13 @@ func chainInfo(c *allocator.ChainState) *almanacv1.Chain {
 			NodeId:      uint64(m.Node),
 			ReplicaId:   uint64(m.Replica),
 			Role:        m.Role.String(),
-			Epoch:       m.Is.ConfigEpoch,
-			Active:      m.Is.Active,
-			Last:        m.Is.Last,
-			Saved:       m.Is.Saved,
-			Commit:      m.Is.Commit,
-			Applied:     m.Is.Applied,
-			Dirty:       m.Is.Last - min(m.Is.Applied, m.Is.Last),
+			Epoch:       m.Report.ConfigEpoch,
+			Active:      m.Report.Active,
+			Last:        m.Report.Last,
+			Saved:       m.Report.Saved,
+			Commit:      m.Report.Commit,
+			Applied:     m.Report.Applied,
+			Dirty:       m.Report.Last - min(m.Report.Applied, m.Report.Last),
 			LeaseMs:     m.Lease.Milliseconds(),
 			Why:         m.Reason,
 			WritesShare: uint32(m.Writes),
@@ -131,7 +131,7 @@ func chainInfo(c *allocator.ChainState) *almanacv1.Chain {
 				x.Head = info.NodeId
 			}
 			info.Position, x.Tail = uint32(i+1), info.NodeId
-			x.Effective = x.Effective && m.Is.Effective && m.Is.ConfigEpoch == c.Epoch
+			x.Effective = x.Effective && m.Report.Effective && m.Report.ConfigEpoch == c.Epoch
 		}
 		x.Members = append(x.Members, info)
 	}

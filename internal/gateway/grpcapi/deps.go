@@ -31,9 +31,9 @@ type Keys interface {
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
 	// KeyspaceName returns the name of a keyspace, or "" if it is not cached on this node.
 	KeyspaceName(id base.KeyspaceID) string
-	// Guarding is like Keyspace, for the keyspace that the guard of a new event reads. It fails if
+	// GuardKeyspace is like Keyspace, for the keyspace that the guard of a new event reads. It fails if
 	// any node of the cluster does not support event guards.
-	Guarding(ctx context.Context, name string) (base.KeyspaceID, error)
+	GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 	Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
 	// Compact raises the GC threshold of a keyspace to at, which discards older history. If at is
@@ -109,7 +109,7 @@ type Backups interface {
 	Read(ctx context.Context, node base.NodeID, r base.RangeID, req *wire.BackupRead) (wire.BackupRecords, error)
 	End(number uint64, nodes []base.NodeID)
 	Check(ctx context.Context, t *backups.Target, resumes bool) error
-	Make(ctx context.Context, t *backups.Target, resumes bool) error
+	CreateTarget(ctx context.Context, t *backups.Target, resumes bool) error
 	Load(ctx context.Context, t *backups.Target, records []byte, resumes bool) error
 	Open(ctx context.Context, targets []backups.Target) error
 	Abort(ctx context.Context) ([]backups.Owner, error)

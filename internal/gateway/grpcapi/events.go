@@ -364,7 +364,7 @@ func (s *eventValidator) newEvents(ctx context.Context, r *almanacv1.PublishRequ
 	if err := s.limits.checkRequest(r); err != nil {
 		return err
 	}
-	latest := s.now().Add(s.limits.DueAhead).UnixMilli()
+	latest := s.now().Add(s.limits.MaxScheduleAhead).UnixMilli()
 	b.Events = make([]timeline.NewEvent, len(r.Events))
 	for i, e := range r.Events {
 		to := &b.Events[i]
@@ -416,9 +416,9 @@ func (l *Limits) checkEvent(e *almanacv1.NewEvent, latestMS int64) *fault.Error 
 		return fault.New(fault.Invalid, "due_ms and delay_ms must not be negative").
 			WithRemedy("leave both at 0 to make the event due immediately")
 	case due > latestMS:
-		return tooFar("due_ms", due, latestMS, l.DueAhead)
-	case delay > l.DueAhead.Milliseconds():
-		return tooFar("delay_ms", delay, l.DueAhead.Milliseconds(), l.DueAhead)
+		return tooFar("due_ms", due, latestMS, l.MaxScheduleAhead)
+	case delay > l.MaxScheduleAhead.Milliseconds():
+		return tooFar("delay_ms", delay, l.MaxScheduleAhead.Milliseconds(), l.MaxScheduleAhead)
 	}
 	return nil
 }

@@ -223,7 +223,7 @@ func (r *routes) Keyspaces(context.Context) ([]catalogue.Keyspace, error) {
 	}, r.broken
 }
 
-func (r *routes) Guarding(ctx context.Context, name string) (base.KeyspaceID, error) {
+func (r *routes) GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	return r.Keyspace(ctx, name)
 }
 

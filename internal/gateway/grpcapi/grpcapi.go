@@ -46,14 +46,14 @@ type Limits struct {
 	KeyBytes     int // size of a key; default 4 KiB
 	RequestBytes int // size of a request; default 16 MiB
 
-	PayloadBytes  int           // size of an event's payload, and of all its headers; default 4 MiB
-	PublishEvents int           // events per publish request; default 10,000
-	DueAhead      time.Duration // how far ahead an event may be scheduled; default 100 years
+	PayloadBytes     int           // size of an event's payload, and of all its headers; default 4 MiB
+	PublishEvents    int           // events per publish request; default 10,000
+	MaxScheduleAhead time.Duration // how far ahead an event may be scheduled; default 100 years
 
 	StreamCalls int // calls in flight on one KV stream; default 1,024
 	StreamBytes int // bytes of requests and replies buffered per KV stream; default 64 MiB
 	Credits     int // deliveries in flight per subscriber, above which credits are held back; default 10,000
-	AckedEvents int // events per subscriber whose acks await a response; default 100,000
+	PendingAcks int // events per subscriber whose acks await a response; default 100,000
 }
 
 func (l *Limits) setDefaults() {
@@ -64,14 +64,14 @@ func (l *Limits) setDefaults() {
 		{&l.KeyBytes, 4 << 10}, {&l.RequestBytes, 16 << 20},
 		{&l.PayloadBytes, 4 << 20}, {&l.PublishEvents, 10_000},
 		{&l.StreamCalls, 1024}, {&l.StreamBytes, 64 << 20},
-		{&l.Credits, 10_000}, {&l.AckedEvents, 100_000},
+		{&l.Credits, 10_000}, {&l.PendingAcks, 100_000},
 	} {
 		if *d.field == 0 {
 			*d.field = d.value
 		}
 	}
-	if l.DueAhead == 0 {
-		l.DueAhead = 100 * 366 * 24 * time.Hour
+	if l.MaxScheduleAhead == 0 {
+		l.MaxScheduleAhead = 100 * 366 * 24 * time.Hour
 	}
 }
 
@@ -151,7 +151,7 @@ func New(o Options) *Server {
 		Message:         errs.message,
 		Stopping:        stopping,
 		MaxCredits:      o.Limits.Credits,
-		MaxPendingAcks:  o.Limits.AckedEvents,
+		MaxPendingAcks:  o.Limits.PendingAcks,
 		LargeEventDelay: cmp.Or(o.LargeEventDelay, subscriber.DefaultLargeEventDelay),
 	}
 	s.kv = &kvServer{

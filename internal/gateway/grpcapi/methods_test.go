@@ -122,7 +122,7 @@ func bookOf(needs, half []rbac.Grant) *rbac.Snapshot {
 		{Name: "right", Grants: needs}, {Name: "half", Grants: half},
 		{Name: "other", Grants: []rbac.Grant{rbac.OnTopic(rbac.Publish, "none")}},
 	}
-	tokens := []*rbac.Token{{Name: "ended", User: rbac.Root, EndMS: 9}, {Name: "root", User: rbac.Root}}
+	tokens := []*rbac.Token{{Name: "ended", User: rbac.Root, ExpiresMS: 9}, {Name: "root", User: rbac.Root}}
 	for _, u := range users {
 		tokens = append(tokens, &rbac.Token{Name: u.Name, User: u.Name})
 	}

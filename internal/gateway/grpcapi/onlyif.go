@@ -30,7 +30,7 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 			n, mvcc.MaxGuardCompares).
 			WithRemedy("compare a span, or a single key that summarizes the others")
 	}
-	id, err := s.keys.Guarding(ctx, r.GetKeyspace())
+	id, err := s.keys.GuardKeyspace(ctx, r.GetKeyspace())
 	if err != nil {
 		return nil, fault.As(err)
 	}

@@ -351,7 +351,7 @@ func (s *eventValidator) moveOf(r *almanacv1.EventsRescheduleRequest) (ref event
 		return ref, to, err
 	}
 	as := &almanacv1.NewEvent{DueMs: r.DueMs, DelayMs: r.DelayMs, Payload: r.Payload}
-	if err := s.limits.checkEvent(as, s.now().Add(s.limits.DueAhead).UnixMilli()); err != nil {
+	if err := s.limits.checkEvent(as, s.now().Add(s.limits.MaxScheduleAhead).UnixMilli()); err != nil {
 		return ref, to, err
 	}
 	return ref, timeline.Move{DueMS: r.DueMs, DelayMS: r.DelayMs, Payload: r.Payload, Replace: r.Payload != nil}, nil

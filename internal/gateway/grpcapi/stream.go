@@ -164,7 +164,7 @@ func (k *kvStream) read() error {
 
 // start starts a batch of calls, and then sends the replies of those that have completed.
 func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
-	ctx := k.kv.authorizer.Found(k.stream.Context()) // may block, so call it before locking mu
+	ctx := k.kv.authorizer.WithCaller(k.stream.Context()) // may block, so call it before locking mu
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.holding = true
@@ -176,7 +176,7 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 		waited := !k.holding
 		k.mu.Unlock()
 		if waited { // the caller's permissions may have changed during the wait
-			ctx = k.kv.authorizer.Found(k.stream.Context())
+			ctx = k.kv.authorizer.WithCaller(k.stream.Context())
 		}
 		if !k.begin(ctx, call) {
 			k.submitToWorker(call)
@@ -226,7 +226,7 @@ func (k *kvStream) admit(weight int) error {
 // begin starts a call without blocking. It returns false if the call needs a worker instead.
 func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 	timeout := callTimeout(call)
-	if timeout < router.ShortestBegun {
+	if timeout < router.MinAsyncTimeout {
 		return false
 	}
 	admitted := k.memory.Begin()

@@ -265,7 +265,7 @@ func TestPendingAcksAreBounded(t *testing.T) {
 	r := withSubscription(sub)
 	p := &proposals{make(chan []timeline.SettleBatch), make(chan error)}
 	r.ack = p.ack
-	s := openSubscription(t, r, Limits{AckedEvents: 3}, 0)
+	s := openSubscription(t, r, Limits{PendingAcks: 3}, 0)
 	s.receive()
 	s.send(acks(ackOf(1, 0, 0, 1)), acks(ackOf(2, 0, 4)), acks(ackOf(3, 0, 8)))
 	// The acks that are proposed and not answered never exceed the limit, however they gather.

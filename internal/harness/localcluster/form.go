@@ -19,7 +19,7 @@ func (c *Cluster) Form(
 			if !n.Running() {
 				return false, fmt.Errorf("node %d exited: %s", n.Index, n.LogTail(800))
 			}
-			if !n.Answers() {
+			if !n.AcceptsConnections() {
 				return false, nil
 			}
 		}

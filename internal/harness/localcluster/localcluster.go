@@ -220,8 +220,8 @@ func (n *Node) command() (program string, args []string) {
 	return n.cluster.opts.Binary, append(args, n.cluster.opts.Args...)
 }
 
-// Answers reports whether the node accepts client connections.
-func (n *Node) Answers() bool {
+// AcceptsConnections reports whether the node accepts client connections.
+func (n *Node) AcceptsConnections() bool {
 	conn, err := net.DialTimeout("tcp", n.Address, 200*time.Millisecond)
 	if err != nil {
 		return false

@@ -72,9 +72,9 @@ func (p *Process) PID() int {
 	return p.cmd.Process.Pid
 }
 
-// Ended returns the result of the process's last exit. That is nil if it exited with status 0, is
+// ExitError returns the result of the process's last exit. That is nil if it exited with status 0, is
 // running or never ran, and an *exec.ExitError otherwise.
-func (p *Process) Ended() error {
+func (p *Process) ExitError() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.cmd != nil {
@@ -101,7 +101,7 @@ func (p *Process) wait(ctx context.Context) error {
 	}
 	select {
 	case <-exited:
-		return p.Ended()
+		return p.ExitError()
 	case <-ctx.Done():
 		return ctx.Err()
 	}

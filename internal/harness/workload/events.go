@@ -23,18 +23,18 @@ const publishesPerSecond = 20_000
 // Events is an event workload on a dedicated topic. The first 8 bytes of each payload hold the
 // event's number, which receivers use to detect duplicates and missing events.
 type Events struct {
-	Topic      string
-	Publishers []*client.Client // assigned round-robin to the workload's clients
-	Subscriber *client.Client
-	Payloads   Filler       // payloads must be at least 8 bytes long
-	IDs        bool         // give each event a 16-byte message ID
-	Groups     int          // consumer groups, each receiving all events; 0 means 1
-	Members    int          // members per group; 0 means 1
-	Refused    int          // percentage of events that are nacked on every delivery
-	Held       int          // events whose acks each group's first member delays by HoldTime
-	Keys       int          // ordering keys, assigned round-robin; 0 means none
-	Ordered    bool         // put the groups in ordered mode
-	Conflicts  atomic.Int64 // counts the transaction retries of Handle
+	Topic       string
+	Publishers  []*client.Client // assigned round-robin to the workload's clients
+	Subscriber  *client.Client
+	Payloads    Filler       // payloads must be at least 8 bytes long
+	IDs         bool         // give each event a 16-byte message ID
+	Groups      int          // consumer groups, each receiving all events; 0 means 1
+	Members     int          // members per group; 0 means 1
+	NackPercent int          // percentage of events that are nacked on every delivery
+	Held        int          // events whose acks each group's first member delays by HoldTime
+	Keys        int          // ordering keys, assigned round-robin; 0 means none
+	Ordered     bool         // put the groups in ordered mode
+	Conflicts   atomic.Int64 // counts the transaction retries of Handle
 
 	next atomic.Int64
 }
@@ -75,7 +75,7 @@ func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 
 // subscribe opens a subscription for every member of every group.
 func (e *Events) subscribe(ctx context.Context) (*receiver, error) {
-	r := &receiver{groups: int64(max(e.Groups, 1)), nackPercent: e.Refused}
+	r := &receiver{groups: int64(max(e.Groups, 1)), nackPercent: e.NackPercent}
 	for g := range r.groups {
 		o := client.SubscribeOptions{Topic: e.Topic, Group: fmt.Sprintf("bench-%d", g+1), Prefetch: 10_000}
 		if e.Ordered {
@@ -110,10 +110,10 @@ func (e *Events) Consume(ctx context.Context, published int64, duration time.Dur
 	return t, err
 }
 
-// Through measures end-to-end throughput: it publishes events as l specifies, and receives them
+// PublishAndConsume measures end-to-end throughput: it publishes events as l specifies, and receives them
 // concurrently. The result counts the events that the groups received, and its latencies run from
 // an event's due time to its receipt.
-func (e *Events) Through(ctx context.Context, l Load, w io.Writer) (Tally, error) {
+func (e *Events) PublishAndConsume(ctx context.Context, l Load, w io.Writer) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
 		return Tally{}, err
@@ -193,7 +193,7 @@ func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writ
 		return Fired{}, err
 	}
 	f := lateness.Fired()
-	f.Errors, f.Refused, f.Elapsed = published.Errors, published.Refused, time.Since(begin)
+	f.Errors, f.Rejected, f.Elapsed = published.Errors, published.Rejected, time.Since(begin)
 	f.Missing = max(0, published.Ops*r.groups-r.distinct)
 	return f, nil
 }

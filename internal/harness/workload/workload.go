@@ -32,8 +32,8 @@ type Load struct {
 	Duration       time.Duration // 0 means no limit
 	// Warmup is how long the load runs before Duration begins. If it is set, only responses that
 	// arrive within Duration are measured, which excludes ramp-up and ramp-down.
-	Warmup time.Duration
-	Edge   func() // if set, Run calls it at the start and at the end of Duration
+	Warmup            time.Duration
+	OnMeasureBoundary func() // if set, Run calls it at the start and at the end of Duration
 	// Rate is the target number of operations per second across all clients. Requests are then sent
 	// on a fixed schedule, without waiting for responses, as long as fewer than Clients are in
 	// flight. Latency is measured from the scheduled time, which avoids coordinated omission. 0
@@ -45,13 +45,13 @@ type Load struct {
 
 // Tally is the result of a load.
 type Tally struct {
-	Ops        int64 // completed operations
-	Refused    int64 // operations that the server rejected because it was busy
-	Errors     int64 // operations that failed for any other reason
-	Elapsed    time.Duration
-	Each       []int64                 // completed operations per client
-	Latencies  *hdrhistogram.Histogram // request latencies, in microseconds
-	FirstError error                   // first error of any client, excluding busy rejections
+	Ops         int64 // completed operations
+	Rejected    int64 // operations that the server rejected because it was busy
+	Errors      int64 // operations that failed for any other reason
+	Elapsed     time.Duration
+	OpsByClient []int64                 // completed operations per client
+	Latencies   *hdrhistogram.Histogram // request latencies, in microseconds
+	FirstError  error                   // first error of any client, excluding busy rejections
 }
 
 // PerSecond returns the throughput in operations per second.
@@ -78,17 +78,17 @@ func observe(h *hdrhistogram.Histogram, d time.Duration) {
 
 // Run generates the load and measures it. It prints progress to w once a second.
 func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
-	r := &run{Load: l, start: time.Now(), total: Tally{Each: make([]int64, l.Clients), Latencies: newHistogram()}}
+	r := &run{Load: l, start: time.Now(), total: Tally{OpsByClient: make([]int64, l.Clients), Latencies: newHistogram()}}
 	var wg sync.WaitGroup
 	for i := range l.Clients {
 		wg.Go(func() { r.client(ctx, i) })
 	}
-	if l.Edge != nil {
+	if l.OnMeasureBoundary != nil {
 		wg.Go(func() {
 			pause(ctx, l.Warmup)
-			l.Edge()
+			l.OnMeasureBoundary()
 			pause(ctx, l.Duration)
-			l.Edge()
+			l.OnMeasureBoundary()
 		})
 	}
 	stopProgress := progress(w, func(since time.Duration) string {
@@ -98,7 +98,7 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 	wg.Wait()
 	stopProgress()
 	total := r.total
-	total.Ops, total.Refused, total.Errors, total.Elapsed = r.ops.Load(), r.rejected.Load(), r.failed.Load(),
+	total.Ops, total.Rejected, total.Errors, total.Elapsed = r.ops.Load(), r.rejected.Load(), r.failed.Load(),
 		time.Since(r.start)
 	if l.hasWarmup() {
 		total.Elapsed = l.Duration
@@ -159,7 +159,7 @@ func (r *run) client(ctx context.Context, i int) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.total.Each[i] = own
+	r.total.OpsByClient[i] = own
 	r.total.Latencies.Merge(latencies)
 	r.total.FirstError = cmp.Or(r.total.FirstError, first)
 }

@@ -57,7 +57,7 @@ func TestLoadCountsRejectionsSeparately(t *testing.T) {
 		}
 	}}
 	tally, err := l.Run(t.Context(), io.Discard)
-	if err != nil || tally.Ops != 1 || tally.Refused != 2 || tally.Errors != 1 {
+	if err != nil || tally.Ops != 1 || tally.Rejected != 2 || tally.Errors != 1 {
 		t.Errorf("%+v, %v", tally, err)
 	}
 	if tally.FirstError == nil || tally.FirstError.Error() != "broken" {
@@ -172,7 +172,7 @@ func TestLoadExcludesWarmup(t *testing.T) {
 		var edges []time.Duration
 		l := Load{
 			Clients: 2, Batch: 1, Warmup: 3 * time.Second, Duration: 5 * time.Second,
-			Edge: func() { edges = append(edges, time.Since(began)) },
+			OnMeasureBoundary: func() { edges = append(edges, time.Since(began)) },
 			Request: func(int) Request {
 				return func(ctx context.Context, _ *rand.Rand, _ int) (int, error) {
 					took := time.Second

@@ -120,15 +120,15 @@ func With(ctx context.Context, c *Call) context.Context { return context.WithVal
 // Hold reserves memory for n bytes of response data for the call in ctx: n bytes for the data, and
 // another n for sending it to the client. It does nothing if ctx has no call.
 func Hold(ctx context.Context, n int) error {
-	if hold := Room(ctx); hold != nil {
+	if hold := HoldFunc(ctx); hold != nil {
 		return hold(n)
 	}
 	return nil
 }
 
-// Room returns a function that reserves memory as Hold does, for data that is read in pieces. It
+// HoldFunc returns a function that reserves memory as Hold does, for data that is read in pieces. It
 // returns nil if ctx has no call.
-func Room(ctx context.Context) func(n int) error {
+func HoldFunc(ctx context.Context) func(n int) error {
 	c, ok := ctx.Value(callKey{}).(*Call)
 	if !ok {
 		return nil

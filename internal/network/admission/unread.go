@@ -22,7 +22,7 @@ import (
 type Waits struct {
 	// MaxWait is how long a client may make no progress. Pressed replaces it under memory pressure,
 	// that is, while other requests are being rejected for lack of memory.
-	MaxWait, Pressed time.Duration
+	MaxWait, MaxWaitUnderPressure time.Duration
 	// Now returns the time. It is required.
 	Now func() time.Time
 
@@ -87,9 +87,9 @@ func (w *Waits) end(x *wait) {
 	}
 }
 
-// Press records that a request was rejected for lack of memory, so that the next Sweep uses the
+// NotePressure records that a request was rejected for lack of memory, so that the next Sweep uses the
 // shorter timeout Pressed.
-func (w *Waits) Press() {
+func (w *Waits) NotePressure() {
 	if !w.pressed.Load() { // avoids most writes to the shared variable
 		w.pressed.Store(true)
 	}
@@ -101,7 +101,7 @@ func (w *Waits) Sweep() {
 	maxWaitCutoff := now.Add(-w.MaxWait).UnixNano()
 	cutoff := maxWaitCutoff
 	if w.pressed.Swap(false) {
-		cutoff = now.Add(-w.Pressed).UnixNano()
+		cutoff = now.Add(-w.MaxWaitUnderPressure).UnixNano()
 	}
 	for client, reason := range w.overdue(cutoff, maxWaitCutoff) {
 		client.Cut(reason)

@@ -130,9 +130,9 @@ func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
 	return g.authenticate(g.state.Load(), credentialsOf(ctx))
 }
 
-// Keeps reports whether the caller could still administer the cluster indefinitely if b were
+// KeepsAdmin reports whether the caller could still administer the cluster indefinitely if b were
 // installed. It protects administrators from locking themselves out.
-func (g *Authorizer) Keeps(ctx context.Context, b *rbac.Snapshot) bool {
+func (g *Authorizer) KeepsAdmin(ctx context.Context, b *rbac.Snapshot) bool {
 	v := credentialsOf(ctx)
 	if isLogin(v.token) { // a login token expires, but a user with a password can log in again
 		c, err := g.verifyLogin(g.state.Load().records, v.token)
@@ -140,7 +140,7 @@ func (g *Authorizer) Keeps(ctx context.Context, b *rbac.Snapshot) bool {
 			b.Permissions(c.User).Allow(rbac.OnCluster(rbac.Admin))
 	}
 	c, err := g.authenticate(&accessState{records: b}, v)
-	return err == nil && c.EndMS == 0 && c.May(rbac.OnCluster(rbac.Admin)) == nil
+	return err == nil && c.ExpiresMS == 0 && c.May(rbac.OnCluster(rbac.Admin)) == nil
 }
 
 // authResult is the result of authentication, shared by calls that arrived together.
@@ -151,9 +151,9 @@ type authResult struct {
 
 type authResultKey struct{}
 
-// Found authenticates the caller and returns a context that caches the result. Use it for calls
+// WithCaller authenticates the caller and returns a context that caches the result. Use it for calls
 // that arrived together, so that they are authenticated only once.
-func (g *Authorizer) Found(ctx context.Context) context.Context {
+func (g *Authorizer) WithCaller(ctx context.Context) context.Context {
 	c, err := g.Caller(ctx)
 	if c == nil && err == nil && !g.opts.Encrypted {
 		return ctx
@@ -229,7 +229,7 @@ func (g *Authorizer) requireCertificate(ctx context.Context) error {
 // checkCaller rejects a caller whose credentials have expired. If the node's records are stale, it
 // also rejects every caller except root.
 func (g *Authorizer) checkCaller(r *accessState, c *rbac.Caller) error {
-	if c.EndMS != 0 && g.opts.OracleMS() >= c.EndMS {
+	if c.ExpiresMS != 0 && g.opts.OracleMS() >= c.ExpiresMS {
 		return fault.New(fault.Unauthenticated, "the credentials of user %s have expired",
 			c.User).WithRemedy("use a new token")
 	}

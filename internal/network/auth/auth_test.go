@@ -40,7 +40,7 @@ func records(t *testing.T, change uint64, on bool) *rbac.Snapshot {
 	}
 	return rbac.NewSnapshot(rbac.Rules{On: on, Changes: change}, []*rbac.User{{Name: "ann", Grants: grants}}, nil,
 		[]*rbac.Token{
-			{Name: "ann's", User: "ann", Hash: sha256.Sum256([]byte("ann")), EndMS: 2000},
+			{Name: "ann's", User: "ann", Hash: sha256.Sum256([]byte("ann")), ExpiresMS: 2000},
 			{Name: "root's", User: rbac.Root, Hash: sha256.Sum256([]byte("root"))},
 		})
 }

@@ -81,6 +81,6 @@ func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, 
 		User:        claims.Subject,
 		Credential:  "login",
 		Permissions: b.Permissions(claims.Subject),
-		EndMS:       claims.ExpiresAt.UnixMilli(),
+		ExpiresMS:   claims.ExpiresAt.UnixMilli(),
 	}, nil
 }

@@ -136,9 +136,9 @@ func (g *Authorizer) authenticate(r *accessState, v *credentials) (*rbac.Caller,
 		if err != nil {
 			return nil, err
 		}
-		c.User, c.Credential, c.EndMS = t.User, "token "+t.Name, t.EndMS
+		c.User, c.Credential, c.ExpiresMS = t.User, "token "+t.Name, t.ExpiresMS
 		if len(t.Grants) > 0 {
-			c.Only = rbac.NewPermissions(t.Grants...)
+			c.Restriction = rbac.NewPermissions(t.Grants...)
 		}
 	case v.commonName != "":
 		c.User, c.Credential = v.commonName, "certificate"

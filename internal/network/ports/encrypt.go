@@ -15,10 +15,10 @@ func (p *Port) encrypt(c *conn) error {
 		return nil
 	}
 	first, ok := c.peekFirstByte()
-	if !ok || first != tlsconn.Record && p.tls.Both {
+	if !ok || first != tlsconn.HandshakeRecordType && p.tls.AllowPlaintext {
 		return nil
 	}
-	if first != tlsconn.Record {
+	if first != tlsconn.HandshakeRecordType {
 		c.rejectPlaintext()
 		return errors.New("the connection is not encrypted, but this node requires TLS")
 	}

@@ -29,15 +29,15 @@ const (
 	Nodes
 )
 
-// Record is the first byte of a TLS connection: the content type of a handshake record.
-const Record = 0x16
+// HandshakeRecordType is the first byte of a TLS connection: the content type of a handshake record.
+const HandshakeRecordType = 0x16
 
 // Layer holds a node's certificates and tracks its open TLS connections. It is safe for concurrent
 // use.
 type Layer struct {
-	// Both enables mixed mode: the node also accepts plaintext connections, and falls back to
+	// AllowPlaintext enables mixed mode: the node also accepts plaintext connections, and falls back to
 	// plaintext when it dials a peer that does not use TLS.
-	Both bool
+	AllowPlaintext bool
 	// ChecksUsers reports whether the node also authenticates clients by other credentials, such as
 	// tokens. Users then need no client certificate. A nil function counts as false.
 	ChecksUsers func() bool
@@ -60,7 +60,7 @@ func New(dir certs.Dir, both bool) (*Layer, error) {
 			dir.Path, name, certs.Node).
 			WithRemedy("issue a node certificate with `almanac cert node`")
 	}
-	s := &Layer{Both: both, dir: dir, open: make(map[*Conn]struct{})}
+	s := &Layer{AllowPlaintext: both, dir: dir, open: make(map[*Conn]struct{})}
 	s.set.Store(set)
 	return s, nil
 }
@@ -86,7 +86,7 @@ func (c *Conn) Close() error {
 // the certificate was issued. It returns zero values if there is no certificate.
 func (c *Conn) Credential() (name string, made time.Time) {
 	if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 {
-		return chain[0].Subject.CommonName, certs.Made(chain[0])
+		return chain[0].Subject.CommonName, certs.IssuedAt(chain[0])
 	}
 	return "", time.Time{}
 }
@@ -124,7 +124,7 @@ func (a ClientAuth) check(chain []*x509.Certificate) error {
 // Dial connects to another node.
 func (s *Layer) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := s.dial(ctx, addr)
-	if s.Both && isPlaintextPeer(err) {
+	if s.AllowPlaintext && isPlaintextPeer(err) {
 		return transport.Dial(ctx, addr)
 	}
 	if err != nil {

@@ -40,7 +40,7 @@ func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 		return nil
 	}
 	u.Since = x.Rules.Changes
-	if was := b.Former[u.Name]; was != nil {
+	if was := b.DeletedUsers[u.Name]; was != nil {
 		u.SinceMS = max(u.SinceMS, was.SinceMS)
 	}
 	x.PutUser(u)
@@ -55,7 +55,7 @@ func (x *ChangeAccess) AddRole(b *rbac.Snapshot, r *rbac.Role) error {
 
 // AddToken creates a token.
 func (x *ChangeAccess) AddToken(b *rbac.Snapshot, t *rbac.Token) error {
-	t.Made = x.Rules.Changes
+	t.CreatedAtChange = x.Rules.Changes
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.TokenKey(t.Name), Value: catalogue.TokenTable.Encode(t)})
 	return checkCanAdd(b.Tokens, "token", t.Name)
 }
@@ -97,7 +97,7 @@ func (x *ChangeAccess) DeleteUser(b *rbac.Snapshot, name string) {
 		x.Delete = append(x.Delete, catalogue.UserKey(name))
 	}
 	for _, t := range b.Tokens {
-		if t.User == name && (name != rbac.Root || t.Made < u.Since) {
+		if t.User == name && (name != rbac.Root || t.CreatedAtChange < u.Since) {
 			x.Delete = append(x.Delete, catalogue.TokenKey(t.Name))
 		}
 	}
@@ -110,7 +110,7 @@ func (x *ChangeAccess) PutDeleted(b *rbac.Snapshot, users ...*rbac.User) {
 	for _, r := range x.Put {
 		replaced[string(r.Key)] = true
 	}
-	all := maps.Clone(b.Former)
+	all := maps.Clone(b.DeletedUsers)
 	for _, u := range users {
 		all[u.Name] = u
 		x.PutUser(u)
@@ -138,11 +138,11 @@ func (x *ChangeAccess) DeleteRole(b *rbac.Snapshot, name string) {
 	}
 }
 
-// Of returns the snapshot that results from applying the change to b.
-func (x *ChangeAccess) Of(b *rbac.Snapshot) (*rbac.Snapshot, error) {
+// ApplyTo returns the snapshot that results from applying the change to b.
+func (x *ChangeAccess) ApplyTo(b *rbac.Snapshot) (*rbac.Snapshot, error) {
 	m := catalogue.NewMemory()
 	all := []catalogue.Record{{Key: catalogue.RulesKey(), Value: catalogue.RulesTable.Encode(&x.Rules)}}
-	for _, users := range [...]map[string]*rbac.User{b.Users, b.Former} {
+	for _, users := range [...]map[string]*rbac.User{b.Users, b.DeletedUsers} {
 		for _, u := range users {
 			all = append(all, catalogue.Record{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)})
 		}

@@ -30,12 +30,12 @@ func TestDeleteUserDropsOldestRevocationButNotRoots(t *testing.T) {
 	b.AsOfMS = 1 << 40
 	x := &ChangeAccess{}
 	x.DeleteUser(b, "ann")
-	after, err := x.Of(b)
+	after, err := x.ApplyTo(b)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for name, want := range map[string]bool{rbac.Root: true, "0": false, "1": true, "ann": true} {
-		if got := after.Former[name] != nil; got != want {
+		if got := after.DeletedUsers[name] != nil; got != want {
 			t.Errorf("%s is remembered: %v, want %v", name, got, want)
 		}
 	}

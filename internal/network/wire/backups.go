@@ -14,21 +14,21 @@ import (
 // BackupHold asks a node to pause writes to all ranges that it leads, so that a backup can take a
 // consistent snapshot (S7). Backup is a number that identifies one attempt of a backup.
 type BackupHold struct {
-	Backup uint64
-	LastMS uint32 // the pause expires after this many ms; with 0, the node only lists the ranges that it leads
+	Backup     uint64
+	DurationMS uint32 // the pause expires after this many ms; with 0, the node only lists the ranges that it leads
 	// Exclude lists spans whose ranges the backup leaves out.
 	Exclude []base.Span
 }
 
 // Append implements Body.
 func (x *BackupHold) Append(b []byte) []byte {
-	return codec.AppendSpans(codec.AppendNumbers(b, x.Backup, uint64(x.LastMS)), x.Exclude)
+	return codec.AppendSpans(codec.AppendNumbers(b, x.Backup, uint64(x.DurationMS)), x.Exclude)
 }
 
 // Decode implements Body.
 func (x *BackupHold) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	x.Backup, x.LastMS = d.Uvarint(), d.Uint32()
+	x.Backup, x.DurationMS = d.Uvarint(), d.Uint32()
 	x.Exclude = d.Spans()
 	return d.End("BackupHold")
 }

@@ -9,8 +9,8 @@ import (
 )
 
 func appendChainOrder(b []byte, x *allocator.ChainOrder) []byte {
-	b = codec.AppendBool(codec.AppendBool(append(codec.AppendNumbers(b, uint64(x.Range)), byte(x.Do), x.At), x.Loses),
-		x.Dry)
+	b = codec.AppendBool(codec.AppendBool(append(codec.AppendNumbers(b, uint64(x.Range)), byte(x.Do), x.At), x.AcceptDataLoss),
+		x.DryRun)
 	return codec.AppendList(b, x.Nodes, func(b []byte, n *base.NodeID) []byte {
 		return codec.AppendNumbers(b, uint64(*n))
 	})
@@ -18,11 +18,11 @@ func appendChainOrder(b []byte, x *allocator.ChainOrder) []byte {
 
 func readChainOrder(d *codec.Reader) *allocator.ChainOrder {
 	x := &allocator.ChainOrder{
-		Range: base.RangeID(d.Uvarint()),
-		Do:    allocator.ChainVerb(d.Byte()),
-		At:    d.Byte(),
-		Loses: d.Bool(),
-		Dry:   d.Bool(),
+		Range:          base.RangeID(d.Uvarint()),
+		Do:             allocator.ChainVerb(d.Byte()),
+		At:             d.Byte(),
+		AcceptDataLoss: d.Bool(),
+		DryRun:         d.Bool(),
 	}
 	x.Nodes = codec.List(d, 1, func(d *codec.Reader, n *base.NodeID) { *n = base.NodeID(d.Uvarint()) })
 	if x.Do == 0 || x.Do > allocator.ShortenChain || x.Do != allocator.ReorderChain && len(x.Nodes) != 1 {
@@ -36,7 +36,7 @@ func appendChain(b []byte, c *allocator.ChainState) []byte {
 	b = codec.AppendBytes(codec.AppendBytes(b, c.State), c.Waits)
 	return codec.AppendList(b, c.Members, func(b []byte, m *allocator.MemberState) []byte {
 		b = codec.AppendNumbers(append(b, byte(m.Role), m.Writes), uint64(m.Node), uint64(m.Replica), uint64(m.Lease))
-		return appendReplica(codec.AppendBytes(b, m.Reason), &m.Is)
+		return appendReplica(codec.AppendBytes(b, m.Reason), &m.Report)
 	})
 }
 
@@ -48,6 +48,6 @@ func readChain(d *codec.Reader, c *allocator.ChainState) {
 		m.Role, m.Writes, m.Node, m.Replica, m.Lease = base.Role(d.Byte()), d.Byte(), base.NodeID(d.Uvarint()),
 			base.ReplicaID(d.Uvarint()), time.Duration(d.Uvarint())
 		m.Reason = d.Text()
-		decodeReplica(d, &m.Is)
+		decodeReplica(d, &m.Report)
 	})
 }

@@ -8,8 +8,8 @@ import (
 // DomainChange changes the placement constraints of a keyspace or topic.
 type DomainChange struct{ In, LeadersIn *string } // nil means no change; "" removes the constraint
 
-// Of returns d with the change applied.
-func (c *DomainChange) Of(d catalogue.Domains) catalogue.Domains {
+// ApplyTo returns d with the change applied.
+func (c *DomainChange) ApplyTo(d catalogue.Domains) catalogue.Domains {
 	if c.In != nil {
 		d.In = *c.In
 	}

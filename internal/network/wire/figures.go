@@ -21,7 +21,7 @@ type Stats struct {
 // Series holds the most recent points of a metric, the oldest first.
 type Series struct {
 	Metric string
-	Worst  bool // each point is a maximum duration in ms, rather than a count
+	IsMax  bool // each point is a maximum duration in ms, rather than a count
 	Points []uint64
 }
 
@@ -35,7 +35,7 @@ type GroupLag struct {
 // Append implements Body.
 func (x *Stats) Append(b []byte) []byte {
 	b = codec.AppendList(binary.AppendVarint(b, x.Step), x.Series, func(b []byte, s *Series) []byte {
-		b = codec.AppendBool(codec.AppendBytes(b, s.Metric), s.Worst)
+		b = codec.AppendBool(codec.AppendBytes(b, s.Metric), s.IsMax)
 		return codec.AppendList(b, s.Points, func(b []byte, p *uint64) []byte { return binary.AppendUvarint(b, *p) })
 	})
 	return codec.AppendList(b, x.Groups, func(b []byte, g *GroupLag) []byte {
@@ -49,7 +49,7 @@ func (x *Stats) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Step = d.Varint()
 	x.Series = codec.List(&d, 3, func(d *codec.Reader, s *Series) {
-		s.Metric, s.Worst = d.Text(), d.Bool()
+		s.Metric, s.IsMax = d.Text(), d.Bool()
 		s.Points = codec.List(d, 1, func(d *codec.Reader, p *uint64) { *p = d.Uvarint() })
 	})
 	x.Groups = codec.List(&d, 6, func(d *codec.Reader, g *GroupLag) {

@@ -13,9 +13,9 @@ import (
 type Heartbeat struct {
 	Node     catalogue.Node
 	Capacity allocator.Capacity
-	// Knows is the AsOf of the last HeartbeatReply that the node received. The node has the list of
+	// NodesAsOf is the AsOf of the last HeartbeatReply that the node received. The node has the list of
 	// the cluster's nodes as of that timestamp. 0 means that it has no list.
-	Knows base.Timestamp
+	NodesAsOf base.Timestamp
 	// Number is a sequence number that increases by one with each heartbeat of the process.
 	Number uint64
 	// Full is set if Replicas lists every replica on the node. Otherwise the heartbeat is a delta:
@@ -79,7 +79,7 @@ func (x *Heartbeat) append(b []byte) []byte {
 	b = catalogue.AppendNode(b, &x.Node)
 	b = codec.AppendNumbers(b, x.Capacity.DiskTotal, x.Capacity.DiskFree, x.Capacity.MemoryLimit,
 		uint64(x.Capacity.CPUs))
-	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.Knows), x.Number), x.Full)
+	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.NodesAsOf), x.Number), x.Full)
 	b = codec.AppendList(b, x.Replicas, appendReplica)
 	b = codec.AppendList(b, x.Gone, appendRangeID)
 	b = codec.AppendList(b, x.Described, codec.AppendRange)
@@ -113,7 +113,7 @@ func (x *Heartbeat) read(d *codec.Reader) {
 	x.Capacity.DiskFree = d.Uvarint()
 	x.Capacity.MemoryLimit = d.Uvarint()
 	x.Capacity.CPUs = d.Uint32()
-	x.Knows, x.Number, x.Full = base.Timestamp(d.Uvarint()), d.Uvarint(), d.Bool()
+	x.NodesAsOf, x.Number, x.Full = base.Timestamp(d.Uvarint()), d.Uvarint(), d.Bool()
 	x.Replicas = codec.List(d, 13, decodeReplica)
 	x.Gone = codec.List(d, 1, readRangeID)
 	x.Described = codec.List(d, codec.MinRange, (*codec.Reader).Range)

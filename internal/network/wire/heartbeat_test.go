@@ -14,7 +14,7 @@ func TestHeartbeatWithoutChangesIsSmall(t *testing.T) {
 	const most = 1 << 40
 	address := strings.Repeat("a", 60) + ":7400"
 	h := &Heartbeat{
-		Number: most, Knows: base.MaxTimestamp,
+		Number: most, NodesAsOf: base.MaxTimestamp,
 		Capacity: allocator.Capacity{DiskTotal: most, DiskFree: most, MemoryLimit: most, CPUs: 1000},
 	}
 	h.Node.NodeDescriptor = base.NodeDescriptor{

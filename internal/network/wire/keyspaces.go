@@ -93,7 +93,7 @@ func (x *AlterKeyspace) Check() error {
 			return err
 		}
 	}
-	return checkPolicy(x.SplitBytes, x.Of(catalogue.Domains{}), x.History)
+	return checkPolicy(x.SplitBytes, x.ApplyTo(catalogue.Domains{}), x.History)
 }
 
 func checkPolicy(split *uint64, domains catalogue.Domains, history *catalogue.History) error {

@@ -55,9 +55,9 @@ func (x *PlacementRequest) Reads() bool {
 	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 || x.Fits != nil
 }
 
-// Newer returns the feature level that a node needs to decode the request, and a description of the
+// RequiredLevel returns the feature level that a node needs to decode the request, and a description of the
 // feature for error messages. The level is 0 if every node can decode it.
-func (x *PlacementRequest) Newer() (what string, level uint32) {
+func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
 	switch {
 	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||
 		x.AlterKeyspace != nil && x.AlterKeyspace.History != nil:
@@ -133,8 +133,8 @@ type LimitsChange struct {
 	RateBytes      *uint64
 }
 
-// LimitsOf returns p with the change applied.
-func (c *LimitsChange) LimitsOf(p base.TopicPolicy) base.TopicPolicy {
+// ApplyToLimits returns p with the change applied.
+func (c *LimitsChange) ApplyToLimits(p base.TopicPolicy) base.TopicPolicy {
 	Change(&p.MaxEventBytes, c.MaxEventBytes)
 	Change(&p.MaxHorizonMS, c.MaxHorizonMS)
 	Change(&p.DedupWindowMS, c.DedupWindowMS)

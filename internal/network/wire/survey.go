@@ -9,7 +9,7 @@ import (
 func appendSurvey(b []byte, s *allocator.Survey) []byte {
 	b = codec.AppendNumbers(b, uint64(s.Ranges), uint64(s.Touched))
 	for _, some := range [...]*allocator.RangeSample{
-		&s.Leaderless, &s.Below, &s.Replaced, &s.Lost, &s.Waiting, &s.Bereft, &s.Orphaned,
+		&s.Leaderless, &s.UnderReplicated, &s.Replaced, &s.Lost, &s.Waiting, &s.LostChains, &s.Orphaned,
 	} {
 		b = codec.AppendList(codec.AppendNumbers(b, uint64(some.Count)), some.First, appendRangeID)
 	}
@@ -24,7 +24,7 @@ func appendSurvey(b []byte, s *allocator.Survey) []byte {
 func readSurvey(d *codec.Reader, s *allocator.Survey) {
 	s.Ranges, s.Touched = d.Uint32(), d.Uint32()
 	for _, some := range [...]*allocator.RangeSample{
-		&s.Leaderless, &s.Below, &s.Replaced, &s.Lost, &s.Waiting, &s.Bereft, &s.Orphaned,
+		&s.Leaderless, &s.UnderReplicated, &s.Replaced, &s.Lost, &s.Waiting, &s.LostChains, &s.Orphaned,
 	} {
 		some.Count, some.First = d.Uint32(), codec.List(d, 1, readRangeID)
 	}

@@ -139,7 +139,7 @@ func (b *Backups) Explain(ctx context.Context, err error) error {
 		}) {
 			return cause.WithRemedy(
 				"see `almanac cluster ranges`, and retry; or pass --exclude %s to back up everything except %s %q",
-				fault.Word(o.Name()), o.kind(), o.Name())
+				fault.ShellQuote(o.Name()), o.kind(), o.Name())
 		}
 	}
 	return err
@@ -289,7 +289,7 @@ func nodesOf(ranges []base.RangeDescriptor) (nodes []base.NodeID) {
 func (t *attempt) hold() {
 	t.began = true
 	request := &wire.BackupHold{
-		Backup: t.snapshot.Number, LastMS: uint32(t.holdDuration.Milliseconds()), Exclude: t.excluded,
+		Backup: t.snapshot.Number, DurationMS: uint32(t.holdDuration.Milliseconds()), Exclude: t.excluded,
 	}
 	var held []wire.HeldRange
 	t.broadcast(t.nodes, wire.MethodBackupHold, request, t.holdDuration, func(from base.NodeID, body []byte) error {
@@ -422,7 +422,7 @@ func (b *Backups) End(number uint64, nodes []base.NodeID) { b.drop(number, nodes
 func (b *Backups) Read(
 	ctx context.Context, node base.NodeID, r base.RangeID, request *wire.BackupRead,
 ) (wire.BackupRecords, error) {
-	ctx, cancel := b.opts.Router.Bound(ctx)
+	ctx, cancel := b.opts.Router.WithTimeout(ctx)
 	defer cancel()
 	type response struct {
 		wire.BackupRecords

@@ -93,7 +93,7 @@ const leaderPollInterval = 100 * time.Millisecond
 // ledRanges returns the ranges in a span, as their leaders report them. An ordinary read cannot
 // detect that a range is loading: it would just block, as it does for a range without a quorum.
 func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRange, error) {
-	ctx, cancel := b.opts.Router.Bound(ctx)
+	ctx, cancel := b.opts.Router.WithTimeout(ctx)
 	defer cancel()
 	for {
 		known, err := b.opts.Router.Ranges(ctx, catalogue.RangesOf(span), 0)

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Make creates an empty keyspace or topic for a target, and sets t.ID. It keeps the data of an
+// CreateTarget creates an empty keyspace or topic for a target, and sets t.ID. It keeps the data of an
 // interrupted restore only if resumes is set and that restore was loading the same data.
-func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error) {
+func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (err error) {
 	if err = b.Check(ctx, t, resumes); err != nil || t.Complete {
 		return err
 	}
@@ -68,7 +68,7 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	case name != t.Name && !c.partial(o) && c.lastWrite > 0:
 		return nil, fault.New(fault.AlreadyExists, "%s %q already exists, and the restore needs that name",
 			o.kind(), name).
-			WithRemedy("restore under another name: --%s %s=NAME", o.kind(), fault.Word(t.Owner.Name()))
+			WithRemedy("restore under another name: --%s %s=NAME", o.kind(), fault.ShellQuote(t.Owner.Name()))
 	case same && resumes:
 		return &c.origin, nil
 	case name == t.Name || same && c.origin.Opened == 0:

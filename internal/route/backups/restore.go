@@ -264,7 +264,7 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 	if o == nil {
 		return err
 	}
-	otherName := fmt.Sprintf("restore it under another name: --%s %s=NAME", o.kind(), fault.Word(t.Owner.Name()))
+	otherName := fmt.Sprintf("restore it under another name: --%s %s=NAME", o.kind(), fault.ShellQuote(t.Owner.Name()))
 	inPlace, problem := isDefault(t.Owner.Keyspace, t.Name), "already exists"
 	if inPlace {
 		problem = "is not empty"

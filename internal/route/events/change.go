@@ -41,13 +41,13 @@ func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.Request
 	if g.store.Level() < command.ChangeOnceLevel {
 		return base.RequestID{}, nil
 	}
-	if g.router.NameRequest(&id) {
+	if g.router.AssignRequestID(&id) {
 		return id, nil
 	}
-	ctx, cancel := g.router.Bound(ctx)
+	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	err := g.router.CheckRequest(ctx, id)
-	g.router.NameRequest(&id) // a successful check has fetched the oracle time that a new ID needs
+	g.router.AssignRequestID(&id) // a successful check has fetched the oracle time that a new ID needs
 	return id, err
 }
 

@@ -99,7 +99,7 @@ const chooseAmong = 16
 func (g *Gateway) choose(t *catalogue.Topic) (p base.Partition) {
 	for range chooseAmong {
 		p = base.Partition(rand.N(t.Partitions))
-		rt, ok := g.router.Known(keys.Partition(base.PartitionID{Topic: t.ID, Partition: p}))
+		rt, ok := g.router.CachedRoute(keys.Partition(base.PartitionID{Topic: t.ID, Partition: p}))
 		if ok && g.router.Leader(rt) == g.store.Node() {
 			break
 		}

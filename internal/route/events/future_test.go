@@ -159,7 +159,7 @@ func TestEventReadsDoNotWaitForFrozenLeader(t *testing.T) {
 		if err := w.at(1).publish(t.Context(), "t", "p"); err != nil {
 			t.Fatal(err)
 		}
-		rt, ok := w.at(1).router.Known(keys.Partition(base.PartitionID{Topic: topic.ID}))
+		rt, ok := w.at(1).router.CachedRoute(keys.Partition(base.PartitionID{Topic: topic.ID}))
 		if !ok {
 			t.Fatal("the route is not known")
 		}

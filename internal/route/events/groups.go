@@ -94,7 +94,7 @@ func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (c
 	}
 	if err == nil && (!ok || group.Deleted) {
 		err = fault.New(fault.NotFound, "topic %q has no group %q",
-			t.Name, name).WithRemedy("see `almanac group list %s`", fault.Word(t.Name))
+			t.Name, name).WithRemedy("see `almanac group list %s`", fault.ShellQuote(t.Name))
 	}
 	return group, err
 }

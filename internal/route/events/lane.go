@@ -231,14 +231,14 @@ func (l *rangeSubscription) run(ctx context.Context) {
 // uses a new session ID.
 func (l *rangeSubscription) openSession(ctx context.Context) error {
 	g := l.sub.gateway
-	ctx, cancel := g.router.Bound(ctx)
+	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	return g.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)),
 		Task: router.Attempt(func(q *router.Request) {
 			l.close()
 			l.splitOff(q.Route().Desc.Span)
 			l.newSession(q.Route().Desc.Range, q.Leader())
-			l.sendRefresh(min(q.Left(), g.opts.Attempt), q.HandleResponse)
+			l.sendRefresh(min(q.TimeLeft(), g.opts.Attempt), q.HandleResponse)
 		})})
 }
 
@@ -309,7 +309,7 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 // last response, unless another node is known to lead the range.
 func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Duration) bool {
 	r := l.sub.gateway.router
-	rt, ok := r.Known(l.key(0))
+	rt, ok := r.CachedRoute(l.key(0))
 	return fault.KindOf(err) == fault.Unavailable && sinceResponse < refreshTimeout && ok && r.Leader(rt) == l.leader
 }
 

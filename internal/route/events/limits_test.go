@@ -24,7 +24,7 @@ func TestPublishesContinueWhileLimitsChange(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		ctx, cancel := one.router.Bound(t.Context())
+		ctx, cancel := one.router.WithTimeout(t.Context())
 		defer cancel()
 		at := make(map[base.NodeID]uint32) // partitions by node
 		for p := range uint32(3) {

@@ -17,7 +17,7 @@ func TestChangeThatMissesARangeHasUnknownOutcome(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
 		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1, Replicas: 1}).Topic
-		ctx, cancel := w.at(1).router.Bound(t.Context())
+		ctx, cancel := w.at(1).router.WithTimeout(t.Context())
 		defer cancel()
 		route, err := w.at(1).router.Lookup(ctx, keys.Partition(base.PartitionID{Topic: topic.ID}))
 		if err != nil {

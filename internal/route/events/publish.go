@@ -47,7 +47,7 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	if err != nil || len(b.Events) == 0 {
 		return nil, err
 	}
-	ctx, cancel := g.router.Bound(ctx)
+	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	p, ok := g.newPublication(&t, b)
 	if !ok {
@@ -77,7 +77,7 @@ func (g *Gateway) BeginPublish(
 		return false
 	}
 	chains, err := p.plan(nil, func(key []byte) (rt *router.Route, err error) {
-		if rt, ok = g.router.Known(key); !ok {
+		if rt, ok = g.router.CachedRoute(key); !ok {
 			err = errNotKnown
 		}
 		return rt, err
@@ -95,7 +95,7 @@ func (g *Gateway) BeginPublish(
 		go func() { // the topic may be deleted or the range split, and finding out can block
 			ctx, cancel := context.WithTimeout(ctx, until.Sub(g.store.Clock().Mono()))
 			defer cancel()
-			ctx, release := g.router.Bound(ctx)
+			ctx, release := g.router.WithTimeout(ctx)
 			defer release()
 			p.republish(ctx, nil)
 			done(p.results, nil)
@@ -123,7 +123,7 @@ type publication struct {
 // validate the request ID with Router.CheckRequest.
 func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, bool) {
 	p := &publication{Gateway: g, batch: b, id: b.Request}
-	if !g.router.NameRequest(&p.id) && b.Request != (base.RequestID{}) {
+	if !g.router.AssignRequestID(&p.id) && b.Request != (base.RequestID{}) {
 		return nil, false
 	}
 	p.results = make([]Published, len(b.Events))

@@ -107,7 +107,7 @@ func partOf(t *catalogue.Topic, only *base.Partition) (part, error) {
 
 // parts divides the partitions of whole into one part per range.
 func (g *Gateway) parts(ctx context.Context, t *catalogue.Topic, whole part) (parts []part, err error) {
-	ctx, cancel := g.router.Bound(ctx)
+	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	key := func(p base.Partition) []byte { return keys.Partition(base.PartitionID{Topic: t.ID, Partition: p}) }
 	for p := whole.from; p < whole.to; {

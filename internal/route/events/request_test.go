@@ -26,7 +26,7 @@ func TestPublishRetriesUnknownOutcome(t *testing.T) {
 			pub, _ := p.g.newPublication(&topic,
 				Batch{Request: base.RequestID{Client: 1, Number: number}, Events: events})
 			go func() {
-				ctx, cancel := p.g.router.Bound(t.Context())
+				ctx, cancel := p.g.router.WithTimeout(t.Context())
 				defer cancel()
 				o.err = pub.publish(ctx, nil)
 				o.results, o.done = pub.results, true

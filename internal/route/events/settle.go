@@ -15,7 +15,7 @@ import (
 // RangeOf returns the range that holds a partition according to this node's route cache. Acks for
 // the same range can share one call to Settle.
 func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error) {
-	ctx, cancel := g.router.Bound(ctx)
+	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	rt, err := g.router.Lookup(ctx, keys.Partition(p))
 	return rt.Desc.Range, err
@@ -40,17 +40,17 @@ func (g *Gateway) settle(
 	ctx context.Context, span base.Span, batches []timeline.SettleBatch,
 ) ([]timeline.Outcome, error) {
 	body := &timeline.Settle{Batches: batches}
-	if h := command.Timely(body); h.Timed { // failures need an oracle time, which shared acks must not wait for
+	if h := command.SettleHeader(body); h.Timed { // failures need an oracle time, which shared acks must not wait for
 		res, err := g.router.Propose(ctx, span, h, body)
 		if err == nil {
 			err = locked(res.Outcomes)
 		}
 		return res.Outcomes, err
 	}
-	ctx, cancel := g.router.Bound(ctx)
+	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	p := &ackPart{gateway: g, batches: batches}
-	p.Task, p.Span, p.Writes, p.Repeatable = p, span, true, true
+	p.Task, p.Span, p.Writes, p.Idempotent = p, span, true, true
 	err := g.router.Do(ctx, &p.Request)
 	return p.outcomes, err
 }

@@ -47,7 +47,7 @@ type plannedEvent struct {
 
 func newPublishPart(g *Gateway, id base.RequestID) *publishPart {
 	p := &publishPart{gateway: g, id: id}
-	p.Repeatable = id != (base.RequestID{})
+	p.Idempotent = id != (base.RequestID{})
 	p.events = p.first[:0]
 	p.Task, p.Gated, p.Writes = p, true, true
 	return p
@@ -177,7 +177,7 @@ func (g *Gateway) proposePublishes(parts []*publishPart) {
 // part cannot be retried.
 func (p *publishPart) locked() error {
 	for i := range p.results {
-		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Repeatable {
+		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Idempotent {
 			return f
 		}
 	}

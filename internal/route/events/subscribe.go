@@ -97,7 +97,7 @@ func (g *Gateway) subscribeTo(
 	if err != nil {
 		return nil, err
 	}
-	if err := as.Policy.Differs(&joined.Policy); err != nil {
+	if err := as.Policy.CheckMatches(&joined.Policy); err != nil {
 		return nil, err
 	}
 	ranges, err := g.byRange(ctx, &t)

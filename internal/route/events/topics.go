@@ -97,7 +97,7 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 	if t.Known == catalogue.LimitsOutdated { // the node that changed the limits may have crashed
 		behind := t
 		go func() {
-			ctx, cancel := g.router.Bound(context.WithoutCancel(ctx))
+			ctx, cancel := g.router.WithTimeout(context.WithoutCancel(ctx))
 			defer cancel()
 			_ = g.spreadLimits(ctx, &behind) // on failure, the next reader of the record retries
 		}()
@@ -234,7 +234,7 @@ func (g *Gateway) DeleteTopic(ctx context.Context, name string) error {
 
 // byRange groups the partitions of a topic by the range that holds them.
 func (g *Gateway) byRange(ctx context.Context, t *catalogue.Topic) ([][]base.Partition, error) {
-	ctx, cancel := g.router.Bound(ctx)
+	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	var list [][]base.Partition
 	var last base.Span // span of the previous partition's range

@@ -366,7 +366,7 @@ func TestRouterLearnsRoutesFromError(t *testing.T) {
 		if len(*got) != 1 || (*got)[0] != (answer[base.Timestamp]{v: 77}) {
 			t.Fatalf("got %v", *got)
 		}
-		if rt, _ := p.r.Known([]byte(at(0))); rt.Desc.Range != 5 || rt.Desc.SpanEpoch != 2 {
+		if rt, _ := p.r.CachedRoute([]byte(at(0))); rt.Desc.Range != 5 || rt.Desc.SpanEpoch != 2 {
 			t.Errorf("of the left side is known: %+v", rt.Desc)
 		}
 	})
@@ -375,7 +375,7 @@ func TestRouterLearnsRoutesFromError(t *testing.T) {
 // An asynchronous request without a cached route starts with a catalogue lookup.
 func TestBeginLooksUpUnknownRoute(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
-		rt, _ := p.r.Known(keys.Partition(base.PartitionID{Topic: 1}))
+		rt, _ := p.r.CachedRoute(keys.Partition(base.PartitionID{Topic: 1}))
 		p.r.Forget(rt.Desc.Span)
 		got, ok := p.beginPut(3)
 		if !ok || len(p.tap.calls) != 1 || p.tap.calls[0].Range != base.SystemRange {

@@ -45,7 +45,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 	q.Task = Attempt(func(q *Request) {
 		id := q.route.Desc.Range
 		if v := r.store.Replica(id); v == nil || v.Fenced || v.Behind() || r.store.Disk().Full(id) {
-			r.peers.Call(q.Leader(), wire.MethodEventRead, id, req.Append(nil), min(q.Left(), attempt),
+			r.peers.Call(q.Leader(), wire.MethodEventRead, id, req.Append(nil), min(q.TimeLeft(), attempt),
 				func(b []byte, err error) {
 					q.step(func() {
 						x := new(wire.EventReadReply)
@@ -75,7 +75,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 // serveEvents executes an event query on the local replica.
 func (r *Router) serveEvents(q *Request, req *wire.EventRead) (*wire.EventReadReply, error) {
 	if req.Scans() {
-		end, err := r.store.BeginScan(q.ctx, q.route.Desc.Range, q.Left())
+		end, err := r.store.BeginScan(q.ctx, q.route.Desc.Range, q.TimeLeft())
 		if err != nil {
 			return nil, err
 		}
@@ -91,12 +91,12 @@ const exactCountTimeout = time.Minute
 // for the members to which an event is currently delivered. It fails with WrongRange if the
 // partitions are in several ranges.
 func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
-	ctx, cancel := r.Bound(ctx)
+	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
 	q := &Request{Span: req.Span(), Gated: true}
 	q.Task = Attempt(func(q *Request) {
 		r.peers.Call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, req.Append(nil),
-			min(q.Left(), r.opts.Attempt), func(b []byte, err error) {
+			min(q.TimeLeft(), r.opts.Attempt), func(b []byte, err error) {
 				q.step(func() {
 					if err == nil {
 						err = reply.Decode(b)

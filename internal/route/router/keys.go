@@ -152,7 +152,7 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 func (r *Router) lowestGCThreshold(
 	ctx context.Context, span base.Span, at base.Timestamp,
 ) (lowest base.Timestamp, err error) {
-	ctx, cancel := r.Bound(ctx)
+	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
 	parts, err := r.cut(ctx, span)
 	for i := 0; i < len(parts) && err == nil && (i == 0 || lowest > at); i++ {

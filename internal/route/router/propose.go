@@ -13,9 +13,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// ShortestBegun is the minimum timeout of an asynchronous request (see Begin). Such a request
+// MinAsyncTimeout is the minimum timeout of an asynchronous request (see Begin). Such a request
 // relies on the store's deadlines, which the store checks only once per tick.
-const ShortestBegun = time.Second
+const MinAsyncTimeout = time.Second
 
 // proposal is a Task that proposes a command to the leader of a range.
 type proposal struct {
@@ -99,14 +99,14 @@ func (r *Router) Order(
 
 // Call sends an RPC to the leader of the request's range, as one attempt of the request.
 func (r *Router) Call(q *Request, m wire.Method, body []byte, done func([]byte, error)) {
-	r.peers.Call(q.Leader(), m, q.Route().Desc.Range, body, q.Left(), done)
+	r.peers.Call(q.Leader(), m, q.Route().Desc.Range, body, q.TimeLeft(), done)
 }
 
 // Propose proposes an idempotent command, and retries it even if the outcome of an attempt is
 // unknown. It fails with WrongRange if the span lies in several ranges.
 func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, body any) (command.Result, error) {
 	p := newProposal(span, h, body)
-	p.Repeatable = true
+	p.Idempotent = true
 	if err := r.do(ctx, &p.Request); err != nil {
 		return command.Result{}, err
 	}
@@ -121,7 +121,7 @@ func (r *Router) ProposeEach(
 	ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any,
 ) error {
 	for len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
-		each := &Request{Span: base.PointSpan(span.Start), Writes: true, Repeatable: repeatable}
+		each := &Request{Span: base.PointSpan(span.Start), Writes: true, Idempotent: repeatable}
 		var end []byte
 		each.Task = Attempt(func(q *Request) {
 			part := span
@@ -130,7 +130,7 @@ func (r *Router) ProposeEach(
 			}
 			end = part.End
 			q.Sent()
-			r.Order(q, q.Left(), h, body(part), func(res command.Result, err error) {
+			r.Order(q, q.TimeLeft(), h, body(part), func(res command.Result, err error) {
 				q.HandleResponse(res.Outcome(err))
 			})
 		})
@@ -171,7 +171,7 @@ func (r *Router) Txn(
 // Commit commits an update in one log entry and returns its commit timestamp. It retries in the
 // same way as Txn.
 func (r *Router) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update) (base.Timestamp, error) {
-	if !r.NameRequest(&by.Request) {
+	if !r.AssignRequestID(&by.Request) {
 		if err := r.CheckRequest(ctx, by.Request); err != nil {
 			return 0, err
 		}
@@ -196,7 +196,7 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 	if at, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, withCallerMargin(time.Until(at)))
 	}
-	if timeout < ShortestBegun { // longer timeouts need no timer: the store enforces them
+	if timeout < MinAsyncTimeout { // longer timeouts need no timer: the store enforces them
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -205,7 +205,7 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 }
 
 // BeginTxn is the asynchronous form of Txn. done is called once, within timeout, and must not
-// block. timeout must be at least ShortestBegun. If BeginTxn returns false, it has started nothing,
+// block. timeout must be at least MinAsyncTimeout. If BeginTxn returns false, it has started nothing,
 // and the caller should fall back to Txn.
 func (r *Router) BeginTxn(
 	ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
@@ -223,7 +223,7 @@ func (r *Router) BeginTxn(
 // one. ok is false if the transaction touches no key, or if CheckRequest must be called first.
 func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok bool) {
 	h := hullOf(txn)
-	if !h.nonEmpty || !r.NameRequest(&by.Request) {
+	if !h.nonEmpty || !r.AssignRequestID(&by.Request) {
 		return nil, false
 	}
 	return newIdempotent(command.KindTxn, by, txn, &h), true
@@ -233,7 +233,7 @@ func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok 
 // is safe to retry.
 func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *proposal {
 	p := newProposal(h.span, command.Header{Kind: k, RequestAttempt: by}, body)
-	p.Repeatable, p.Last = true, h.last
+	p.Idempotent, p.Last = true, h.last
 	if by.IsRetry {
 		p.ambiguous = errEarlierAttempt
 	}
@@ -247,10 +247,10 @@ var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier attempt of t
 // until the oracle has caught up.
 const maxRequestTimeLead = 5 * time.Second
 
-// NameRequest generates a request ID if the client supplied none. It returns false if this node's
+// AssignRequestID generates a request ID if the client supplied none. It returns false if this node's
 // estimate of the oracle's time is not sufficient to generate the ID, or to confirm that the time
 // in the ID is not too far ahead. The caller must then call CheckRequest, which asks the oracle.
-func (r *Router) NameRequest(id *base.RequestID) bool {
+func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
 		*id = r.store.Timestamps().NewRequest()
 		return *id != base.RequestID{}
@@ -259,7 +259,7 @@ func (r *Router) NameRequest(id *base.RequestID) bool {
 }
 
 // CheckRequest fetches a timestamp, and rejects a request ID whose embedded time is too far ahead
-// of it. After CheckRequest has succeeded, NameRequest returns true.
+// of it. After CheckRequest has succeeded, AssignRequestID returns true.
 func (r *Router) CheckRequest(ctx context.Context, id base.RequestID) error {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err == nil && id.Since().Millis() > fresh.Millis()+maxRequestTimeLead.Milliseconds() {

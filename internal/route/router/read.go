@@ -72,7 +72,7 @@ func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 
 // read is like Read, but assumes that the oracle has already issued the requested timestamp.
 func (r *Router) read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
-	ctx, cancel := r.Bound(ctx)
+	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
 	reply, err := newReadTask(req).await(ctx, r)
 	if fault.KindOf(err) != fault.WrongRange {
@@ -111,7 +111,7 @@ func (r *Router) BeginRead(
 ) bool {
 	// The read may have to wait for a read index request that is already in flight, and then for
 	// its own. No timer enforces its deadline, so the timeout must be long enough for both.
-	if withCallerMargin(timeout) < 2*r.opts.Attempt+ShortestBegun/2 {
+	if withCallerMargin(timeout) < 2*r.opts.Attempt+MinAsyncTimeout/2 {
 		return false
 	}
 	t := newReadTask(req)
@@ -121,7 +121,7 @@ func (r *Router) BeginRead(
 
 // BeginReadAt starts an asynchronous read of one range, at a timestamp that the oracle has already
 // issued. The read fails with Locked once it has run into a lock maxLockRetries times. done is
-// called once, within timeout, and must not block. timeout must be at least ShortestBegun.
+// called once, within timeout, and must not block. timeout must be at least MinAsyncTimeout.
 func (r *Router) BeginReadAt(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, maxLockRetries int,
 	done func(wire.ReadReply, error),
@@ -140,7 +140,7 @@ func (t *readTask) Send(*Request) {
 		t.serveRemote()
 		return
 	}
-	t.path = v.AtOnce(r.store.Clock().Mono, &t.req)
+	t.path = v.LocalPath(r.store.Clock().Mono, &t.req)
 	switch {
 	case t.final != nil && *t.final == finalAt(v):
 		t.serveLocal(t.req.At, nil)
@@ -184,13 +184,13 @@ func (t *readTask) serveLocal(at base.Timestamp, err error) {
 func (t *readTask) serve(at base.Timestamp) (wire.ReadReply, error) {
 	s, id := t.router.store, t.route.Desc.Range
 	if t.steps != nil && t.req.Scans() {
-		end, err := s.BeginScan(t.ctx, id, t.Left())
+		end, err := s.BeginScan(t.ctx, id, t.TimeLeft())
 		if err != nil {
 			return wire.ReadReply{}, err
 		}
 		defer end()
 	}
-	return s.Serve(admission.Room(t.ctx), id, &t.req, at, t.path)
+	return s.Serve(admission.HoldFunc(t.ctx), id, &t.req, at, t.path)
 }
 
 // handleResult processes the result of one attempt, and retries or finishes the read.
@@ -237,7 +237,7 @@ func (t *readTask) serveRemote() {
 		t.Leader()
 	}
 	to := t.target
-	r.peers.Call(to, wire.MethodRead, t.route.Desc.Range, req.Append(nil), min(t.Left(), r.opts.Attempt),
+	r.peers.Call(to, wire.MethodRead, t.route.Desc.Range, req.Append(nil), min(t.TimeLeft(), r.opts.Attempt),
 		func(b []byte, err error) {
 			if req.From != 0 {
 				r.latencies.recordLatency(to, r.store.Clock().Coarse().Sub(began), err)
@@ -331,5 +331,5 @@ func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 // and may serve the read.
 func (r *Router) allow(t *Request, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error)) {
 	b.Until = deadline
-	r.store.Allow(t.route.Desc.Range, t.Leader(), b, done)
+	r.store.AwaitReadIndex(t.route.Desc.Range, t.Leader(), b, done)
 }

@@ -29,9 +29,9 @@ type Request struct {
 	Gated bool
 	// Writes is set if an attempt may take effect even when its response is lost.
 	Writes bool
-	// Repeatable is set if the request is idempotent, so that it is retried even after an unknown
+	// Idempotent is set if the request is idempotent, so that it is retried even after an unknown
 	// outcome.
-	Repeatable bool
+	Idempotent bool
 	// Last is the highest key that a transaction names, and nil for other requests. It selects the
 	// error for a Span that lies in several ranges. A transaction fails with CrossRange, and
 	// package txn takes over. Any other request fails with WrongRange, and its caller divides it by
@@ -107,9 +107,9 @@ func (q *Request) Leader() base.NodeID {
 	return q.target
 }
 
-// Left returns the time available for the current attempt: the time until the deadline, minus a
+// TimeLeft returns the time available for the current attempt: the time until the deadline, minus a
 // margin for the response to arrive.
-func (q *Request) Left() time.Duration {
+func (q *Request) TimeLeft() time.Duration {
 	return withResponseMargin(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
@@ -117,8 +117,8 @@ func (q *Request) Left() time.Duration {
 // leaves time for a retry. The timeout is still generous, because a range that is slow under load
 // must not receive every write twice.
 func (q *Request) AttemptTimeout() time.Duration {
-	left := q.Left()
-	if !q.Repeatable {
+	left := q.TimeLeft()
+	if !q.Idempotent {
 		return left
 	}
 	return max(left/2, min(left, q.router.opts.Attempt))
@@ -159,10 +159,10 @@ func (q *Request) step(f func()) {
 func (q *Request) resume() bool { return q.state.Swap(running) != expired }
 
 // Begin starts an asynchronous request. The task's Done is called within timeout, which must be at
-// least ShortestBegun. Begin returns false, and starts nothing, if the first attempt would have to
+// least MinAsyncTimeout. Begin returns false, and starts nothing, if the first attempt would have to
 // queue for admission. The caller should then fall back to Do.
 func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) bool {
-	rt, ok := r.Known(q.Span.Start)
+	rt, ok := r.CachedRoute(q.Span.Start)
 	ok = ok && rt.Desc.Span.Contains(q.Span)
 	if ok && q.Gated && !r.limiter.TryEnter(rt.Desc.Range) {
 		return false
@@ -191,7 +191,7 @@ func (r *Router) Do(ctx context.Context, q *Request) error {
 
 // do is like Do, but applies the router's timeout to ctx first.
 func (r *Router) do(ctx context.Context, q *Request) error {
-	ctx, cancel := r.Bound(ctx)
+	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
 	return r.Do(ctx, q)
 }
@@ -239,7 +239,7 @@ func (q *Request) startAttempt() {
 		q.finish(q.timeoutError())
 		return
 	}
-	rt, ok := r.Known(q.Span.Start)
+	rt, ok := r.CachedRoute(q.Span.Start)
 	if !ok {
 		q.lookUp(q.Span.Start)
 		return
@@ -280,7 +280,7 @@ func (q *Request) failMultiRange(rt *Route) {
 	if rt.Desc.Span.ContainsKey(far) {
 		far = rt.Desc.Span.End
 	}
-	other, ok := q.router.Known(far)
+	other, ok := q.router.CachedRoute(far)
 	if !ok {
 		q.lookUp(far)
 		return
@@ -389,8 +389,8 @@ func (q *Request) handleError(err error) {
 		q.finish(nil)
 	case blockedByTxn(err) && q.lockRetries+1 != q.MaxLockRetries:
 		q.retryAfterLock(err)
-	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Repeatable), kind == fault.UnknownOutcome &&
-		q.Repeatable:
+	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Idempotent), kind == fault.UnknownOutcome &&
+		q.Idempotent:
 		q.learn(err)
 		q.retry(err)
 	default:

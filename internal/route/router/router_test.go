@@ -257,7 +257,7 @@ func barriersAreShared(t *testing.T) {
 	read := func(newest bool) *readTask {
 		q := newReadTask(wire.ReadRequest{Newest: newest, Reads: []wire.Read{{Span: base.PointSpan([]byte("a"))}}})
 		q.router, q.ctx, q.steps = r, t.Context(), make(chan func(), 1)
-		q.route, _ = r.Known([]byte("a"))
+		q.route, _ = r.CachedRoute([]byte("a"))
 		q.deadline = r.store.Clock().Mono().Add(time.Second)
 		r.shareReadIndex(q)
 		return q

@@ -138,8 +138,8 @@ func (c *routeCache) dropSpan(s base.Span) {
 	c.routes = slices.DeleteFunc(c.routes, func(r *Route) bool { return s.Contains(r.Desc.Span) })
 }
 
-// Known returns the cached route of the range that holds key. It never contacts another node.
-func (r *Router) Known(key []byte) (*Route, bool) {
+// CachedRoute returns the cached route of the range that holds key. It never contacts another node.
+func (r *Router) CachedRoute(key []byte) (*Route, bool) {
 	rt, ok := r.routes.get(key)
 	if ok && rt.Desc.Range != base.SystemRange {
 		return rt, true
@@ -154,7 +154,7 @@ func (r *Router) Known(key []byte) (*Route, bool) {
 // Lookup returns the route of the range that holds key, from the cache or else from the catalogue.
 // ctx must have a deadline; see Bound.
 func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
-	if rt, ok := r.Known(key); ok {
+	if rt, ok := r.CachedRoute(key); ok {
 		return rt, nil
 	}
 	q := &Request{Span: base.PointSpan(key), Task: Attempt(func(q *Request) { q.HandleResponse(nil) })}

@@ -41,7 +41,7 @@ func (r *Router) Scan(
 }
 
 func (s *scan) span(ctx context.Context, span base.Span) error {
-	bounded, cancel := s.Bound(ctx)
+	bounded, cancel := s.WithTimeout(ctx)
 	parts, err := s.cut(bounded, span)
 	cancel()
 	if err != nil {
@@ -61,7 +61,7 @@ func (s *scan) span(ctx context.Context, span base.Span) error {
 // part scans a span that lies in one range according to the route cache.
 func (s *scan) part(ctx context.Context, part base.Span) error {
 	for {
-		bounded, cancel := s.Bound(ctx)
+		bounded, cancel := s.WithTimeout(ctx)
 		t := newReadTask(wire.ReadRequest{At: s.options.At, Reads: []wire.Read{{Span: part, Options: s.options}}})
 		t.Gated, t.final = true, &s.final
 		err := s.Do(bounded, &t.Request)

@@ -93,7 +93,7 @@ const placementTimeout = 15 * time.Second
 func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	// A node that has just started does not know the cluster's feature level yet. It then leaves
 	// the check to placement, which waits or rejects the request.
-	if what, level := req.Newer(); r.store.Level() > 0 && r.store.Level() < level {
+	if what, level := req.RequiredLevel(); r.store.Level() > 0 && r.store.Level() < level {
 		return nil, fault.New(fault.Unavailable, "not all nodes have reported that they support %s", what).
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	}
@@ -103,7 +103,7 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	}
 	body, err := r.callSystem(ctx, timeout, wire.MethodPlacement, req.Append(nil), &Request{
 		Writes: !req.Reads(),
-		Repeatable: req.Reads() || req.Register != nil || req.CreateGroup != nil || req.SetGroup != nil ||
+		Idempotent: req.Reads() || req.Register != nil || req.CreateGroup != nil || req.SetGroup != nil ||
 			req.Split != nil ||
 			req.AlterKeyspace != nil || req.AlterTopic != nil || req.TopicReady != nil || req.OpenRestored != nil,
 	})
@@ -151,7 +151,7 @@ func (r *Router) callSystem(
 	}
 	q.Span = base.PointSpan(r.opts.System().Span.Start)
 	q.Task = Attempt(func(q *Request) {
-		to, attempt := q.Leader(), min(q.Left(), r.opts.Attempt)
+		to, attempt := q.Leader(), min(q.TimeLeft(), r.opts.Attempt)
 		if m != wire.MethodPlacement {
 			r.peers.Call(to, m, base.SystemRange, body, attempt, handleReply)
 			return
@@ -163,7 +163,7 @@ func (r *Router) callSystem(
 					q.HandleResponse(err)
 				case q.Sent():
 					r.routes.setLeader(base.SystemRange, to)
-					r.peers.Call(to, m, base.SystemRange, body, q.Left(), handleReply)
+					r.peers.Call(to, m, base.SystemRange, body, q.TimeLeft(), handleReply)
 				}
 			})
 	})

@@ -31,7 +31,7 @@ func BenchmarkCoordinatorDied(b *testing.B) {
 			id := base.NewAttempt(base.TimestampAt(at.Millis()+60_000), 9, uint64(i)) // there is no such node
 			low, high := "a"+strconv.Itoa(i), "z"+strconv.Itoa(i)
 			var by base.RequestAttempt
-			c.Routers[0].NameRequest(&by.Request)
+			c.Routers[0].AssignRequestID(&by.Request)
 			for _, msg := range twophase.NewCoordinator(id, at, nil, [][]mvcc.Write{{put(low, "5")}, {put(high, "5")}},
 				nil).Begin() {
 				p := msg.Body.(*twophase.Prewrite)

@@ -40,9 +40,9 @@ func (t *Transactions) Decide(r base.RangeID) {
 	}
 }
 
-// Guarding returns the ID of the keyspace that the guard of a new event will read. It fails unless
+// GuardKeyspace returns the ID of the keyspace that the guard of a new event will read. It fails unless
 // all nodes support guards.
-func (k Keys) Guarding(ctx context.Context, name string) (base.KeyspaceID, error) {
+func (k Keys) GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	if k.txns.store.Level() < command.GuardLevel {
 		return 0, fault.New(fault.Unavailable,
 			"events with guards are not available until all nodes report that they support them").
@@ -159,7 +159,7 @@ func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 // in.
 func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	for key := in.Start; len(key) > 0 && in.ContainsKey(key); {
-		rt, ok := d.router.Known(key)
+		rt, ok := d.router.CachedRoute(key)
 		if !ok {
 			break
 		}
@@ -190,7 +190,7 @@ func (d *decider) next() (list []guarded, err error) {
 			return true
 		}
 		in := base.RangeID(0)
-		if rt, ok := d.router.Known(g.Compares[0].Span.Start); ok {
+		if rt, ok := d.router.CachedRoute(g.Compares[0].Span.Start); ok {
 			in = rt.Desc.Range
 		}
 		if len(list) > 0 && in != at {
@@ -280,7 +280,7 @@ type guarded struct {
 func (d *decider) decide(list []guarded) error {
 	ctx, cancel := context.WithTimeout(context.Background(), decideTimeout)
 	defer cancel()
-	ctx, cancel = d.router.Bound(ctx)
+	ctx, cancel = d.router.WithTimeout(ctx)
 	defer cancel()
 	gone, err := d.deletedKeyspaces(ctx, list)
 	if err != nil {
@@ -289,7 +289,7 @@ func (d *decider) decide(list []guarded) error {
 	// id identifies the key reservation. Decisions write no keys, so their commits do not need to
 	// carry it.
 	var id base.RequestID
-	if !d.router.NameRequest(&id) {
+	if !d.router.AssignRequestID(&id) {
 		return fault.New(fault.Unavailable, "the node has not received a timestamp yet").OnRange(base.SystemRange)
 	}
 	return d.contend(ctx, d.ranges, id, func() ([]base.Span, bool, error) {

@@ -56,7 +56,7 @@ func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done fun
 		o.Span, o.MaxLockRetries = base.Span{Start: part.First, End: base.PointSpan(part.Last).End}, 1
 		o.begin(func(res command.Result, err error) {
 			if err != nil {
-				done(twophase.Response{Never: !o.mayTakeEffect(err)}, err)
+				done(twophase.Response{NeverPrepared: !o.mayTakeEffect(err)}, err)
 				return
 			}
 			done(twophase.ResponseOf(res.Responses, nil))
@@ -108,7 +108,7 @@ func (t *Transactions) newProposal(
 	key []byte, limit time.Duration, h command.Header, body func(*router.Route) any,
 ) *proposal {
 	o := &proposal{router: t.router, header: h, body: body, timeout: limit}
-	o.Task, o.Span, o.Writes, o.Repeatable = o, base.PointSpan(key), true, true
+	o.Task, o.Span, o.Writes, o.Idempotent = o, base.PointSpan(key), true, true
 	return o
 }
 
@@ -180,7 +180,7 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 	for _, left := range c.Reads {
 		for more := true; more; {
 			part, id := left, base.RangeID(0)
-			if rt, ok := t.router.Known(left.Start); ok {
+			if rt, ok := t.router.CachedRoute(left.Start); ok {
 				id = rt.Desc.Range
 				if more = !rt.Desc.Span.Contains(left); more {
 					part.End, left.Start = rt.Desc.Span.End, rt.Desc.Span.End

@@ -21,18 +21,18 @@ import (
 func (t *Transactions) Txn(
 	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
-	if !t.router.NameRequest(&by.Request) {
+	if !t.router.AssignRequestID(&by.Request) {
 		if err := t.router.CheckRequest(ctx, by.Request); err != nil {
 			return nil, 0, err
 		}
-		t.router.NameRequest(&by.Request) // succeeds, because CheckRequest fetched a timestamp
+		t.router.AssignRequestID(&by.Request) // succeeds, because CheckRequest fetched a timestamp
 	}
 	res, at, err := t.router.Txn(ctx, by, txn)
 	if err == nil || !errors.Is(err, fault.New(fault.CrossRange, "")) || t.store.Level() < command.TwophaseLevel {
 		return res, at, err
 	}
 	by.IsRetry = by.IsRetry || fault.KindOf(err) == fault.UnknownOutcome
-	ctx, cancel := t.router.Bound(ctx)
+	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
 	return t.OneShot(ctx, nodeRanges{t}, by, txn)
 }

@@ -99,7 +99,7 @@ func TestOneShotRestartsAfterCompaction(t *testing.T) {
 	f := &forgetful{raced: raced{Cluster: routertest.New(t, "m")}}
 	req := &mvcc.Txn{Compares: []mvcc.Compare{is("a", "1")}, Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: point("z")}}}
 	var by base.RequestAttempt
-	if !f.Routers[0].NameRequest(&by.Request) {
+	if !f.Routers[0].AssignRequestID(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
 	if res, _, err := f.Txns[0].OneShot(t.Context(), f, by, req); err != nil || res.Succeeded ||
@@ -123,7 +123,7 @@ func TestOneShotRetryReturnsOriginalResult(t *testing.T) {
 		Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: point("a")}},
 	}
 	var by base.RequestAttempt
-	if !c.Routers[0].NameRequest(&by.Request) {
+	if !c.Routers[0].AssignRequestID(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
 	first, at, err := c.Txns[0].Txn(t.Context(), by, move)
@@ -169,7 +169,7 @@ func TestOneShotRejectsOversizedDelete(t *testing.T) {
 func txnOneShot(t *testing.T, r *raced, x *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	t.Helper()
 	var by base.RequestAttempt
-	if !r.Routers[0].NameRequest(&by.Request) {
+	if !r.Routers[0].AssignRequestID(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
 	return r.Txns[0].OneShot(t.Context(), r, by, x)

@@ -46,7 +46,7 @@ func (t *Transactions) resolve(e *resolution) {
 
 // enqueueResolution adds an outcome to the next Resolve command for its range.
 func (t *Transactions) enqueueResolution(e *resolution) {
-	rt, ok := t.router.Known(e.First())
+	rt, ok := t.router.CachedRoute(e.First())
 	if !ok {
 		t.sendResolve([]*resolution{e}, func() {}) // no cached route: send it alone
 		return

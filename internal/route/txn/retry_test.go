@@ -14,7 +14,7 @@ import (
 // newRequest returns the first attempt of a new request and its retry.
 func newRequest(t *testing.T, c *routertest.Cluster) (first, retry base.RequestAttempt) {
 	t.Helper()
-	if !c.Routers[0].NameRequest(&first.Request) {
+	if !c.Routers[0].AssignRequestID(&first.Request) {
 		t.Fatal("the node has no timestamp yet")
 	}
 	return first, base.RequestAttempt{Request: first.Request, IsRetry: true}

@@ -29,7 +29,7 @@ type Reservation struct {
 // seconds. It then returns a fresh snapshot timestamp, or a Conflict if the read set has changed
 // since the old snapshot.
 func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Reservation) (base.Timestamp, error) {
-	ctx, cancel := t.router.Bound(ctx)
+	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
 	if err := t.Reserve(ctx, reservation); err != nil {
 		return 0, err
@@ -64,7 +64,7 @@ func (t *Transactions) ReleaseReservation(ctx context.Context, reservation *Rese
 }
 
 func (t *Transactions) awaitReservation(ctx context.Context, reservation *Reservation, release bool) error {
-	ctx, cancel := t.router.Bound(ctx)
+	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
 	until, _ := ctx.Deadline()
 	over := make(chan error, 1)
@@ -108,7 +108,7 @@ func (t *Transactions) beginReservation(
 			return
 		}
 		q := &reservationRequest{router: t.router, reservation: reservation, spans: left, release: release}
-		q.Task, q.Span, q.Repeatable = q, base.PointSpan(left[0].Start), true
+		q.Task, q.Span, q.Idempotent = q, base.PointSpan(left[0].Start), true
 		q.done = func(err error) {
 			if err != nil {
 				done(err)
@@ -116,7 +116,7 @@ func (t *Transactions) beginReservation(
 			}
 			t.run.Background(func() { next(q.rest) }) // do not hold up a worker's goroutine
 		}
-		t.router.Begin(ctx, max(timeout, router.ShortestBegun), &q.Request)
+		t.router.Begin(ctx, max(timeout, router.MinAsyncTimeout), &q.Request)
 	}
 	next(base.Union(reservation.Spans))
 }

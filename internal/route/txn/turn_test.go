@@ -37,7 +37,7 @@ func TestReservationPreventsStarvation(t *testing.T) {
 	var first base.RequestID
 	for round := range 3 {
 		var by base.RequestAttempt
-		if !c.Routers[0].NameRequest(&by.Request) {
+		if !c.Routers[0].AssignRequestID(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
 		if round == 0 {
@@ -65,7 +65,7 @@ func TestReservationReportsStaleReads(t *testing.T) {
 	at, _ := read(t, c, 0, 0, "a", "z")
 	reservation := func() error {
 		var by base.RequestAttempt
-		if !c.Routers[0].NameRequest(&by.Request) {
+		if !c.Routers[0].AssignRequestID(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
 		req := &txn.Reservation{
@@ -98,7 +98,7 @@ func TestReservationReportsStaleReads(t *testing.T) {
 func TestWritesRetryWhenLockWaitQueueIsFull(t *testing.T) {
 	c := routertest.New(t, "m")
 	var by base.RequestAttempt
-	if !c.Routers[0].NameRequest(&by.Request) {
+	if !c.Routers[0].AssignRequestID(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
 	reservation := &txn.Reservation{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}}

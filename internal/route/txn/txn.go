@@ -156,13 +156,13 @@ var errTooOld = fault.New(fault.Unimplemented,
 // waiting for its locks.
 func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
-	if !t.router.NameRequest(&x.by.Request) {
+	if !t.router.AssignRequestID(&x.by.Request) {
 		if err := t.router.CheckRequest(ctx, x.by.Request); err != nil {
 			return 0, err
 		}
-		t.router.NameRequest(&x.by.Request) // succeeds, because CheckRequest fetched a timestamp
+		t.router.AssignRequestID(&x.by.Request) // succeeds, because CheckRequest fetched a timestamp
 	}
-	ctx, cancel := t.router.Bound(ctx)
+	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
 	x.ctx = ctx
 	leave, err := t.router.Enter(ctx, x.first())
@@ -289,7 +289,7 @@ func (x *transaction) group() (g grouped, unknown []byte) {
 		return g, unknown
 	}
 	if len(g.writes) == 1 && len(g.items) == 0 {
-		rt, ok := x.router.Known(x.first())
+		rt, ok := x.router.CachedRoute(x.first())
 		g.singleRange = ok && !slices.ContainsFunc(x.reads, func(s base.Span) bool { return !rt.Desc.Span.Contains(s) })
 	}
 	return g, nil
@@ -302,7 +302,7 @@ func groupBy[T any](x *transaction, list []T, key func(*T) []byte) (groups [][]T
 	for i := range list {
 		if k := key(&list[i]); rt == nil || !rt.Desc.Span.ContainsKey(k) {
 			var ok bool
-			if rt, ok = x.router.Known(k); !ok {
+			if rt, ok = x.router.CachedRoute(k); !ok {
 				return nil, k
 			}
 			groups, from = append(groups, nil), i
@@ -406,7 +406,7 @@ func (x *transaction) failed(v twophase.Verdict) {
 	x.attempts++
 	x.inFlight, x.lastErr, x.ambiguous = false, v.Cause, x.ambiguous || v.Ambiguous
 	cause := fault.As(v.Cause)
-	final := v.Ends(x.ambiguous)
+	final := v.EndsRequest(x.ambiguous)
 	x.mu.Unlock()
 	if final {
 		x.done(0, v.Cause)
@@ -425,7 +425,7 @@ func (x *transaction) failed(v twophase.Verdict) {
 
 // timeLeft returns the timeout for a request to a range.
 func (x *transaction) timeLeft() time.Duration {
-	return max(router.ShortestBegun, x.deadline.Sub(x.store.Clock().Mono()))
+	return max(router.MinAsyncTimeout, x.deadline.Sub(x.store.Clock().Mono()))
 }
 
 // timeoutError returns the error for a transaction whose deadline has expired or whose caller has

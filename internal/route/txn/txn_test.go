@@ -162,7 +162,7 @@ func TestCommitIsIdempotent(t *testing.T) {
 		{Writes: []mvcc.Write{put("a", "3"), {Key: logical("none"), Delete: true}}},
 	} {
 		var by base.RequestAttempt
-		if !c.Routers[0].NameRequest(&by.Request) {
+		if !c.Routers[0].AssignRequestID(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
 		first, err := c.Txns[0].Commit(t.Context(), by, u, nil)
@@ -191,7 +191,7 @@ func TestRecoveryAfterCoordinatorCrash(t *testing.T) {
 			id := base.Attempt{Expires: base.TimestampAt(at.Millis() + 10_000), Random: 7}
 			m := twophase.NewCoordinator(id, at, reads, [][]mvcc.Write{{put("a", "5")}, {put("z", "5")}}, nil)
 			var by base.RequestAttempt
-			if !c.Routers[0].NameRequest(&by.Request) {
+			if !c.Routers[0].AssignRequestID(&by.Request) {
 				t.Fatal("the node knows no time")
 			}
 			for _, msg := range m.Begin() {
@@ -286,7 +286,7 @@ func TestRecoveryResolvesPartSplitDuringCommit(t *testing.T) {
 		}
 	}
 	propose("a", command.KindResolve, outcome("a"))
-	route, _ := c.Routers[0].Known(logical("n"))
+	route, _ := c.Routers[0].CachedRoute(logical("n"))
 	propose("s", command.KindSplit, &command.Split{Key: logical("s"), Right: 99, ConfigEpoch: route.Desc.ConfigEpoch})
 	propose("n", command.KindResolve, outcome("n"))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

@@ -147,7 +147,7 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 	if err != nil {
 		return nil, err
 	}
-	if err := f.self.join(&membership{Node: 1, Bootstrap: b, Closed: f.self.FormsClosed}); err != nil {
+	if err := f.self.join(&membership{Node: 1, Bootstrap: b, Closed: f.self.FormsWithAccessControl}); err != nil {
 		return nil, err
 	}
 	return f.self.Identity(), nil
@@ -181,7 +181,7 @@ func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.Cluste
 			ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 			defer cancel()
 			_, errs[i] = call[struct{}](ctx, f.dial, n.Peer, "Offer",
-				membership{Node: n.Node, Bootstrap: id.Bootstrap, Known: f.known(), Closed: id.FormedClosed})
+				membership{Node: n.Node, Bootstrap: id.Bootstrap, Known: f.known(), Closed: id.FormedWithAccessControl})
 		})
 	}
 	wg.Wait()
@@ -276,7 +276,7 @@ func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membershi
 			Node:      id.Bootstrap.Nodes[i].Node,
 			Bootstrap: id.Bootstrap,
 			Known:     m.Directory.List(),
-			Closed:    id.FormedClosed,
+			Closed:    id.FormedWithAccessControl,
 		}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -285,5 +285,5 @@ func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membershi
 	if err != nil {
 		return nil, err
 	}
-	return &membership{Node: node, Bootstrap: id.Bootstrap, Known: nodes, Closed: id.FormedClosed}, nil
+	return &membership{Node: node, Bootstrap: id.Bootstrap, Known: nodes, Closed: id.FormedWithAccessControl}, nil
 }

@@ -16,7 +16,7 @@ func FuzzDecodeIdentity(f *testing.F) {
 	}
 	f.Add((&Identity{Node: 1, Bootstrap: boot, Founded: true, Known: boot.Nodes}).Encode())
 	for _, closed := range []bool{false, true} { // access was on since then, and it was switched off
-		f.Add((&Identity{Node: 1, Bootstrap: boot, Closed: closed, FormedClosed: true}).Encode())
+		f.Add((&Identity{Node: 1, Bootstrap: boot, AccessControl: closed, FormedWithAccessControl: true}).Encode())
 	}
 	f.Fuzz(func(t *testing.T, record []byte) {
 		id, err := decodeIdentity(record)

@@ -28,12 +28,12 @@ type Identity struct {
 	Known []base.NodeDescriptor
 	// System is the last known descriptor of the system range, used to reach it after a restart.
 	System base.RangeDescriptor
-	// Closed is set if access control was enabled when this node last checked, or if the node has
+	// AccessControl is set if access control was enabled when this node last checked, or if the node has
 	// never learned the setting. After a restart, such a node serves no clients until it has
 	// received the current access control state.
-	Closed bool
-	// FormedClosed is set if the cluster was formed with access control enabled.
-	FormedClosed bool
+	AccessControl bool
+	// FormedWithAccessControl is set if the cluster was formed with access control enabled.
+	FormedWithAccessControl bool
 }
 
 // incarnation identifies the process start that wrote this identity.
@@ -109,10 +109,10 @@ func (id *Identity) Encode() []byte {
 	b = codec.AppendRange(codec.AppendList(b, id.Known, codec.AppendNode), &id.System)
 	// These trailing fields are written only if set, because versions below feature level
 	// command.AccessLevel cannot read them.
-	if id.Closed || id.FormedClosed {
-		b = codec.AppendBool(b, id.Closed)
+	if id.AccessControl || id.FormedWithAccessControl {
+		b = codec.AppendBool(b, id.AccessControl)
 	}
-	if id.FormedClosed {
+	if id.FormedWithAccessControl {
 		b = codec.AppendBool(b, true)
 	}
 	return b
@@ -127,7 +127,7 @@ func decodeIdentity(record []byte) (*Identity, error) {
 	catalogue.ReadBootstrap(&r, &id.Bootstrap)
 	id.Founded, id.Known = r.Bool(), codec.List(&r, codec.MinNode, (*codec.Reader).Node)
 	r.Range(&id.System)
-	for _, flag := range [...]*bool{&id.Closed, &id.FormedClosed} {
+	for _, flag := range [...]*bool{&id.AccessControl, &id.FormedWithAccessControl} {
 		if r.Len() > 0 {
 			if *flag = r.Bool(); r.Len() == 0 && !*flag {
 				r.Fail("its last optional flag is false and should have been omitted")

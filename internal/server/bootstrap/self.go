@@ -20,8 +20,8 @@ type Self struct {
 	dir        *datadir.Dir
 	joined     chan struct{} // closed once the node has an identity
 
-	// FormsClosed is set if a cluster that this node forms starts with access control enabled.
-	FormsClosed bool
+	// FormsWithAccessControl is set if a cluster that this node forms starts with access control enabled.
+	FormsWithAccessControl bool
 
 	mu sync.Mutex
 	id *Identity
@@ -99,13 +99,13 @@ func (s *Self) FormAlone() error {
 	if err != nil {
 		return err
 	}
-	return s.join(&membership{Node: 1, Bootstrap: b, Closed: s.FormsClosed})
+	return s.join(&membership{Node: 1, Bootstrap: b, Closed: s.FormsWithAccessControl})
 }
 
 // join makes the node a founder of a cluster.
 func (s *Self) join(m *membership) error {
 	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
-	id.Closed, id.FormedClosed = m.Closed, m.Closed
+	id.AccessControl, id.FormedWithAccessControl = m.Closed, m.Closed
 	return s.adopt(id)
 }
 
@@ -113,7 +113,7 @@ func (s *Self) join(m *membership) error {
 // enabled since the cluster was formed, so the node assumes that it is until it learns otherwise.
 func (s *Self) joinLater(m *membership) error {
 	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
-	id.Closed, id.FormedClosed = true, m.Closed
+	id.AccessControl, id.FormedWithAccessControl = true, m.Closed
 	return s.adopt(id)
 }
 
@@ -138,13 +138,13 @@ func (s *Self) Remember(nodes []base.NodeDescriptor, system *base.RangeDescripto
 	return s.adopt(&next)
 }
 
-// SetClosed records durably whether access control is enabled.
-func (s *Self) SetClosed(on bool) error {
+// SetAccessControl records durably whether access control is enabled.
+func (s *Self) SetAccessControl(on bool) error {
 	next := *s.Identity()
-	if next.Closed == on {
+	if next.AccessControl == on {
 		return nil
 	}
-	next.Closed = on
+	next.AccessControl = on
 	return s.adopt(&next)
 }
 

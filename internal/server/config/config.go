@@ -210,9 +210,9 @@ func build(k *koanf.Koanf) (*Config, error) {
 			Limits: node.Limits{
 				KeyBytes: int(s.bytes("max-key")), EtcdBytes: int(s.bytes("max-etcd-request")),
 				PayloadBytes: int(s.bytes("max-payload")), BatchBytes: int(s.bytes("max-batch")),
-				BatchEvents: setting(s, "max-batch-events", strconv.Atoi, "use an integer"),
-				Connections: setting(s, "max-connections", strconv.Atoi, "use an integer"),
-				DueAhead:    s.duration("max-due-ahead"),
+				BatchEvents:      setting(s, "max-batch-events", strconv.Atoi, "use an integer"),
+				Connections:      setting(s, "max-connections", strconv.Atoi, "use an integer"),
+				MaxScheduleAhead: s.duration("max-due-ahead"),
 			},
 		},
 	}

@@ -129,9 +129,9 @@ func TestLoadRejectsInvalidSettings(t *testing.T) {
 		args []string
 		says string
 	}{
-		"unknown setting":     {file: "data_dir: /d\n", says: `no setting "data_dir"`},
-		"nested setting":      {file: "log:\n  level: debug\n", says: `no setting "log.level"`},
-		"a file names a file": {file: "config: other.yaml\n", says: `no setting "config"`},
+		"unknown setting":     {file: "data_dir: /d\n", says: `unknown setting "data_dir"`},
+		"nested setting":      {file: "log:\n  level: debug\n", says: `unknown setting "log.level"`},
+		"a file names a file": {file: "config: other.yaml\n", says: `unknown setting "config"`},
 		"no YAML":             {file: "{{{", says: "configuration file"},
 		"a tab in a file":     {file: "join:\n\t- a:1\n", says: "line 2 is indented with a tab"},
 		"a no-break space":    {file: "listen:\u00a0a:1\npeer: a:2\n", says: "line 1 contains a no-break space"},
@@ -143,7 +143,7 @@ func TestLoadRejectsInvalidSettings(t *testing.T) {
 		"no duration": {env: map[string]string{"ALMANAC_MAX_CLOCK_OFFSET": "soon"},
 			says: "--max-clock-offset"},
 		"a duration without unit": {file: "max-clock-offset: 500\n", says: "--max-clock-offset"},
-		"no locality":             {args: []string{"--locality", "eu"}, says: `"eu" is not KEY=VALUE`},
+		"no locality":             {args: []string{"--locality", "eu"}, says: `"eu" must have the form KEY=VALUE`},
 		"no truth":                {env: map[string]string{"ALMANAC_INSECURE": "perhaps"}, says: "--insecure"},
 		"no truth about the API":  {env: map[string]string{"ALMANAC_HTTP_API": "perhaps"}, says: "--http-api"},
 	} {

@@ -40,7 +40,7 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	}
 	logger.Info("converting the data directory to a new format; this needs free space equal to its current size",
 		"directory", d.Path(),
-		"from", datadir.First, "to", datadir.Format)
+		"from", datadir.FirstFormat, "to", datadir.Format)
 	began := time.Now()
 	// On a full disk, the storage engines retry until space is available.
 	full := func() {

@@ -37,9 +37,9 @@ func New(out io.Writer) *Writer {
 	return w
 }
 
-// Tell sets a callback that reports dropped lines. The Writer's goroutine calls f with their number
+// OnDropped sets a callback that reports dropped lines. The Writer's goroutine calls f with their number
 // once it can write again. f may log.
-func (w *Writer) Tell(f func(lost uint64)) {
+func (w *Writer) OnDropped(f func(lost uint64)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.onDropped = f

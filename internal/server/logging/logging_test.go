@@ -74,7 +74,7 @@ func TestStuckReaderDropsLinesWithoutBlocking(t *testing.T) {
 		var r reader
 		w := New(&r)
 		logger := slog.New(slog.NewTextHandler(w, nil))
-		w.Tell(func(lost uint64) { logger.Warn("log lines were dropped", "lines", lost) })
+		w.OnDropped(func(lost uint64) { logger.Warn("log lines were dropped", "lines", lost) })
 		goOn := r.stick()
 		const lines = 100_000
 		for i := range lines {
@@ -125,7 +125,7 @@ func TestFailedWritesAreCountedAsDropped(t *testing.T) {
 		r := reader{err: errors.New("broken pipe")}
 		w := New(&r)
 		told := uint64(0)
-		w.Tell(func(lost uint64) { told += lost })
+		w.OnDropped(func(lost uint64) { told += lost })
 		fmt.Fprint(w, "one\ntwo\n")
 		synctest.Wait()
 		if w.Dropped() != 2 || told != 0 {

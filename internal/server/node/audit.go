@@ -24,7 +24,7 @@ func (a *auditor) open(path string, log *slog.Logger) {
 		log.Warn("cannot write the audit log; entries are lost until it is writable again", "err", err)
 	}})
 	a.log = audit.New(a.lines, time.Now)
-	a.lines.Tell(a.log.Lost)
+	a.lines.OnDropped(a.log.Lost)
 	a.log.Add(audit.Entry{Method: "almanac start", Outcome: audit.Done})
 }
 
@@ -39,7 +39,7 @@ func (a *auditor) lost() uint64 {
 // close flushes the remaining entries, waiting at most a second for the disk.
 func (a *auditor) close() {
 	if a.log != nil {
-		a.log.Repeat()
+		a.log.FlushRepeats()
 		a.lines.Close(time.Second)
 	}
 }

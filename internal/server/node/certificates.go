@@ -91,7 +91,7 @@ func (n *Node) encrypt() error {
 		return cmp.Or(renewErr, err)
 	}
 	n.reportCerts(renewErr)
-	s.ChecksUsers = n.admin.Judges
+	s.ChecksUsers = n.admin.AccessControlEnabled
 	n.ports.EnableTLS(s)
 	n.tls, n.dial = s, s.Dial
 	return nil
@@ -108,7 +108,7 @@ func (n *Node) renew(dir certs.Dir) error {
 	if !dir.CanIssue() {
 		return nil
 	}
-	return dir.KeepNode(n.hosts()...)
+	return dir.EnsureNode(n.hosts()...)
 }
 
 // hosts returns the host names and IP addresses for the node's certificate: the advertised

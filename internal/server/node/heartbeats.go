@@ -118,13 +118,13 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 			h.node.opts.Logger.Warn("cannot save root's credentials; after a restart, root will need a quorum",
 				"err", err)
 		}
-		err = h.node.self.SetClosed(true)
+		err = h.node.self.SetAccessControl(true)
 	}
 	if err == nil {
 		h.authorizer.Install(snapshot, sentAt)
 	}
 	if err == nil && !snapshot.Rules.On {
-		err = h.node.self.SetClosed(false)
+		err = h.node.self.SetAccessControl(false)
 	}
 	return err
 }
@@ -152,7 +152,7 @@ func (h *heartbeats) expelled() {
 		h.node.stores.failRejected(reason)
 		return
 	}
-	if err := h.node.stores.dir.MarkRefused(reason); err != nil {
+	if err := h.node.stores.dir.MarkRejected(reason); err != nil {
 		h.node.opts.Logger.Error("cannot record that this node has left its cluster", "err", err)
 	}
 	h.node.failure.finish(reason)

@@ -31,7 +31,7 @@ func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 		}
 		return fmt.Errorf("%v", chains)
 	})
-	bounded, cancel := leaves.router.Bound(t.Context())
+	bounded, cancel := leaves.router.WithTimeout(t.Context())
 	defer cancel()
 	if at, _ := bounded.Deadline(); time.Until(at) > transferTimeout+requestGrace {
 		t.Errorf("requests may take %v and hold up the end of the node", time.Until(at))

@@ -89,7 +89,7 @@ func newMember(n *Node) (m *member, err error) {
 		Logger:    n.opts.Logger,
 		Observe:   n.listener,
 		Bootstrap: &id.Bootstrap,
-		Closed:    id.FormedClosed,
+		Closed:    id.FormedWithAccessControl,
 		DownAfter: n.opts.DownAfter,
 	})
 	m.router = router.New(router.Options{
@@ -117,7 +117,7 @@ func newMember(n *Node) (m *member, err error) {
 		Mono:      m.clock.Mono,
 		OracleMS:  func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
 		Validity:  wire.PermissionsValidity * 9 / 10,
-		Closed:    id.Closed,
+		Closed:    id.AccessControl,
 		Encrypted: n.tls != nil,
 		Audit:     n.audit.log,
 	})
@@ -309,9 +309,9 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Recover:       func(h *base.Holder) { m.txns.Recover(h) },
 		Decide:        func(r base.RangeID) { m.txns.Decide(r) },
 		SystemNodes:   func() []base.NodeID { return systemNodes(m.systemRange()) },
-		Spare:         newCPUMonitor().Spare,
+		IdleCPUs:      newCPUMonitor().Spare,
 		Fatal:         n.failure.set,
-		LogDamaged:    func(err error) { s.onCorruption("log", unreadable(s.dir.Log(), err)) },
+		LogCorrupt:    func(err error) { s.onCorruption("log", unreadable(s.dir.Log(), err)) },
 	})
 	return unreadable(s.dir.Path(), err)
 }

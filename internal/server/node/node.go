@@ -71,18 +71,18 @@ func Start(o Options) (*Node, error) {
 		pages = dashboard.New()
 	}
 	n.admin = admin.New(admin.Options{
-		Pages:           pages,
-		Groups:          o.MetricsGroups,
-		Version:         o.Version,
-		Logger:          o.Logger,
-		Address:         n.Address,
-		Memory:          o.Memory,
-		Parts:           func() []admin.MemoryPart { return n.memory.parts(&n.stores) },
-		Disk:            n.stores.disk,
-		Failed:          n.failure.get,
-		LogDropped:      o.LogDropped,
-		AuditLost:       n.audit.lost,
-		CertificateEnds: n.certificateExpiry,
+		Pages:             pages,
+		Groups:            o.MetricsGroups,
+		Version:           o.Version,
+		Logger:            o.Logger,
+		Address:           n.Address,
+		Memory:            o.Memory,
+		Parts:             func() []admin.MemoryPart { return n.memory.parts(&n.stores) },
+		Disk:              n.stores.disk,
+		Failed:            n.failure.get,
+		LogDropped:        o.LogDropped,
+		AuditLost:         n.audit.lost,
+		CertificateExpiry: n.certificateExpiry,
 	})
 	n.audit.open(o.Audit, o.Logger)
 	n.listener = observe.Join(logging.Listener(o.Logger), n.admin.Listener())
@@ -127,7 +127,7 @@ func (n *Node) open() (err error) {
 	}, o.Logger)
 	// With mandatory TLS, root can authenticate by certificate, so a new cluster starts with access
 	// control enabled.
-	n.self.FormsClosed = o.encrypts() && !o.Insecure
+	n.self.FormsWithAccessControl = o.encrypts() && !o.Insecure
 	n.stores = stores{
 		self: n.self, memory: n.memory, adjust: o.Storage, logger: o.Logger, listener: n.listener, fail: n.failure.set,
 	}
@@ -144,15 +144,15 @@ func (n *Node) open() (err error) {
 // begin starts serving. A node that has an identity, or that forms a single-node cluster, serves as
 // a member. Any other node waits to join a cluster.
 func (n *Node) begin(ctx context.Context) error {
-	if id := n.self.Identity(); id != nil && id.Closed {
-		n.admin.Withhold() // Metrics and profiles need credentials, which the node cannot check yet.
+	if id := n.self.Identity(); id != nil && id.AccessControl {
+		n.admin.RequireAuthorizer() // Metrics and profiles need credentials, which the node cannot check yet.
 	}
 	// Health checks and metrics are served first and stopped last.
 	http := n.ports.HTTP.Listener()
 	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // returns when the server is closed
 	n.work.Go(func() { n.memory.manageHeap(ctx) })
 	if n.audit.log != nil {
-		n.work.Go(func() { every(ctx, time.Minute, n.audit.log.Repeat) })
+		n.work.Go(func() { every(ctx, time.Minute, n.audit.log.FlushRepeats) })
 	}
 	if n.tls != nil {
 		n.work.Go(func() { n.watchCerts(ctx) })
@@ -212,7 +212,7 @@ func (n *Node) serve(ctx context.Context) error {
 func (n *Node) Stop(ctx context.Context) {
 	n.cancel()
 	n.joining.Wait() // join may be starting servers, which must be stopped below
-	n.admin.Stopping()
+	n.admin.SetStopping()
 	n.mu.Lock()
 	w, m := n.waiting, n.member
 	n.mu.Unlock()

@@ -83,13 +83,13 @@ const (
 // Limits bound the size of requests and the number of connections. A zero field takes the default
 // given in its comment.
 type Limits struct {
-	KeyBytes     int           // size of a key: 4 KiB
-	EtcdBytes    int           // size of an etcd write request: 1.5 MiB
-	PayloadBytes int           // size of an event's payload plus its headers: 4 MiB
-	BatchBytes   int           // size of a request or publish batch: 16 MiB
-	BatchEvents  int           // events in a publish batch: 10,000
-	Connections  int           // client connections: 10,000
-	DueAhead     time.Duration // how far ahead an event may be scheduled: 100 years
+	KeyBytes         int           // size of a key: 4 KiB
+	EtcdBytes        int           // size of an etcd write request: 1.5 MiB
+	PayloadBytes     int           // size of an event's payload plus its headers: 4 MiB
+	BatchBytes       int           // size of a request or publish batch: 16 MiB
+	BatchEvents      int           // events in a publish batch: 10,000
+	Connections      int           // client connections: 10,000
+	MaxScheduleAhead time.Duration // how far ahead an event may be scheduled: 100 years
 }
 
 // maxBatchBytes is the highest allowed value of any size limit, because a request must fit into one
@@ -98,7 +98,7 @@ const maxBatchBytes = 24 << 20
 
 func (l *Limits) validate() error {
 	for _, v := range []int{
-		l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes, l.BatchEvents, l.Connections, int(l.DueAhead),
+		l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes, l.BatchEvents, l.Connections, int(l.MaxScheduleAhead),
 	} {
 		if v < 0 {
 			return fault.New(fault.Invalid, "limits must not be negative").

@@ -23,7 +23,7 @@ func (s *stores) open(path string) (err error) {
 	if s.dir, err = datadir.Open(path); err != nil {
 		return err
 	}
-	if reason, refused, err := s.dir.Refused(); err != nil || refused {
+	if reason, refused, err := s.dir.Rejection(); err != nil || refused {
 		return errors.Join(err, rejectedDirectoryError(s.dir.Path(), reason))
 	}
 	if s.dir.Outdated() {
@@ -73,7 +73,7 @@ func (s *stores) quarantine(what string) error {
 		err = bootstrap.Renew(s.dir)
 	}
 	if err == nil {
-		err = s.dir.Renewed()
+		err = s.dir.ClearCorruption()
 	}
 	if err != nil {
 		return err
@@ -149,7 +149,7 @@ func (s *stores) onCorruption(store string, err error) {
 // copy. Such a directory lacks writes and votes that the node has acknowledged since. A restart
 // would not fix that, so failRejected also writes a marker file to the directory.
 func (s *stores) failRejected(reason string) {
-	if err := s.dir.MarkRefused(reason); err != nil {
+	if err := s.dir.MarkRejected(reason); err != nil {
 		s.logger.Error("cannot record that the cluster has rejected this data directory", "err", err)
 	}
 	s.fail(rejectedDirectoryError(s.dir.Path(), reason))

@@ -39,10 +39,10 @@ func newServers(m *member) *servers {
 		client: grpc.NewServer(append(clientServerOptions(), n.admin.ServerOptions()...)...),
 		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
 		health: n.admin.Checks(),
-		waits:  &admission.Waits{Now: time.Now, MaxWait: o.ClientTimeout, Pressed: min(o.ClientTimeout, 5*time.Second)},
+		waits:  &admission.Waits{Now: time.Now, MaxWait: o.ClientTimeout, MaxWaitUnderPressure: min(o.ClientTimeout, 5*time.Second)},
 	}
 	limiter := &admission.MemoryLimiter{Bytes: n.memory.requests, Streams: n.memory.streams, OnReject: func() {
-		s.waits.Press()
+		s.waits.NotePressure()
 		n.listener.Busy(observe.Memory)
 	}}
 	// admitting returns a registrar that puts services under admission control.
@@ -66,7 +66,7 @@ func newServers(m *member) *servers {
 		LargeEventDelay: n.opts.LargeEventDelay,
 		Limits: grpcapi.Limits{
 			KeyBytes: l.KeyBytes, RequestBytes: l.BatchBytes, PayloadBytes: l.PayloadBytes,
-			PublishEvents: l.BatchEvents, DueAhead: l.DueAhead,
+			PublishEvents: l.BatchEvents, MaxScheduleAhead: l.MaxScheduleAhead,
 		},
 	})
 	s.gateway.Register(admitting(s.gateway.Status))
@@ -103,7 +103,7 @@ func (n *Node) wait() {
 	api.Authorizer = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Validity: 1, Audit: n.audit.log})
 	// There are no access control records yet, but root can authenticate by certificate without
 	// any.
-	if n.self.FormsClosed {
+	if n.self.FormsWithAccessControl {
 		api.Authorizer.Install(rbac.NewSnapshot(rbac.Rules{On: true}, nil, nil, nil), 0)
 	}
 	w := &waiting{
@@ -139,7 +139,7 @@ func (w *waiting) stop() {
 func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2,
 		n.opts.ClientTimeout
-	o.Authenticates = n.admin.Judges
+	o.Authenticates = n.admin.AccessControlEnabled
 	return httpapi.New(o)
 }
 

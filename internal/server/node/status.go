@@ -114,7 +114,7 @@ func (s etcdStatus) othersFull(ctx context.Context) (full []base.NodeID) {
 		return nil
 	}
 	for _, r := range reply.Reports {
-		if r.Alive && r.Node.Node != s.NodeID() && r.Heartbeat.Capacity.Scarce() {
+		if r.Alive && r.Node.Node != s.NodeID() && r.Heartbeat.Capacity.LowDisk() {
 			full = append(full, r.Node.Node)
 		}
 	}

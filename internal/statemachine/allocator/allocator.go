@@ -26,15 +26,15 @@ type View struct {
 	DeadAfter time.Duration         // a node counts as dead after this long without a report
 	Nodes     map[base.NodeID]*Node // the nodes that have reported in this term
 	Moved     map[base.RangeID]Moved
-	// Told holds descriptors that range leaders have reported, and that the catalogue lacks or has
+	// Reported holds descriptors that range leaders have reported, and that the catalogue lacks or has
 	// with lower epochs.
-	Told map[base.RangeID]*base.RangeDescriptor
+	Reported map[base.RangeID]*base.RangeDescriptor
 	// Leases tracks the node leases granted in this term. While a node holds a lease, its chain
 	// replicas may serve reads locally.
 	Leases *Leases
 	Pasts  ChainPasts
-	// Passing holds the ranges that are changing their replication protocol.
-	Passing map[base.RangeID]ProtocolChange
+	// Switching holds the ranges that are changing their replication protocol.
+	Switching map[base.RangeID]ProtocolChange
 
 	reports          reports
 	tallies          map[base.NodeID]tally
@@ -49,12 +49,12 @@ type View struct {
 
 // Node holds the contents of a node's latest heartbeat.
 type Node struct {
-	LastHeard clock.Mono
-	Knows     base.Timestamp // the catalogue version (a timestamp) that the node has received
-	Process   base.Incarnation
-	Number    uint64 // sequence number of the process's latest report
-	Capacity  Capacity
-	Stopping  bool // the node is shutting down
+	LastHeard     clock.Mono
+	CatalogueAsOf base.Timestamp // the catalogue version (a timestamp) that the node has received
+	Process       base.Incarnation
+	Number        uint64 // sequence number of the process's latest report
+	Capacity      Capacity
+	Stopping      bool // the node is shutting down
 
 	holds       map[base.RangeID]bool // ranges of which the node has a replica
 	leaders     int                   // number of its replicas that lead their ranges
@@ -79,8 +79,8 @@ func (c Capacity) Reserve() uint64 {
 	return min(max(c.DiskTotal/20, minReserve), maxReserve, c.DiskTotal/4)
 }
 
-// Scarce reports whether the node is low on disk space, meaning that less than Reserve is free.
-func (c Capacity) Scarce() bool { return c.DiskFree < c.Reserve() }
+// LowDisk reports whether the node is low on disk space, meaning that less than Reserve is free.
+func (c Capacity) LowDisk() bool { return c.DiskFree < c.Reserve() }
 
 // Replica is the state of a replica, as its node reports it.
 type Replica struct {
@@ -124,8 +124,8 @@ func (v *View) Alive(id base.NodeID, now clock.Mono) bool {
 	return n != nil && now.Sub(n.LastHeard) <= v.DeadAfter
 }
 
-// LastHeard reports whether every live node has sent a heartbeat at or after since.
-func (v *View) LastHeard(since, now clock.Mono) bool {
+// AllReportedSince reports whether every live node has sent a heartbeat at or after since.
+func (v *View) AllReportedSince(since, now clock.Mono) bool {
 	for id, n := range v.Nodes {
 		if n.LastHeard < since && v.Alive(id, now) {
 			return false

@@ -24,33 +24,33 @@ type Chain struct {
 	Epoch, Term uint64
 	Members     []Member       // in chain order, head first
 	Orphans     []Member       // replicas abandoned by a recovery; kept until a user recovers from or discards them
-	Unused      base.ReplicaID // the lowest replica ID that has never been used
+	NextReplica base.ReplicaID // the lowest replica ID that has never been used
 	Wanted      int            // the target number of replicas
 	// Spare picks a node for a new replica. It returns false if no node is available.
-	Spare func() (base.NodeID, base.InstanceID, bool)
-	Head  base.NodeID    // the node that should become the head; 0 to keep the current head
-	Tail  base.NodeID    // the node that should become the tail when the head changes; 0 for any
-	Still bool           // the chain was reordered recently, so optional reordering is suspended
-	Move  catalogue.Move // the replica move that a user has requested; zero if none
+	Spare             func() (base.NodeID, base.InstanceID, bool)
+	Head              base.NodeID    // the node that should become the head; 0 to keep the current head
+	Tail              base.NodeID    // the node that should become the tail when the head changes; 0 for any
+	RecentlyReordered bool           // the chain was reordered recently, so optional reordering is suspended
+	Move              catalogue.Move // the replica move that a user has requested; zero if none
 }
 
 // Member is a replica of a chain, together with its reported state and placement's assessment of
 // it.
 type Member struct {
 	base.ReplicaDescriptor
-	Is        Replica    // the latest reported state; zero if not reported in this term
+	Report    Replica    // the latest reported state; zero if not reported in this term
 	LastHeard clock.Mono // time of its node's latest heartbeat; 0 if none in this term
 	Alive     bool       // its node is sending heartbeats
 	Lapsed    bool       // its node's lease has certainly expired
 	Lost      string     // if not empty, why the replica is considered permanently lost
 	Fails     string     // if not empty, why it must leave the write path immediately
 	Stops     bool       // Fails is set because its node is shutting down; the replica still works until then
-	Scarce    bool       // its node is low on disk space, so it should not be the head
+	LowDisk   bool       // its node is low on disk space, so it should not be the head
 	Leaves    string     // if not empty, why it should be replaced by a replica on another node
 	Fenced    bool       // it has confirmed that it is inactive in the chain's epoch and all earlier ones
-	// Quiescent is set if the replica was evicted several times recently. It then waits before it
+	// RejoinDelayed is set if the replica was evicted several times recently. It then waits before it
 	// rejoins the write path, unless the chain would otherwise have only one copy of new writes.
-	Quiescent bool
+	RejoinDelayed bool
 }
 
 // Decision is the next step for a chain: write a new configuration record, fence a replica, or wait
@@ -155,7 +155,7 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	slices.SortStableFunc(to, func(a, b base.ReplicaDescriptor) int { return rank(a) - rank(b) })
 	next := c.nextRecord(to, c.Orphans)
 	was := c.head()
-	if head.Replica == was.Replica && was.Is.Active && was.Is.ConfigEpoch >= c.Term || plant.On(plant.HeadKeepsTerm) {
+	if head.Replica == was.Replica && was.Report.Active && was.Report.ConfigEpoch >= c.Term || plant.On(plant.HeadKeepsTerm) {
 		next.Term = c.Term
 	}
 	return c.afterRelease(next, cause)
@@ -245,12 +245,12 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 // accepted.
 func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 	head := c.head()
-	if !head.Stops && head.Leaves == "" && (!head.Scarce || head.Fails != "") || !head.effective(c.Epoch) {
+	if !head.Stops && head.Leaves == "" && (!head.LowDisk || head.Fails != "") || !head.effective(c.Epoch) {
 		return nil, ""
 	}
 	i := slices.IndexFunc(c.Members, func(m Member) bool {
 		return m.Role == base.RoleServing && m.effective(c.Epoch) && m.Fails+m.Leaves == "" &&
-			!m.Scarce && !m.diskStalled()
+			!m.LowDisk && !m.diskStalled()
 	})
 	if i < 0 {
 		return nil, ""
@@ -302,15 +302,15 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 		return m.Fails, nil
 	case m.diskStalled():
 		return fmt.Sprintf("the disk of node %d is stalled", m.Node), nil
-	case !m.Is.Active || m.Is.ConfigEpoch != c.Epoch:
+	case !m.Report.Active || m.Report.ConfigEpoch != c.Epoch:
 		return "", nil
 	}
 	for i := range c.Members {
 		o := &c.Members[i]
 		switch waited := o.waited(); {
-		case !o.Role.Writes() || !o.reporting() || !o.Is.Active || o.Is.ConfigEpoch != c.Epoch ||
-			o.Is.WaitsFor != m.Replica:
-		case m.Is.WaitsFor != 0 && m.Is.WaitsFor != o.Replica && m.Is.WaitsFor != m.Replica:
+		case !o.Role.Writes() || !o.reporting() || !o.Report.Active || o.Report.ConfigEpoch != c.Epoch ||
+			o.Report.WaitsFor != m.Replica:
+		case m.Report.WaitsFor != 0 && m.Report.WaitsFor != o.Replica && m.Report.WaitsFor != m.Replica:
 			// m is itself blocked by a third replica
 		case o.Replica != m.Replica && waited >= stallTimeout && m.LastHeard.Sub(o.LastHeard)+waited >= stallTimeout:
 			return fmt.Sprintf("node %d cannot reach node %d", o.Node, m.Node), o
@@ -344,12 +344,12 @@ func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 		if !m.reporting() || m.Fails+m.Leaves != "" || m.diskStalled() {
 			continue
 		}
-		active := m.Is.Active && m.Is.ConfigEpoch == c.Epoch
+		active := m.Report.Active && m.Report.ConfigEpoch == c.Epoch
 		switch {
 		case m.Role == base.RoleOut:
 			r.Role, cause = base.RoleSyncing, fmt.Sprintf("node %d is back", m.Node)
-		case m.Role == base.RoleSyncing && active && !c.inBackoff(m) && m.Is.WaitsFor == 0 && m.Is.Commit > 0 &&
-			m.Is.Commit+maxJoinLag >= commit:
+		case m.Role == base.RoleSyncing && active && !c.inBackoff(m) && m.Report.WaitsFor == 0 && m.Report.Commit > 0 &&
+			m.Report.Commit+maxJoinLag >= commit:
 			r.Role, cause = base.RoleJoining, fmt.Sprintf("node %d has almost caught up", m.Node)
 		case m.Role == base.RoleJoining && m.effective(c.Epoch):
 			r.Role, cause = base.RoleServing, fmt.Sprintf("node %d has caught up", m.Node)
@@ -371,7 +371,7 @@ func (c *Chain) inBackoff(m *Member) bool {
 			copies++
 		}
 	}
-	return m.Quiescent && (copies > 1 || plant.On(plant.RestsAsSecond))
+	return m.RejoinDelayed && (copies > 1 || plant.On(plant.RestsAsSecond))
 }
 
 // replaced removes a replica that is lost or no longer needed. If there is none and the chain is
@@ -397,7 +397,7 @@ func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 		return nil, ""
 	}
 	return append(c.replicas(), base.ReplicaDescriptor{
-			Node: node, Instance: instance, Replica: c.Unused, Role: base.RoleSyncing,
+			Node: node, Instance: instance, Replica: c.NextReplica, Role: base.RoleSyncing,
 		}),
 		fmt.Sprintf("it has %d of %d replicas", stay, c.Wanted)
 }
@@ -412,8 +412,8 @@ func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 		}
 	}
 	for _, m := range c.Members {
-		if c.Still || tail.Role != base.RoleServing || m.Role != base.RoleSyncing || !m.reporting() ||
-			m.Is.WaitsFor != tail.Replica || m.waited() < stallTimeout {
+		if c.RecentlyReordered || tail.Role != base.RoleServing || m.Role != base.RoleSyncing || !m.reporting() ||
+			m.Report.WaitsFor != tail.Replica || m.waited() < stallTimeout {
 			continue
 		}
 		for i := len(c.Members) - 1; i >= 0; i-- {
@@ -430,7 +430,7 @@ func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 // so only while every member is serving and reporting.
 func (c *Chain) withPreferredEnds() ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == c.Head })
-	if i <= 0 || c.Still || slices.ContainsFunc(c.Members, func(m Member) bool {
+	if i <= 0 || c.RecentlyReordered || slices.ContainsFunc(c.Members, func(m Member) bool {
 		return m.Role != base.RoleServing || !m.reporting()
 	}) {
 		return nil, ""
@@ -459,7 +459,7 @@ func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 func (c *Chain) commit() (commit uint64) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role.Writes() {
-			commit = max(commit, m.Is.Commit)
+			commit = max(commit, m.Report.Commit)
 		}
 	}
 	return commit
@@ -490,25 +490,25 @@ func (c *Chain) member(id base.ReplicaID) *Member {
 }
 
 // reporting reports whether the replica is not lost and appears in the heartbeats of a live node.
-func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Is.Replica == m.Replica }
+func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Report.Replica == m.Replica }
 
 // waited returns how long the replica had been blocked by Is.WaitsFor at the time of its report.
-func (m *Member) waited() time.Duration { return time.Duration(m.Is.WaitedMS) * time.Millisecond }
+func (m *Member) waited() time.Duration { return time.Duration(m.Report.WaitedMS) * time.Millisecond }
 
 // diskStalled reports whether the replica has reported that its own disk has been stalled for at
 // least diskStallTimeout.
 func (m *Member) diskStalled() bool {
-	return m.Is.WaitsFor == m.Replica && m.waited() >= diskStallTimeout
+	return m.Report.WaitsFor == m.Replica && m.waited() >= diskStallTimeout
 }
 
 // fenced reports whether the replica has confirmed that it is inactive in epoch and all earlier
 // epochs.
 func (m *Member) fenced(epoch uint64) bool {
-	return m.Fenced || m.Is.Replica == m.Replica && !m.Is.Active && m.Is.ConfigEpoch >= epoch
+	return m.Fenced || m.Report.Replica == m.Replica && !m.Report.Active && m.Report.ConfigEpoch >= epoch
 }
 
 // effective reports whether the replica is active in epoch and has applied the log up to that
 // epoch's configuration entry.
 func (m *Member) effective(epoch uint64) bool {
-	return m.reporting() && m.Is.Active && m.Is.Effective && m.Is.ConfigEpoch == epoch
+	return m.reporting() && m.Report.Active && m.Report.Effective && m.Report.ConfigEpoch == epoch
 }

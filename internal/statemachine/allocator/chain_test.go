@@ -14,9 +14,9 @@ import (
 // chained returns a chain in epoch 7 and term 5. Text has the ids of its replicas, each with the
 // sign of its role. All report, and hold leases.
 func chained(text string) *Chain {
-	c := &Chain{Epoch: 7, Term: 5, Unused: 9, Spare: func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false }}
+	c := &Chain{Epoch: 7, Term: 5, NextReplica: 9, Spare: func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false }}
 	for _, r := range recorded(text).Members {
-		c.Members = append(c.Members, Member{ReplicaDescriptor: r, LastHeard: minute, Alive: true, Is: Replica{
+		c.Members = append(c.Members, Member{ReplicaDescriptor: r, LastHeard: minute, Alive: true, Report: Replica{
 			Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: true, Commit: 5000,
 			Last: 5000,
 		}})
@@ -73,7 +73,7 @@ func (c *Chain) stop(ids ...base.ReplicaID) {
 // fill leaves the nodes of replicas no space to spare.
 func (c *Chain) fill(ids ...base.ReplicaID) {
 	for _, id := range ids {
-		c.member(id).Scarce = true
+		c.member(id).LowDisk = true
 	}
 	c.failLowDisk()
 }
@@ -110,46 +110,46 @@ func TestChainSteps(t *testing.T) {
 			c.member(2).Lost, c.member(2).Lapsed = "node 12 has lost its stores", true
 		}, "1 2- in term 5: node 12 has lost its stores"},
 
-		{"one restarted", "1 2 3", func(c *Chain) { c.member(2).Is.Active = false },
+		{"one restarted", "1 2 3", func(c *Chain) { c.member(2).Report.Active = false },
 			"1 2 3 in term 5: node 12 has started"},
-		{"the head restarted", "1 2 3", func(c *Chain) { c.member(1).Is.Active = false },
+		{"the head restarted", "1 2 3", func(c *Chain) { c.member(1).Report.Active = false },
 			"1 2 3 in term 8: node 11 has started"},
 		{"all restarted", "1 2", func(c *Chain) {
-			c.member(1).Is.Active, c.member(2).Is.Active = false, false
+			c.member(1).Report.Active, c.member(2).Report.Active = false, false
 		}, "1 2 in term 8: node 11 has started"},
 		{"one has not heard of the record", "1 2", func(c *Chain) {
-			c.member(2).Is.Active, c.member(2).Is.ConfigEpoch = false, 6
+			c.member(2).Report.Active, c.member(2).Report.ConfigEpoch = false, 6
 		}, ""},
 
 		{"a neighbour does not reach one", "1 2 3", func(c *Chain) {
-			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1000
+			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 1000
 		}, "fence 2: node 11 cannot reach node 12"},
 		{"one waits for a neighbour that waits itself", "1 2 3", func(c *Chain) {
-			c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 2, 2000
-			c.member(2).Is.WaitsFor, c.member(2).Is.WaitedMS = 1, 500
+			c.member(3).Report.WaitsFor, c.member(3).Report.WaitedMS = 2, 2000
+			c.member(2).Report.WaitsFor, c.member(2).Report.WaitedMS = 1, 500
 		}, ""},
-		{"not for long", "1 2 3", func(c *Chain) { c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 999 }, ""},
+		{"not for long", "1 2 3", func(c *Chain) { c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 999 }, ""},
 		{"neighbours blame each other", "1 2 3", func(c *Chain) {
-			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1000
-			c.member(2).Is.WaitsFor, c.member(2).Is.WaitedMS = 1, 1000
+			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 1000
+			c.member(2).Report.WaitsFor, c.member(2).Report.WaitedMS = 1, 1000
 		}, "fence 2: node 11 cannot reach node 12"},
 		{"it died before it could say more", "1 2 3", func(c *Chain) {
-			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1500
+			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 1500
 			c.member(2).LastHeard = minute.Add(-time.Second)
 		}, ""},
 		{"a disk saves nothing", "1 2 3", func(c *Chain) {
-			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 1, 3000
+			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 1, 3000
 		}, "fence 1: the disk of node 11 is stalled"},
 		{"one saves nothing since before the record", "1 2 3", func(c *Chain) {
-			c.member(2).Is = Replica{Replica: 2, ConfigEpoch: 6, WaitsFor: 2, WaitedMS: 3000}
+			c.member(2).Report = Replica{Replica: 2, ConfigEpoch: 6, WaitsFor: 2, WaitedMS: 3000}
 		}, "fence 2: the disk of node 12 is stalled"},
 		{"all disks save nothing", "1 2", func(c *Chain) {
 			for i := range c.Members {
-				c.Members[i].Is.WaitsFor, c.Members[i].Is.WaitedMS = c.Members[i].Replica, 3000
+				c.Members[i].Report.WaitsFor, c.Members[i].Report.WaitedMS = c.Members[i].Replica, 3000
 			}
 		}, ""},
 		{"one that was put out saves nothing yet", "1 2 3-", func(c *Chain) {
-			c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 3, 3000
+			c.member(3).Report.WaitsFor, c.member(3).Report.WaitedMS = 3, 3000
 		}, ""},
 		{"it has answered", "1 2 3", func(c *Chain) {
 			c.member(1).Fails, c.member(1).Fenced = "the disk of node 11 is stalled", true
@@ -172,18 +172,18 @@ func TestChainSteps(t *testing.T) {
 		{"one is to leave", "1 2-", func(c *Chain) { c.member(2).Leaves = "node 12 is drained" },
 			"1 in term 5: node 12 is drained"},
 		{"one has almost all data", "1 2+ 3~", func(c *Chain) {
-			c.member(3).Is.Commit, c.member(2).Is.Effective = 3976, false
+			c.member(3).Report.Commit, c.member(2).Report.Effective = 3976, false
 		}, "1 2+ 3+ in term 5: node 13 has almost caught up"},
-		{"one lacks much", "1 2~", func(c *Chain) { c.member(2).Is.Commit = 3975 }, ""},
-		{"one was put out often", "1 2 3~", func(c *Chain) { c.member(3).Quiescent = true }, ""},
-		{"it would be the second copy", "1 2~", func(c *Chain) { c.member(2).Quiescent = true },
+		{"one lacks much", "1 2~", func(c *Chain) { c.member(2).Report.Commit = 3975 }, ""},
+		{"one was put out often", "1 2 3~", func(c *Chain) { c.member(3).RejoinDelayed = true }, ""},
+		{"it would be the second copy", "1 2~", func(c *Chain) { c.member(2).RejoinDelayed = true },
 			"1 2+ in term 5: node 12 has almost caught up"},
 		{"it would be the second copy that answers", "1 2- 3~", func(c *Chain) {
 			c.silence(2)
-			c.member(3).Quiescent = true
+			c.member(3).RejoinDelayed = true
 		}, "1 3+ 2- in term 5: node 13 has almost caught up"},
 		{"one has all data", "1 2+", func(*Chain) {}, "1 2 in term 5: node 12 has caught up"},
-		{"it had, in an earlier record", "1 2+", func(c *Chain) { c.member(2).Is.ConfigEpoch = 6 }, ""},
+		{"it had, in an earlier record", "1 2+", func(c *Chain) { c.member(2).Report.ConfigEpoch = 6 }, ""},
 
 		{"one is missing, and no node is free", "1 2", func(c *Chain) { c.Wanted = 3 }, ""},
 		{"one is missing", "1 2", func(c *Chain) {
@@ -207,17 +207,17 @@ func TestChainSteps(t *testing.T) {
 		{"the head stops", "1 2+ 3", func(c *Chain) { c.stop(1) }, "3 1 2+ in term 8: node 11 is shutting down"},
 		{"the head stops and has not got the record yet", "1 2 3", func(c *Chain) {
 			c.stop(1)
-			c.member(1).Is.Active, c.member(1).Is.ConfigEpoch = false, 6
+			c.member(1).Report.Active, c.member(1).Report.ConfigEpoch = false, 6
 		}, "fence 1: node 11 is shutting down"},
-		{"the last one with all data stops", "1 2~", func(c *Chain) { c.stop(1); c.member(2).Is.Commit = 1 }, ""},
+		{"the last one with all data stops", "1 2~", func(c *Chain) { c.stop(1); c.member(2).Report.Commit = 1 }, ""},
 		{"all stop", "1 2", func(c *Chain) { c.stop(1, 2) }, ""},
 
 		{"the tail does not reach one that it feeds", "1 2 3~", func(c *Chain) {
-			c.member(3).Is.Commit, c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 0, 2, 1000
+			c.member(3).Report.Commit, c.member(3).Report.WaitsFor, c.member(3).Report.WaitedMS = 0, 2, 1000
 		}, "2 1 3~ in term 8: node 12 cannot reach node 13"},
 		{"the head should be elsewhere", "1 2 3", func(c *Chain) { c.Head = 12 },
 			"2 1 3 in term 8: node 12 should be the head"},
-		{"it moved a moment ago", "1 2 3", func(c *Chain) { c.Head, c.Still = 12, true }, ""},
+		{"it moved a moment ago", "1 2 3", func(c *Chain) { c.Head, c.RecentlyReordered = 12, true }, ""},
 		{"while one is away", "1 2 3-", func(c *Chain) { c.Head = 12; c.silence(3) }, ""},
 	} {
 		c := chained(x.chain)
@@ -261,16 +261,16 @@ func TestChainRules(t *testing.T) {
 		{"B: one may hold a lease", "1 2", "1 2-", nil, "may still serve reads"},
 		{"B: its lease is over", "1 2", "1 2-", func(c *Chain, _ *replication.Configuration) { c.silence(2) }, ""},
 		{"B: it is fenced", "1 2", "1", func(c *Chain, _ *replication.Configuration) {
-			c.member(2).Is.Active = false
+			c.member(2).Report.Active = false
 		}, ""},
 		{"B: it is fenced in an earlier record", "1 2", "1", func(c *Chain, _ *replication.Configuration) {
-			c.member(2).Is.Active, c.member(2).Is.ConfigEpoch = false, 6
+			c.member(2).Report.Active, c.member(2).Report.ConfigEpoch = false, 6
 		}, "may still serve reads"},
 		{"C: one joins", "1 2~", "1 2+", nil, ""},
 		{"C: one serves at once", "1 2~", "1 2", nil, "has not caught up"},
 		{"C: one serves", "1 2+", "1 2", nil, ""},
 		{"C: one serves too early", "1 2+", "1 2", func(c *Chain, _ *replication.Configuration) {
-			c.member(2).Is.Effective = false
+			c.member(2).Report.Effective = false
 		}, "has not caught up"},
 		{"C: one joins with old data", "1 2-", "1 2+", nil, "has not caught up"},
 		{"C: a new one", "1", "1 9~", nil, ""},
@@ -301,7 +301,7 @@ func TestChainRules(t *testing.T) {
 func TestChainPast(t *testing.T) {
 	var p ChainPast
 	c := chained("1 2")
-	c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1000
+	c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 1000
 	p.Recall(c, minute)
 	d := c.Next()
 	p.Decided(c, d, minute)
@@ -321,15 +321,15 @@ func TestChainPast(t *testing.T) {
 		if len(d.Lapsed) != 1 {
 			t.Errorf("the record does not rely on the lease: %+v", d)
 		}
-		if p.Recall(c, minute); c.member(2).Quiescent {
+		if p.Recall(c, minute); c.member(2).RejoinDelayed {
 			t.Errorf("it rests after it was put out %d times", i)
 		}
 		p.Decided(c, d, minute)
 	}
-	if p.Recall(c, minute.Add(rejoinDelay-1)); !c.member(2).Quiescent {
+	if p.Recall(c, minute.Add(rejoinDelay-1)); !c.member(2).RejoinDelayed {
 		t.Error("it joins again and again")
 	}
-	if p.Recall(c, minute.Add(rejoinDelay)); c.member(2).Quiescent || c.Still {
+	if p.Recall(c, minute.Add(rejoinDelay)); c.member(2).RejoinDelayed || c.RecentlyReordered {
 		t.Error("it rests for ever")
 	}
 	c = chained("1 2 3")
@@ -338,16 +338,16 @@ func TestChainPast(t *testing.T) {
 		c.member(3).Fenced = true
 		p.Decided(c, c.Next(), minute)
 	}
-	if p.Recall(c, minute); c.member(3).Quiescent {
+	if p.Recall(c, minute); c.member(3).RejoinDelayed {
 		t.Error("it rests because its node was stopped on purpose")
 	}
 	c = chained("1 2")
 	c.Head = 12
 	p.Decided(c, c.Next(), minute)
-	if p.Recall(c, minute.Add(reorderInterval-1)); !c.Still {
+	if p.Recall(c, minute.Add(reorderInterval-1)); !c.RecentlyReordered {
 		t.Error("the head moves on at once")
 	}
-	if p.Recall(c, minute.Add(reorderInterval)); c.Still {
+	if p.Recall(c, minute.Add(reorderInterval)); c.RecentlyReordered {
 		t.Error("the head stays for ever")
 	}
 }

@@ -37,7 +37,7 @@ func (c *Chain) extended(on *host) (next Decision, err error) {
 	}
 	c.Wanted = max(c.Wanted, c.staying()+1)
 	to := append(c.replicas(), base.ReplicaDescriptor{
-		Node: on.id, Instance: on.instance, Replica: c.Unused, Role: base.RoleSyncing,
+		Node: on.id, Instance: on.instance, Replica: c.NextReplica, Role: base.RoleSyncing,
 	})
 	next = c.decide(to, fmt.Sprintf("a user requested a replica on node %d", on.id))
 	return next, c.Allows(next.Record)

@@ -17,9 +17,9 @@ type ChainOrder struct {
 	Nodes []base.NodeID
 	// At is, for ExtendChain, the position that the new replica takes once it has caught up: 1 for
 	// the head, or 0 for the tail.
-	At    uint8
-	Loses bool // the user accepts that acknowledged writes may be lost
-	Dry   bool // dry run: only report what would happen
+	At             uint8
+	AcceptDataLoss bool // the user accepts that acknowledged writes may be lost
+	DryRun         bool // dry run: only report what would happen
 }
 
 // ChainVerb is the kind of change that a ChainOrder requests. The values are sent on the wire;

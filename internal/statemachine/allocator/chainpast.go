@@ -71,7 +71,7 @@ func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mo
 
 // Recall adds the history to c: recent reordering, pending fences and rejoin delays.
 func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
-	c.Still = p.lastReorder != 0 && now.Sub(p.lastReorder) < reorderInterval
+	c.RecentlyReordered = p.lastReorder != 0 && now.Sub(p.lastReorder) < reorderInterval
 	for i := range c.Members {
 		m := &c.Members[i]
 		if f := p.fences[m.Replica]; f.epoch == c.Epoch && f.reason != "" {
@@ -81,7 +81,7 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 			}
 		}
 		outs := p.evictions[m.Replica]
-		m.Quiescent = len(outs) == flapEvictions && now.Sub(outs[0]) < flapWindow &&
+		m.RejoinDelayed = len(outs) == flapEvictions && now.Sub(outs[0]) < flapWindow &&
 			now.Sub(outs[flapEvictions-1]) < rejoinDelay
 	}
 }

@@ -32,16 +32,16 @@ func (c *Chain) recovered(
 			on, d.Range).
 			WithRemedy("restart the node, or choose another node listed by almanac cluster chains")
 	}
-	if from.Is.Commit == 0 {
+	if from.Report.Commit == 0 {
 		return next, "", fault.New(fault.Invalid, "the replica of range %d on node %d has no data yet", d.Range, on).
 			WithRemedy("choose another node listed by almanac cluster chains")
 	}
-	loses = fmt.Sprintf("its log ends at entry %d", from.Is.Last)
+	loses = fmt.Sprintf("its log ends at entry %d", from.Report.Last)
 	switch awaited := c.awaitedReplica(); {
-	case awaited.Is.Replica != awaited.Replica:
+	case awaited.Report.Replica != awaited.Replica:
 		loses += fmt.Sprintf(", and it is unknown how many more entries node %d has", awaited.Node)
-	case awaited.Is.Last > from.Is.Last:
-		loses += fmt.Sprintf(", and node %d also had entries %d to %d", awaited.Node, from.Is.Last+1, awaited.Is.Last)
+	case awaited.Report.Last > from.Report.Last:
+		loses += fmt.Sprintf(", and node %d also had entries %d to %d", awaited.Node, from.Report.Last+1, awaited.Report.Last)
 	default:
 		loses += fmt.Sprintf(", and node %d had no later entries at its last report", awaited.Node)
 	}
@@ -62,7 +62,7 @@ func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 			d.Range, on, r.Role).
 			WithRemedy("discard only orphans; to relocate any other replica, use almanac cluster move")
 	}
-	loses = fmt.Sprintf("its log ends at entry %d", c.Orphans[i].Is.Last)
+	loses = fmt.Sprintf("its log ends at entry %d", c.Orphans[i].Report.Last)
 	if !c.Orphans[i].reporting() {
 		loses = "the node is unreachable, so the contents of its replica are unknown"
 	}

@@ -145,7 +145,7 @@ func TestSurveyOfChains(t *testing.T) {
 	}
 	d.Replicas[0].Instance++
 	v.hold(t, d)
-	if s := v.Survey(catalogue.RangesSpan(), minute); s.Waiting.Count != 0 || s.Bereft.Count != 1 {
+	if s := v.Survey(catalogue.RangesSpan(), minute); s.Waiting.Count != 0 || s.LostChains.Count != 1 {
 		t.Errorf("once node 1 has lost its stores: %+v", s)
 	}
 	for i, role := range []base.Role{base.RoleOrphan, base.RoleServing, base.RoleJoining} {

@@ -72,7 +72,7 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	was := c.member(r.Replica)
 	switch {
-	case was == nil && r.Role == base.RoleSyncing && r.Replica >= c.Unused:
+	case was == nil && r.Role == base.RoleSyncing && r.Replica >= c.NextReplica:
 		return nil
 	case was == nil:
 		return fault.New(fault.Invalid, "replica %d is new, so it must have an unused ID and start in the role syncing",

@@ -70,7 +70,7 @@ func Unavailable(steps []ChainStep) (n int) {
 // chain builds the Chain for a range from its record, the reports and the chain's history.
 func (p *Pass) chain(s visitedRange) *Chain {
 	d := s.RangeDescriptor
-	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, Unused: d.NextReplica,
+	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, NextReplica: d.NextReplica,
 		Wanted: p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
 			h, moves := p.movesTo(d)
 			if !moves {
@@ -111,7 +111,7 @@ func (p *Pass) chain(s visitedRange) *Chain {
 // fewest ranges.
 func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	past := p.Pasts.Of(s.Range)
-	if c.head().Is.Writes != (base.Shares{}) && c.dominantWriter() != past.followedWriter {
+	if c.head().Report.Writes != (base.Shares{}) && c.dominantWriter() != past.followedWriter {
 		past.followedWriter = 0
 	}
 	if h := p.hosts[c.dominantWriter()]; h != nil && h != from {
@@ -127,7 +127,7 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	} else if to != nil {
 		c.Head = to.id
 	}
-	if to := p.hosts[c.Head]; to != nil && to != from && !c.Still {
+	if to := p.hosts[c.Head]; to != nil && to != from && !c.RecentlyReordered {
 		p.countTransfer(s.Range, from, to)
 	}
 	for _, m := range c.Members {
@@ -156,7 +156,7 @@ func (c *Chain) dominantWriter() base.NodeID {
 // share returns the percentage of recent writes that entered through the node of member i.
 func (c *Chain) share(i int) uint8 {
 	if head := c.head(); i < base.MaxChain && head.effective(c.Epoch) {
-		return head.Is.Writes[i]
+		return head.Report.Writes[i]
 	}
 	return 0
 }
@@ -166,7 +166,7 @@ func (c *Chain) share(i int) uint8 {
 func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if n := p.Nodes[r.Node]; n != nil {
-		m.Scarce = n.Capacity.Scarce()
+		m.LowDisk = n.Capacity.LowDisk()
 		if m.Stops = n.Stopping; m.Stops {
 			m.Fails = fmt.Sprintf("node %d is shutting down", r.Node)
 		}
@@ -198,7 +198,7 @@ func (c *Chain) failLowDisk() {
 				others++
 			}
 		}
-		if m := &c.Members[i]; m.Scarce && m.Fails == "" && others > 1 {
+		if m := &c.Members[i]; m.LowDisk && m.Fails == "" && others > 1 {
 			m.Fails = noSpace(m.Node)
 		}
 	}
@@ -224,7 +224,7 @@ func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 func reported(v *View, d *base.RangeDescriptor, r base.ReplicaDescriptor, now clock.Mono) Member {
 	m := Member{
 		ReplicaDescriptor: r,
-		Is:                v.replica(r.Node, d.Range),
+		Report:            v.replica(r.Node, d.Range),
 		Alive:             v.Alive(r.Node, now),
 		Lapsed:            v.Leases.Over(r, now),
 	}

@@ -30,7 +30,7 @@ type MemberState struct {
 	Node    base.NodeID
 	Replica base.ReplicaID
 	Role    base.Role
-	Is      Replica       // the latest reported state; zero if not reported
+	Report  Replica       // the latest reported state; zero if not reported
 	Lease   time.Duration // upper bound on the remaining time of its node's lease; 0 if it has none
 	Writes  uint8         // percentage of recent writes that entered through its node
 	Reason  string        // why the replica is not fully serving; empty if it is
@@ -43,11 +43,11 @@ func (s *ChainState) Lag(m *MemberState) uint64 {
 	if i < 0 {
 		return 0
 	}
-	head := &s.Members[i].Is
-	if m.Is.Commit == 0 {
+	head := &s.Members[i].Report
+	if m.Report.Commit == 0 {
 		return head.Bytes
 	}
-	return (head.Last - min(m.Is.Last, head.Last)) * head.EntrySize
+	return (head.Last - min(m.Report.Last, head.Last)) * head.EntrySize
 }
 
 // The states of chains.
@@ -112,7 +112,7 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 			Node:    m.Node,
 			Replica: m.Replica,
 			Role:    m.Role,
-			Is:      m.Is,
+			Report:  m.Report,
 			Lease:   p.Leases.Left(m.ReplicaDescriptor, p.now),
 			Writes:  c.share(i),
 			Reason:  c.notServingReason(&m),
@@ -155,11 +155,11 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 	}
 	for i := range c.Members {
 		switch m := &c.Members[i]; {
-		case m.reporting() && m.waited() >= stallTimeout && m.Is.WaitsFor != m.Replica &&
-			c.member(m.Is.WaitsFor) != nil:
+		case m.reporting() && m.waited() >= stallTimeout && m.Report.WaitsFor != m.Replica &&
+			c.member(m.Report.WaitsFor) != nil:
 			return ChainRepairing, fmt.Sprintf(
 				"node %d has waited %v for %s; the chain will continue automatically, without that node if necessary",
-				m.Node, m.waited().Round(time.Second/10), c.member(m.Is.WaitsFor).describe(p.now))
+				m.Node, m.waited().Round(time.Second/10), c.member(m.Report.WaitsFor).describe(p.now))
 		case m.Role == base.RoleServing && m.effective(c.Epoch):
 		case !m.Alive:
 			return ChainRepairing, fmt.Sprintf(
@@ -184,7 +184,7 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 // longestLog returns the reporting replica with the longest log, or nil if none has data.
 func (c *Chain) longestLog() (best *Member) {
 	for i := range c.Members {
-		if m := &c.Members[i]; m.reporting() && m.Is.Commit > 0 && (best == nil || m.Is.Last > best.Is.Last) {
+		if m := &c.Members[i]; m.reporting() && m.Report.Commit > 0 && (best == nil || m.Report.Last > best.Report.Last) {
 			best = m
 		}
 	}
@@ -222,7 +222,7 @@ func (c *Chain) notServingReason(m *Member) string {
 	case m.Role == base.RoleSyncing && c.inBackoff(m):
 		return "it was evicted several times recently, so it waits a minute before it rejoins"
 	case m.Role == base.RoleSyncing:
-		return fmt.Sprintf("it is catching up, and has %d of %d log entries", m.Is.Commit, c.commit())
+		return fmt.Sprintf("it is catching up, and has %d of %d log entries", m.Report.Commit, c.commit())
 	case m.Role == base.RoleOut:
 		return "it was evicted, and is about to catch up"
 	case !m.effective(c.Epoch):

@@ -357,9 +357,9 @@ func TestChainHeadMovesToDominantWriter(t *testing.T) {
 // Lag estimates how much data a member lacks.
 func TestLag(t *testing.T) {
 	s := &ChainState{Members: []MemberState{
-		{Role: base.RoleServing, Is: Replica{Last: 50, Commit: 40, Bytes: 7000, EntrySize: 100}},
-		{Role: base.RoleServing, Is: Replica{Last: 47, Commit: 40}}, {Role: base.RoleSyncing},
-		{Role: base.RoleOrphan, Is: Replica{Last: 60, Commit: 60}},
+		{Role: base.RoleServing, Report: Replica{Last: 50, Commit: 40, Bytes: 7000, EntrySize: 100}},
+		{Role: base.RoleServing, Report: Replica{Last: 47, Commit: 40}}, {Role: base.RoleSyncing},
+		{Role: base.RoleOrphan, Report: Replica{Last: 60, Commit: 60}},
 	}}
 	for i, want := range []uint64{0, 300, 7000, 0} {
 		if got := s.Lag(&s.Members[i]); got != want {

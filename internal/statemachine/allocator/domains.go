@@ -138,7 +138,7 @@ func (p *Pass) bestNearness(x replicaShape) int64 {
 	if !known {
 		_, sum = farthest(slices.DeleteFunc(p.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
 			h := p.hosts[d.Node]
-			return !h.alive || h.leaveReason != "" || !h.at.In(x.in) || p.Nodes[h.id].Capacity.Scarce()
+			return !h.alive || h.leaveReason != "" || !h.at.In(x.in) || p.Nodes[h.id].Capacity.LowDisk()
 		}), x.replicas)
 		p.minNearness[x] = sum
 	}

@@ -68,7 +68,7 @@ func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDes
 
 // reportedAt returns the newest reported descriptor whose span begins at start, or nil.
 func (v *View) reportedAt(start []byte) (newest *base.RangeDescriptor) {
-	for _, d := range v.Told {
+	for _, d := range v.Reported {
 		if bytes.Equal(d.Span.Start, start) && (newest == nil || d.SpanEpoch > newest.SpanEpoch) {
 			newest = d
 		}

@@ -52,8 +52,8 @@ func TestFollow(t *testing.T) {
 			if was := v.Catalogue.Range(d.Range); was != nil && !Newer(&d, was) {
 				return
 			}
-			if known := v.Told[d.Range]; known == nil || Newer(&d, known) {
-				v.Told[d.Range] = &d
+			if known := v.Reported[d.Range]; known == nil || Newer(&d, known) {
+				v.Reported[d.Range] = &d
 			}
 			old, now := v.Follow(&d)
 			v.apply(t, old, now)
@@ -108,7 +108,7 @@ func TestFollowMergeAndMove(t *testing.T) {
 		{"another range at the same epoch",
 			base.RangeDescriptor{Range: 7, Span: span("a", "m"), SpanEpoch: 3, ConfigEpoch: 2}, 0},
 	} {
-		v.Told = map[base.RangeID]*base.RangeDescriptor{x.told.Range: &x.told}
+		v.Reported = map[base.RangeID]*base.RangeDescriptor{x.told.Range: &x.told}
 		if old, now := v.Follow(&x.told); len(old) != x.old && (x.old > 0 || now != nil) {
 			t.Errorf("%s: %d records end, %d begin", x.what, len(old), len(now))
 		}
@@ -129,7 +129,7 @@ func TestFollowAChain(t *testing.T) {
 	left, right := chain, chain
 	left.Span, left.SpanEpoch = span("a", "m"), 2
 	right.Range, right.Span, right.SpanEpoch, right.ConfigEpoch = 2, span("m", "z"), 2, 8
-	v.Told = map[base.RangeID]*base.RangeDescriptor{1: &left, 2: &right}
+	v.Reported = map[base.RangeID]*base.RangeDescriptor{1: &left, 2: &right}
 	old, now := v.Follow(&left)
 	if len(old) != 1 || len(now) != 2 || now[0].ConfigEpoch != 8 || len(now[0].Replicas) != 2 ||
 		now[0].SpanEpoch != 2 || now[1] != &right {

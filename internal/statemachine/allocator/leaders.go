@@ -72,7 +72,7 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 		if h == p.oracle {
 			slack--
 		}
-		fewer := !p.Still && d.Range != base.SystemRange && from.leaders-h.leaders > slack
+		fewer := !p.NoRebalance && d.Range != base.SystemRange && from.leaders-h.leaders > slack
 		comes := h.at.In(prefers)
 		if !ordered && from.mayLead && (home && !comes || home == comes && !fewer) {
 			continue

@@ -104,7 +104,7 @@ func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 
 // mayLead reports whether a node is eligible to receive range leadership.
 func (v *View) mayLead(id base.NodeID, now clock.Mono) bool {
-	return v.Alive(id, now) && !v.Nodes[id].Stopping && !v.Nodes[id].Capacity.Scarce() && v.drain(id) == nil
+	return v.Alive(id, now) && !v.Nodes[id].Stopping && !v.Nodes[id].Capacity.LowDisk() && v.drain(id) == nil
 }
 
 // MayDrain returns an error if the other nodes cannot take over the replicas or leaders that the

@@ -172,7 +172,7 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 	case m.From != 0 && !to.at.In(p.domains(d).In):
 		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d must be placed",
 			m.To, p.domains(d).In, m.Range)
-	case p.Nodes[m.To].Capacity.Scarce():
+	case p.Nodes[m.To].Capacity.LowDisk():
 		problem = fmt.Sprintf("node %d is low on disk space", m.To)
 	default:
 		return nil

@@ -110,7 +110,7 @@ func (v *View) Pass(now clock.Mono) *Pass {
 	}
 	for _, n := range nodes {
 		if h := p.hosts[n.Node]; h.alive && h.leaveReason == "" &&
-			h.arriving < v.Arrivals && !v.Nodes[h.id].Capacity.Scarce() && !v.Nodes[h.id].Stopping {
+			h.arriving < v.Arrivals && !v.Nodes[h.id].Capacity.LowDisk() && !v.Nodes[h.id].Stopping {
 			p.spares = append(p.spares, h)
 		}
 	}
@@ -123,7 +123,7 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 		id:       id,
 		instance: n.Instance,
 		at:       n.Locality,
-		around:   n.Locality.Around(),
+		around:   n.Locality.Enclosing(),
 		alive:    v.Alive(id, now),
 		mayLead:  v.mayLead(id, now),
 		replicas: v.tallies[id].replicas,

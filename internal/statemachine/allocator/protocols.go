@@ -59,21 +59,21 @@ func (p *Pass) Endings() (list []Ending) {
 	if !p.Complete(p.now) {
 		return nil
 	}
-	for _, id := range slices.Sorted(maps.Keys(p.Passing)) {
+	for _, id := range slices.Sorted(maps.Keys(p.Switching)) {
 		d := p.Catalogue.Range(id)
 		if d == nil || p.reports.next(d) == 0 &&
-			(p.now.Sub(p.Passing[id].Since) > sealTimeout ||
-				d.ConfigEpoch > p.Passing[id].Epoch && p.visit(d, p.now).leader.ConfigEpoch == d.ConfigEpoch) {
-			delete(p.Passing, id)
+			(p.now.Sub(p.Switching[id].Since) > sealTimeout ||
+				d.ConfigEpoch > p.Switching[id].Epoch && p.visit(d, p.now).leader.ConfigEpoch == d.ConfigEpoch) {
+			delete(p.Switching, id)
 		}
 	}
 	for _, s := range slices.Concat(p.busy, p.steady, p.chains) {
 		d, to := s.RangeDescriptor, p.Catalogue.Protocol(s.RangeDescriptor)
-		if _, passes := p.Passing[d.Range]; to == d.Protocol || passes || len(p.Passing) >= maxProtocolChanges ||
+		if _, passes := p.Switching[d.Range]; to == d.Protocol || passes || len(p.Switching) >= maxProtocolChanges ||
 			p.switchBlocker(d) != "" {
 			continue
 		}
-		p.Passing[d.Range] = ProtocolChange{p.now, d.ConfigEpoch}
+		p.Switching[d.Range] = ProtocolChange{p.now, d.ConfigEpoch}
 		list = append(list, Ending{
 			d.Range, s.leader.node, replication.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch},
 		})
@@ -145,8 +145,8 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 		if p.reports.next(s.RangeDescriptor) == base.NoProtocol {
 			continue
 		}
-		if _, known := p.Passing[s.Range]; !known { // a previous placement leader sealed the log
-			p.Passing[s.Range] = ProtocolChange{p.now, s.ConfigEpoch}
+		if _, known := p.Switching[s.Range]; !known { // a previous placement leader sealed the log
+			p.Switching[s.Range] = ProtocolChange{p.now, s.ConfigEpoch}
 		}
 		c := p.chain(s)
 		steps = append(steps, ChainStep{
@@ -154,7 +154,7 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 			Chain:  c,
 			Target: s.Target,
 			Decision: c.protocolSwitch(s.Protocol, p.reports.next(s.RangeDescriptor),
-				p.now.Sub(p.Passing[s.Range].Since)),
+				p.now.Sub(p.Switching[s.Range].Since)),
 		})
 	}
 	return steps
@@ -179,8 +179,8 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 	var there, away []base.ReplicaDescriptor
 	for i := range c.Members {
 		m := &c.Members[i]
-		next.Epoch = max(next.Epoch, m.Is.ConfigEpoch, m.Is.Term)
-		if m.Is.Next != to && !plant.On(plant.SwitchWithLaggard) || m.Lost != "" || m.Is.Replica != m.Replica {
+		next.Epoch = max(next.Epoch, m.Report.ConfigEpoch, m.Report.Term)
+		if m.Report.Next != to && !plant.On(plant.SwitchWithLaggard) || m.Lost != "" || m.Report.Replica != m.Replica {
 			switch {
 			case m.reporting() && patient:
 				if from == base.ProtocolChain {
@@ -213,7 +213,7 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 			continue
 		}
 		if m.Alive {
-			first = m.Is.Leader
+			first = m.Report.Leader
 			there = append(there, m.ReplicaDescriptor)
 		} else {
 			away = append(away, m.ReplicaDescriptor)
@@ -242,7 +242,7 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 // reached returns the number of reporting replicas that have reached the seal.
 func (c *Chain) reached(to base.Protocol) (n int) {
 	for i := range c.Members {
-		if m := &c.Members[i]; m.reporting() && m.Is.Next == to {
+		if m := &c.Members[i]; m.reporting() && m.Report.Next == to {
 			n++
 		}
 	}

@@ -24,22 +24,22 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 		want   string
 	}{
 		{"all are there", raft, func(*Chain) {}, 0, "1 2 3 in term 8: it switches to chain"},
-		{"the head orders again", chain, func(c *Chain) { c.Members[0].Is.Leader = 2 }, 0, "voters 1 2 3"},
-		{"one has seen a later epoch", chain, func(c *Chain) { c.Members[2].Is.ConfigEpoch = 20 }, 0,
+		{"the head orders again", chain, func(c *Chain) { c.Members[0].Report.Leader = 2 }, 0, "voters 1 2 3"},
+		{"one has seen a later epoch", chain, func(c *Chain) { c.Members[2].Report.ConfigEpoch = 20 }, 0,
 			"voters 1 2 3 in epoch 21"},
-		{"one has seen a later term", raft, func(c *Chain) { c.Members[2].Is.Term = 20 }, 0,
+		{"one has seen a later term", raft, func(c *Chain) { c.Members[2].Report.Term = 20 }, 0,
 			"1 2 3 in term 21: it switches to chain"},
-		{"one is not there yet", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, 0,
+		{"one is not there yet", raft, func(c *Chain) { c.Members[1].Report.Next = 0 }, 0,
 			"wait for 12: node 12 has not yet applied the last entry of the old protocol's log"},
-		{"for long", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, sealTimeout,
+		{"for long", raft, func(c *Chain) { c.Members[1].Report.Next = 0 }, sealTimeout,
 			"1 3 in term 8: it switches to chain"},
 		{"most are not there for long", raft, func(c *Chain) {
-			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
+			c.Members[0].Report.Next, c.Members[1].Report.Next = 0, 0
 		}, sealTimeout, "wait for 11: node 11 has not yet applied the last entry of the old protocol's log"},
 		{"they do not get there", raft, func(c *Chain) {
-			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
+			c.Members[0].Report.Next, c.Members[1].Report.Next = 0, 0
 		}, majoritySealTimeout, "3 in term 8: it switches to chain"},
-		{"one is dead and was not there", raft, func(c *Chain) { c.Members[1].Is.Next = 0; c.silence(2) }, 0,
+		{"one is dead and was not there", raft, func(c *Chain) { c.Members[1].Report.Next = 0; c.silence(2) }, 0,
 			"1 3 in term 8: it switches to chain"},
 		{"one is dead and was there", raft, func(c *Chain) { c.silence(2) }, 0,
 			"1 3 2- in term 8: it switches to chain"},
@@ -47,18 +47,18 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 		{"most are dead", chain, func(c *Chain) { c.silence(2, 3) }, 0, "voters 1"},
 		{"all are dead", chain, func(c *Chain) { c.silence(1, 2, 3) }, 0,
 			"wait for 11: node 11 has all of the range's data but is unreachable"},
-		{"a chain's replica is not there for long", chain, func(c *Chain) { c.Members[1].Is.Next = 0 }, sealTimeout,
+		{"a chain's replica is not there for long", chain, func(c *Chain) { c.Members[1].Report.Next = 0 }, sealTimeout,
 			"fence 2: node 12 did not apply the last entry of the old protocol's log in time"},
 		{"one has started before others could hear of the end", chain, func(c *Chain) {
-			c.Members[0].Is.Next = 0
-			c.Members[1].Is.Active = false
+			c.Members[0].Report.Next = 0
+			c.Members[1].Report.Active = false
 		}, 0, "1 2 3 in term 5: node 12 has started"},
 		{"one died before others could hear of the end", chain, func(c *Chain) {
-			c.Members[0].Is.Next = 0
+			c.Members[0].Report.Next = 0
 			c.silence(2)
 		}, 0, "1 3 2- in term 5: node 12 is unreachable"},
 		{"it takes no part any more", chain, func(c *Chain) {
-			c.Members[1].Is.Next = 0
+			c.Members[1].Report.Next = 0
 			c.Members[1].Fenced = true
 		}, sealTimeout, "voters 1 3"},
 		{"data was given up meanwhile", chain, func(c *Chain) {
@@ -66,7 +66,7 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 		}, 0,
 			"wait for 13: node 13 holds an orphaned replica; discard it so that the protocol change can continue"},
 		{"it is dead and may hold a lease", chain, func(c *Chain) {
-			c.Members[1].Is.Next = 0
+			c.Members[1].Report.Next = 0
 			c.silence(2)
 			c.Members[1].Lapsed = false
 		}, sealTimeout,
@@ -75,7 +75,7 @@ func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 	} {
 		c, to := chained("1 2 3"), chain+raft-x.from
 		for i := range c.Members {
-			c.Members[i].Is.Next, c.Members[i].Is.Leader = to, 1
+			c.Members[i].Report.Next, c.Members[i].Report.Leader = to, 1
 		}
 		x.change(c)
 		d := c.protocolSwitch(x.from, to, x.waited)

@@ -12,11 +12,11 @@ import (
 
 // Settings holds the cluster-wide settings that users can change.
 type Settings struct {
-	DownAfter time.Duration // how long a node may be unreachable before its replicas are replaced
-	Split     uint64        // size in bytes above which ranges of topics split automatically; 0 for never
-	Still     bool          // rebalancing of replicas and leaders is disabled
-	Arrivals  int           // new replicas that a node receives concurrently; each needs a snapshot
-	Snapshots uint64        // limit on snapshot traffic per node and direction, in bytes per second
+	DownAfter   time.Duration // how long a node may be unreachable before its replicas are replaced
+	Split       uint64        // size in bytes above which ranges of topics split automatically; 0 for never
+	NoRebalance bool          // rebalancing of replicas and leaders is disabled
+	Arrivals    int           // new replicas that a node receives concurrently; each needs a snapshot
+	Snapshots   uint64        // limit on snapshot traffic per node and direction, in bytes per second
 }
 
 // Setting describes one of the Settings for display to users.
@@ -37,8 +37,8 @@ var settings = []struct {
 	set                    func(*Settings, string) bool
 }{
 	{"balance", "whether replicas and leaders are rebalanced to spread load", "on or off",
-		func(s Settings) string { return map[bool]string{false: "on", true: "off"}[s.Still] },
-		func(s *Settings, v string) bool { s.Still = v == "off"; return v == "on" || v == "off" }},
+		func(s Settings) string { return map[bool]string{false: "on", true: "off"}[s.NoRebalance] },
+		func(s *Settings, v string) bool { s.NoRebalance = v == "off"; return v == "on" || v == "off" }},
 	{"down-after", "how long a node may be unreachable before its replicas are replaced",
 		"a duration of at least " + MinDownAfter.String(),
 		func(s Settings) string { return s.DownAfter.String() },

@@ -19,7 +19,7 @@ import (
 // learner on a better node, and the reason. Later passes find that learner and let it replace a
 // voter.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
-	if len(p.spares) == 0 || p.Still || p.stayingNodes < 3 {
+	if len(p.spares) == 0 || p.NoRebalance || p.stayingNodes < 3 {
 		return nil, ""
 	}
 	hosts, cause := p.voters(d), "its replicas can be spread over more failure domains"

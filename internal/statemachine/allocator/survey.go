@@ -13,14 +13,14 @@ type Survey struct {
 	Ranges  uint32
 	Touched uint32 // number of ranges with a replica on an unreachable node
 
-	Leaderless RangeSample // ranges without a leader on a live node
-	Below      RangeSample // ranges with fewer replicas than their policy requires
-	Replaced   RangeSample // ranges whose lost replicas are being replaced
-	Lost       RangeSample // ranges that have permanently lost half of their replicas or more
-	LostOn     []base.NodeID
-	Waiting    RangeSample // chains with no reachable serving replica
-	Bereft     RangeSample // chains whose serving replicas are all permanently lost
-	Orphaned   RangeSample // chains that have orphaned replicas from a recovery
+	Leaderless      RangeSample // ranges without a leader on a live node
+	UnderReplicated RangeSample // ranges with fewer replicas than their policy requires
+	Replaced        RangeSample // ranges whose lost replicas are being replaced
+	Lost            RangeSample // ranges that have permanently lost half of their replicas or more
+	LostOn          []base.NodeID
+	Waiting         RangeSample // chains with no reachable serving replica
+	LostChains      RangeSample // chains whose serving replicas are all permanently lost
+	Orphaned        RangeSample // chains that have orphaned replicas from a recovery
 
 	Sums []Sum
 	Next []byte // catalogue key at which the next page starts; nil on the last page
@@ -57,11 +57,11 @@ func (s *Survey) Add(o *Survey) {
 	s.Ranges += o.Ranges
 	s.Touched += o.Touched
 	s.Leaderless.add(o.Leaderless)
-	s.Below.add(o.Below)
+	s.UnderReplicated.add(o.UnderReplicated)
 	s.Replaced.add(o.Replaced)
 	s.Lost.add(o.Lost)
 	s.Waiting.add(o.Waiting)
-	s.Bereft.add(o.Bereft)
+	s.LostChains.add(o.LostChains)
 	s.Orphaned.add(o.Orphaned)
 	s.lostOn(o.LostOn...)
 	for _, sum := range o.Sums {
@@ -101,7 +101,7 @@ func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 // old and the new voters need a quorum.
 func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (base.InstanceID, bool)) {
 	some, half := false, false
-	for _, votes := range [...]func(base.Role) bool{base.Role.Stood, base.Role.Stays} {
+	for _, votes := range [...]func(base.Role) bool{base.Role.IsOldVoter, base.Role.IsNewVoter} {
 		all, lost := 0, 0
 		for _, r := range d.Replicas {
 			if !votes(r.Role) {
@@ -142,7 +142,7 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 			s.Leaderless.add(one(d.Range))
 		}
 		if v.underReplicated(d, target) {
-			s.Below.add(one(d.Range))
+			s.UnderReplicated.add(one(d.Range))
 		}
 		if slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return !v.Alive(r.Node, now) }) {
 			s.Touched++
@@ -171,7 +171,7 @@ func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 		}
 	}
 	if !returns {
-		s.Bereft.add(one(d.Range))
+		s.LostChains.add(one(d.Range))
 	} else if !responds {
 		s.Waiting.add(one(d.Range))
 	}

@@ -48,13 +48,13 @@ func CheckName(what, name string) error {
 // UnknownKeyspace returns the error for a keyspace that does not exist.
 func UnknownKeyspace(name string) *fault.Error {
 	return fault.New(fault.NotFound, "keyspace %q does not exist",
-		name).WithRemedy("create it: almanac keyspace create %s", fault.Word(name))
+		name).WithRemedy("create it: almanac keyspace create %s", fault.ShellQuote(name))
 }
 
 // UnknownTopic returns the error for a topic that does not exist.
 func UnknownTopic(name string) *fault.Error {
 	return fault.New(fault.NotFound, "topic %q does not exist", name).WithRemedy("create it: almanac topic create %s",
-		fault.Word(name))
+		fault.ShellQuote(name))
 }
 
 const (

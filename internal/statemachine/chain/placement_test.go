@@ -140,13 +140,13 @@ func (w *world) decide() {
 // chain returns what placement knows of the chain.
 func (w *world) chain() *allocator.Chain {
 	c := &allocator.Chain{
-		Epoch: w.latest().Epoch, Term: w.latest().Term, Wanted: len(w.peers), Unused: base.ReplicaID(len(w.peers) + 1),
+		Epoch: w.latest().Epoch, Term: w.latest().Term, Wanted: len(w.peers), NextReplica: base.ReplicaID(len(w.peers) + 1),
 		Spare: func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false },
 	}
 	for _, r := range w.latest().Members {
 		heard := w.heard[r.Replica]
 		m := allocator.Member{
-			ReplicaDescriptor: r, Is: w.known[r.Replica], LastHeard: heard,
+			ReplicaDescriptor: r, Report: w.known[r.Replica], LastHeard: heard,
 			Alive: heard != 0 && w.now.Sub(heard) <= allocator.LeaseLength, Lapsed: w.placement.leases.Over(r, w.now),
 		}
 		if m.Stops = w.stops == r.Replica; m.Stops {
@@ -185,7 +185,7 @@ func (w *world) any(c *allocator.Chain) allocator.Decision {
 	}
 	d := allocator.Decision{Record: next, Reason: "the rules allow it"}
 	for _, m := range c.Members {
-		if fenced := m.Fenced || !m.Is.Active && m.Is.ConfigEpoch >= c.Epoch; !fenced && m.Role.Writes() &&
+		if fenced := m.Fenced || !m.Report.Active && m.Report.ConfigEpoch >= c.Epoch; !fenced && m.Role.Writes() &&
 			!role(next, m.Replica).Writes() {
 			d.Lapsed = append(d.Lapsed, m.ReplicaDescriptor)
 		}

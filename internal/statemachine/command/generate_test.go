@@ -314,7 +314,7 @@ func drawPart(t *rapid.T) twophase.Part {
 }
 
 func drawAnswer(t *rapid.T) twophase.Response {
-	a := twophase.Response{Done: rapid.Bool().Draw(t, "done"), Left: rapid.Bool().Draw(t, "left")}
+	a := twophase.Response{Done: rapid.Bool().Draw(t, "done"), InUse: rapid.Bool().Draw(t, "left")}
 	a.State, a.At = twophase.State(rapid.Byte().Draw(t, "state")), drawStamp(t, "at")
 	a.Primary, a.Implicit, a.Parts = rapid.Bool().Draw(t, "primary"), rapid.Bool().Draw(t, "implicit"), several(t, 3,
 		"parts", drawPart)

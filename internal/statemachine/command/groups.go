@@ -12,9 +12,9 @@ import (
 
 // This file encodes, decodes and applies the commands for consumer groups and retention.
 
-// Timely returns the header for a Settle command. The redelivery delay of a failed event starts at
+// SettleHeader returns the header for a Settle command. The redelivery delay of a failed event starts at
 // the command's time, so a Settle that contains failures requests a time from the oracle.
-func Timely(s *timeline.Settle) Header {
+func SettleHeader(s *timeline.Settle) Header {
 	h := Header{Kind: KindSettle}
 	for i := range s.Batches {
 		failures := s.Batches[i].Failures
@@ -69,7 +69,7 @@ func appendAttempt(b []byte, n *uint32) []byte { return binary.AppendUvarint(b, 
 func readAttempt(r *codec.Reader, n *uint32) { *n = r.Uint32() }
 
 func applySettle(a application, s *timeline.Settle) (res Result, err error) {
-	if !a.Timed && Timely(s).Timed {
+	if !a.Timed && SettleHeader(s).Timed {
 		return res, fault.New(fault.Invalid, "a command that settles failed deliveries must carry a time")
 	}
 	s.Old, s.Marked = a.legacyEvents(), a.state.Locks > 0

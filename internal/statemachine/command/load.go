@@ -194,7 +194,7 @@ func (a *application) clearRange() error {
 						"continue it with --resume")
 		}
 	}
-	for _, f := range keys.LastingFamilies {
+	for _, f := range keys.PersistentFamilies {
 		lower, upper := keys.FamilySpan(f, st.Descriptor.Span)
 		some, err := hasKeys(a.view, lower, upper)
 		// Skip an unnecessary range deletion, which the engine would have to check whenever it

@@ -53,7 +53,7 @@ func Records(b []byte) ([]Record, error) {
 			return nil, d.End("the list of backup records")
 		}
 		f, logical, _, err := keys.Decode(r.Key)
-		if err != nil || !slices.Contains(keys.LastingFamilies, f) {
+		if err != nil || !slices.Contains(keys.PersistentFamilies, f) {
 			return nil, fault.New(fault.Corrupt, "a backup record has the invalid key %x", r.Key)
 		}
 		r.Logical = logical

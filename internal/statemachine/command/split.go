@@ -26,10 +26,10 @@ type Split struct {
 // so that the initial state of a range cannot be mistaken for an empty log (S3).
 var FirstMark = base.LogMark{Index: 10, Term: base.FirstEpoch - 1}
 
-// First reports whether a range still has the span and the configuration with which it was created.
+// IsInitial reports whether a range still has the span and the configuration with which it was created.
 // A new replica of such a range can start from the initial state, and needs no data from other
 // replicas.
-func First(d *base.RangeDescriptor) bool {
+func IsInitial(d *base.RangeDescriptor) bool {
 	return d.SpanEpoch <= 1 && (d.ConfigEpoch <= 1 || d.ConfigEpoch == base.FirstEpoch && d.Term == d.ConfigEpoch)
 }
 

@@ -231,7 +231,7 @@ func appendResponses(b []byte, responses []twophase.Response) []byte {
 	}
 	return codec.AppendList(b, responses, func(b []byte, a *twophase.Response) []byte {
 		b = append(b, byte(a.State), codec.Flag(responsePrimary, a.Primary)|codec.Flag(responseImplicit, a.Implicit)|
-			codec.Flag(responseDone, a.Done)|codec.Flag(responseLeft, a.Left))
+			codec.Flag(responseDone, a.Done)|codec.Flag(responseLeft, a.InUse))
 		return twophase.AppendParts(binary.AppendUvarint(b, uint64(a.At)), a.Parts)
 	})
 }
@@ -247,7 +247,7 @@ func readResponses(d *codec.Reader) []twophase.Response {
 			d.Fail("a two-phase commit response has unknown flags %#x", flags)
 		}
 		a.Primary, a.Implicit = flags&responsePrimary != 0, flags&responseImplicit != 0
-		a.Done, a.Left = flags&responseDone != 0, flags&responseLeft != 0
+		a.Done, a.InUse = flags&responseDone != 0, flags&responseLeft != 0
 		a.At, a.Parts = base.Timestamp(d.Uvarint()), twophase.ReadParts(d)
 	})
 	if len(responses) == 0 {

@@ -174,7 +174,7 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
 	case m.status.IsLeader && m.readyCommit >= m.status.TermStart && m.Confirm(now, since, false):
 		return replication.Reads{Way: replication.ReadHere, Index: m.readyCommit}
-	case m.status.IsLeader || m.Status().Standing:
+	case m.status.IsLeader || m.Status().Campaigning:
 		return replication.Reads{Way: replication.ReadLater}
 	}
 	if leader := cmp.Or(m.status.Leader, m.status.Successor); leader != 0 {

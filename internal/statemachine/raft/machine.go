@@ -168,7 +168,7 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	switch n := n.(type) {
 	case replication.Tick:
 		m.tick()
-	case replication.Stand:
+	case replication.Campaign:
 		m.campaignTicksLeft = campaignRetryTicks
 		m.campaign()
 	case replication.HandOver:
@@ -299,7 +299,7 @@ func (m *Machine) Stop() { m.storage.recent.Forget() }
 // Status returns the state of the replica and its view of the Raft group.
 func (m *Machine) Status() replication.Status {
 	s := m.status
-	s.Epoch, s.Standing, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 && s.Leader == 0, m.notices.until
+	s.Epoch, s.Campaigning, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 && s.Leader == 0, m.notices.until
 	s.Pending = s.Pending || m.notices.due(m.now)
 	return s
 }

@@ -34,7 +34,7 @@ func (s *members) nodeOf(id base.ReplicaID) base.NodeID {
 // stays reports whether a replica will be a voter once the change in progress has completed.
 func (s *members) stays(id base.ReplicaID) bool {
 	r, _ := s.Member(id)
-	return r.Role.Stays()
+	return r.Role.IsNewVoter()
 }
 
 // check rejects a membership change that is invalid or that the leader must not propose now. Only
@@ -147,7 +147,7 @@ func confState(c replication.Configuration) *pb.ConfState {
 		case base.RoleDemoting:
 			cs.LearnersNext = append(cs.LearnersNext, id)
 		}
-		if member.Role.Stays() {
+		if member.Role.IsNewVoter() {
 			cs.Voters = append(cs.Voters, id)
 		}
 		if joint && member.Role != base.RoleIncoming {

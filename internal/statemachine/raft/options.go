@@ -102,7 +102,7 @@ func checkConfiguration(c replication.Configuration) *fault.Error {
 			return fault.New(fault.Invalid,
 				"Raft members %v contain a duplicate replica, an invalid ID or an invalid role", c.Members)
 		}
-		if member.Role.Stays() {
+		if member.Role.IsNewVoter() {
 			voters++
 		}
 	}

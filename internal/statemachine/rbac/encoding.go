@@ -61,14 +61,14 @@ func ReadRole(d *codec.Reader, r *Role) { r.Name, r.Grants = d.Text(), readGrant
 // AppendToken appends the encoding of a Token record.
 func AppendToken(b []byte, t *Token) []byte {
 	b = append(codec.AppendBytes(codec.AppendBytes(b, t.Name), t.User), t.Hash[:]...)
-	return appendGrants(binary.AppendVarint(binary.AppendUvarint(b, t.Made), t.EndMS), t.Grants)
+	return appendGrants(binary.AppendVarint(binary.AppendUvarint(b, t.CreatedAtChange), t.ExpiresMS), t.Grants)
 }
 
 // ReadToken decodes a record that AppendToken encoded.
 func ReadToken(d *codec.Reader, t *Token) {
 	t.Name, t.User = d.Text(), d.Text()
 	copy(t.Hash[:], d.Take(uint64(len(t.Hash))))
-	t.Made, t.EndMS, t.Grants = d.Uvarint(), d.Varint(), readGrants(d)
+	t.CreatedAtChange, t.ExpiresMS, t.Grants = d.Uvarint(), d.Varint(), readGrants(d)
 }
 
 func appendGrants(b []byte, list []Grant) []byte {

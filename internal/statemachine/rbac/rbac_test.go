@@ -175,8 +175,8 @@ func TestSnapshot(t *testing.T) {
 		[]*User{{Name: "ann", Grants: grantsOf(t, "read:shop/a/*"), Roles: []string{"staff", "gone"}, Since: 4}},
 		[]*Role{{Name: "staff", Grants: grantsOf(t, "view", "write:shop/a/*")}},
 		[]*Token{
-			{Name: "old", User: "ann", Hash: hash(1), Made: 3}, {Name: "new", User: "ann", Hash: hash(2), Made: 5},
-			{Name: "ben's", User: "ben", Hash: hash(3), Made: 5},
+			{Name: "old", User: "ann", Hash: hash(1), CreatedAtChange: 3}, {Name: "new", User: "ann", Hash: hash(2), CreatedAtChange: 5},
+			{Name: "ben's", User: "ben", Hash: hash(3), CreatedAtChange: 5},
 		})
 	ann := b.Permissions("ann")
 	for text, want := range map[string]bool{
@@ -202,7 +202,7 @@ func TestSnapshot(t *testing.T) {
 func TestCallerOfLimitedToken(t *testing.T) {
 	c := Caller{
 		User: "ann", Permissions: NewPermissions(grantsOf(t, "read:shop/*")...),
-		Only: NewPermissions(grantsOf(t, "read:shop/a", "view")...),
+		Restriction: NewPermissions(grantsOf(t, "read:shop/a", "view")...),
 	}
 	for text, want := range map[string]fault.Kind{
 		"read:shop/a": 0, "read:shop/b": fault.PermissionDenied, "view": fault.PermissionDenied,

@@ -71,12 +71,12 @@ type Role struct {
 
 // Token is the record of a bearer token that authenticates a user.
 type Token struct {
-	Name   string
-	User   string
-	Hash   [32]byte // SHA-256 of the secret token string
-	Made   uint64   // the value of Rules.Changes when the token was created
-	EndMS  int64    // expiry time in ms since 1970; 0 means never
-	Grants []Grant  // restricts the token to these grants; if empty, it has all of the user's permissions
+	Name            string
+	User            string
+	Hash            [32]byte // SHA-256 of the secret token string
+	CreatedAtChange uint64   // the value of Rules.Changes when the token was created
+	ExpiresMS       int64    // expiry time in ms since 1970; 0 means never
+	Grants          []Grant  // restricts the token to these grants; if empty, it has all of the user's permissions
 }
 
 // Check returns an error if the user record is invalid.
@@ -123,12 +123,12 @@ func checkGrants(list []Grant) error {
 
 // Snapshot holds all access control records as of one point in time. It is immutable.
 type Snapshot struct {
-	Rules  Rules
-	Users  map[string]*User
-	Roles  map[string]*Role
-	Tokens map[string]*Token
-	Former map[string]*User // tombstones of deleted users; at most MaxUsers
-	byHash map[[32]byte]*Token
+	Rules        Rules
+	Users        map[string]*User
+	Roles        map[string]*Role
+	Tokens       map[string]*Token
+	DeletedUsers map[string]*User // tombstones of deleted users; at most MaxUsers
+	byHash       map[[32]byte]*Token
 
 	// AsOfMS is the time at which the records were read in preparation for a change, in ms since
 	// 1970.
@@ -138,16 +138,16 @@ type Snapshot struct {
 // NewSnapshot returns a Snapshot that indexes the given records.
 func NewSnapshot(rules Rules, users []*User, roles []*Role, tokens []*Token) *Snapshot {
 	b := &Snapshot{
-		Rules:  rules,
-		Users:  make(map[string]*User),
-		Roles:  make(map[string]*Role),
-		Tokens: make(map[string]*Token),
-		Former: make(map[string]*User),
-		byHash: make(map[[32]byte]*Token),
+		Rules:        rules,
+		Users:        make(map[string]*User),
+		Roles:        make(map[string]*Role),
+		Tokens:       make(map[string]*Token),
+		DeletedUsers: make(map[string]*User),
+		byHash:       make(map[[32]byte]*Token),
 	}
 	for _, u := range users {
 		if u.Deleted {
-			b.Former[u.Name] = u
+			b.DeletedUsers[u.Name] = u
 		} else {
 			b.Users[u.Name] = u
 		}
@@ -171,7 +171,7 @@ func (b *Snapshot) User(name string) (User, bool) {
 		return User{}, false
 	}
 	root := User{Name: Root}
-	if was := b.Former[Root]; was != nil {
+	if was := b.DeletedUsers[Root]; was != nil {
 		root.Since, root.SinceMS = was.Since, was.SinceMS
 	}
 	return root, true
@@ -249,7 +249,7 @@ func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	if t == nil {
 		return nil, fault.New(fault.Unauthenticated, "the token is unknown")
 	}
-	if u, ok := b.User(t.User); !ok || t.Made < u.Since && !plant.On(plant.TokenOutlivesUser) {
+	if u, ok := b.User(t.User); !ok || t.CreatedAtChange < u.Since && !plant.On(plant.TokenOutlivesUser) {
 		return nil, fault.New(fault.Unauthenticated,
 			"the token's user was deleted, or all of that user's tokens were revoked")
 	}
@@ -259,7 +259,7 @@ func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 // Certified returns an error if the user's certificate that was issued at madeMS, in ms since 1970,
 // has been revoked.
 func (b *Snapshot) Certified(user string, madeMS int64) error {
-	u := cmp.Or(b.Users[user], b.Former[user])
+	u := cmp.Or(b.Users[user], b.DeletedUsers[user])
 	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS || plant.On(plant.TokenOutlivesUser) {
 		return nil
 	}
@@ -272,8 +272,8 @@ type Caller struct {
 	User        string
 	Credential  string // describes how the user authenticated, for display; empty if it did not
 	Permissions *Permissions
-	Only        *Permissions // the grants to which the caller's token is restricted; nil if there is no restriction
-	EndMS       int64        // when the credentials expire, in ms since 1970; 0 means never
+	Restriction *Permissions // the grants to which the caller's token is restricted; nil if there is no restriction
+	ExpiresMS   int64        // when the credentials expire, in ms since 1970; 0 means never
 }
 
 // May returns nil if the caller has all needed grants, and otherwise an error that names the first
@@ -283,7 +283,7 @@ func (c *Caller) May(needs ...Grant) error {
 		if !c.Permissions.Allow(need) {
 			return Denied(c.User, need)
 		}
-		if c.Only != nil && !c.Only.Allow(need) {
+		if c.Restriction != nil && !c.Restriction.Allow(need) {
 			return fault.New(fault.PermissionDenied,
 				"permission denied: the token of user %s is restricted and lacks the grant %v",
 				c.User, need).
@@ -304,8 +304,8 @@ func (c *Caller) Admitted() error {
 
 // Part is like Permissions.Part, but also applies the restrictions of the caller's token.
 func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
-	if need.Span, ok = c.Permissions.Part(need); ok && c.Only != nil {
-		return c.Only.Part(need)
+	if need.Span, ok = c.Permissions.Part(need); ok && c.Restriction != nil {
+		return c.Restriction.Part(need)
 	}
 	return need.Span, ok
 }
@@ -313,10 +313,10 @@ func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 // Grants returns the caller's effective grants. Root's unrestricted permissions are not represented
 // as grants.
 func (c *Caller) Grants() []Grant {
-	if c.Only == nil {
+	if c.Restriction == nil {
 		return c.Permissions.Grants()
 	}
-	return slices.DeleteFunc(c.Only.Grants(), func(g Grant) bool { return !c.Permissions.Allow(g) })
+	return slices.DeleteFunc(c.Restriction.Grants(), func(g Grant) bool { return !c.Permissions.Allow(g) })
 }
 
 // Denied returns the error for a call whose user lacks the needed grant.

@@ -184,7 +184,7 @@ func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 // remain a voter.
 func (c *Configuration) validRaft() bool {
 	return c.distinct() && slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool {
-		return r.Role.Stays()
+		return r.Role.IsNewVoter()
 	}) &&
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolRaft.Has(r.Role) })
 }

@@ -9,8 +9,8 @@ type Notice interface{ notice() }
 // Tick signals that one tick interval has passed. The host does not make up for missed ticks.
 type Tick struct{}
 
-// Stand asks the replica to campaign for leadership if the range has no leader.
-type Stand struct{}
+// Campaign asks the replica to campaign for leadership if the range has no leader.
+type Campaign struct{}
 
 // HandOver asks the leader to transfer leadership to To, or to any replica if To is 0. The transfer
 // starts only if the target can take over immediately, and Status.Successor then names it.
@@ -45,7 +45,7 @@ func (Tick) notice()         {}
 func (Awaited) notice()      {}
 func (Configure) notice()    {}
 func (Fence) notice()        {}
-func (Stand) notice()        {}
+func (Campaign) notice()     {}
 func (HandOver) notice()     {}
 func (Retire) notice()       {}
 func (PeerGone) notice()     {}

@@ -7,11 +7,11 @@ import (
 
 // Status describes a replica's replication state and its view of the range.
 type Status struct {
-	Epoch    uint64 // the installed configuration's epoch; a chain reports it only once it is durable
-	Term     uint64
-	IsLeader bool           // this replica is the Raft leader or chain head in Term
-	Leader   base.ReplicaID // the leader in Term; 0 if unknown
-	Standing bool           // this replica was asked to campaign, and there is no leader yet
+	Epoch       uint64 // the installed configuration's epoch; a chain reports it only once it is durable
+	Term        uint64
+	IsLeader    bool           // this replica is the Raft leader or chain head in Term
+	Leader      base.ReplicaID // the leader in Term; 0 if unknown
+	Campaigning bool           // this replica was asked to campaign, and there is no leader yet
 	// Successor is the target of this replica's leadership transfer, or 0 if there is none. It
 	// stays set until the new leader is known. A leader accepts no proposals while it is set.
 	Successor base.ReplicaID

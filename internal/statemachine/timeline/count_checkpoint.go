@@ -23,7 +23,7 @@ import (
 var checkpointEvery uint64 = 4096 // a variable so that tests can lower it
 
 func (p *partition) checkpointKey(pos base.Position) []byte {
-	p.buf = keys.AppendPosition(p.prefix(keys.FamilyMilestone), pos)
+	p.buf = keys.AppendPosition(p.prefix(keys.FamilyCountCheckpoint), pos)
 	return p.buf
 }
 
@@ -119,7 +119,7 @@ func (p *partition) checkpointBefore(
 	if pos.Compare(at) <= 0 {
 		return at, total, nil
 	}
-	prefix := bytes.Clone(p.prefix(keys.FamilyMilestone))
+	prefix := bytes.Clone(p.prefix(keys.FamilyCountCheckpoint))
 	it, err := r.NewIter(prefix, append(p.checkpointKey(pos), 0))
 	if err != nil {
 		return at, total, err

@@ -20,7 +20,7 @@ type DeadReason uint8
 const (
 	DeadAttempts   DeadReason = 1 // the event failed Policy.MaxAttempts times
 	DeadDeliveries DeadReason = 2 // the event was delivered Policy.MaxDeliveries times
-	DeadGivenUp    DeadReason = 3 // a group member asked to dead-letter the event
+	DeadByRequest  DeadReason = 3 // a group member asked to dead-letter the event
 )
 
 // DeadLetter is an entry in a group's dead-letter queue. It contains a copy of the event.

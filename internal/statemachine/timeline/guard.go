@@ -72,9 +72,9 @@ func (p *partition) guards(r storage.Reader, after, upTo base.Position) (*positi
 	return newPositions(r, p.id, p.prefix(keys.FamilyGuard), after, upTo)
 }
 
-// OpenEvents calls fn, in order, for each event of a partition that is due at clockMS and whose
+// UndecidedEvents calls fn, in order, for each event of a partition that is due at clockMS and whose
 // guard is undecided. It stops when fn returns false.
-func OpenEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*Event) bool) (err error) {
+func UndecidedEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*Event) bool) (err error) {
 	p := newPartition(id)
 	w, err := p.guards(r, base.Position{}, endOf(clockMS))
 	if err != nil {

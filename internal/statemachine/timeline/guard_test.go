@@ -36,7 +36,7 @@ func decide(t *testing.T, v storage.View, atMS int64, list ...Decision) error {
 
 func open(t *testing.T, v storage.View, atMS int64) (list []base.Position) {
 	t.Helper()
-	if err := OpenEvents(v, testPartition, atMS, func(e *Event) bool {
+	if err := UndecidedEvents(v, testPartition, atMS, func(e *Event) bool {
 		list = append(list, e.Position)
 		return true
 	}); err != nil {

@@ -126,7 +126,7 @@ func (m *modelPartition) fail(
 		}
 		switch {
 		case f.Kind == FailureGiveUp:
-			reason = DeadGivenUp
+			reason = DeadByRequest
 		case entry.Failures >= g.policy.MaxAttempts:
 			reason = DeadAttempts
 		case entry.Deliveries-entry.Untaken >= g.policy.MaxDeliveries:

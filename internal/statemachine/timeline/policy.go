@@ -108,9 +108,9 @@ type limit struct {
 	value, low, up int64
 }
 
-// Differs compares the requested policy p with an existing group's policy, has. It returns a
+// CheckMatches compares the requested policy p with an existing group's policy, has. It returns a
 // fault.Invalid error if a non-zero field of p has a different value.
-func (p Policy) Differs(has *Policy) error {
+func (p Policy) CheckMatches(has *Policy) error {
 	if p.Mode != 0 && p.Mode != has.Mode {
 		return fault.New(fault.Invalid, "the existing group is %v, but the request specifies %v", has.Mode, p.Mode).
 			WithRemedy("omit the mode, or change the group with `almanac group alter`")

@@ -20,14 +20,14 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 			return bad
 		}
 		return checkOfGroup(p, f, base.GroupID(group), rest, value, bad)
-	case keys.FamilyTimeline, keys.FamilyMilestone, keys.FamilyGuard:
+	case keys.FamilyTimeline, keys.FamilyCountCheckpoint, keys.FamilyGuard:
 		at, rest, err := keys.DecodePosition(suffix)
 		switch {
 		case err != nil || len(rest) > 0 ||
 			at.DueMS < 0 || f == keys.FamilyGuard && !bytes.Equal(value, []byte{guardFormat}):
 			return bad
 		case f == keys.FamilyGuard:
-		case f == keys.FamilyMilestone:
+		case f == keys.FamilyCountCheckpoint:
 			_, err = decodeCheckpoint(p, value)
 		default:
 			_, err = decodeEvent(at, value)

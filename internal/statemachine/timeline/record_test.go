@@ -59,7 +59,7 @@ func FuzzCheckRecord(f *testing.F) {
 	add(keys.FamilyDead, p.deadKey(4, 5), fullDead())
 	add(keys.FamilyDead, p.copiesKey(4, 5), appendCopies(nil, []uint64{3, 300}))
 	add(keys.FamilyRequest, p.requestKey(&Part{Events: 1}), appendPublishResults(nil, []Published{made(5, 9)}))
-	add(keys.FamilyMilestone, p.checkpointKey(pos(5, 9)), appendCheckpoint(nil, Sum{3, 300, 1}))
+	add(keys.FamilyCountCheckpoint, p.checkpointKey(pos(5, 9)), appendCheckpoint(nil, Sum{3, 300, 1}))
 	add(keys.FamilyKeyIndex, p.keyedKey([]byte("k"), 5), appendKeyed(nil, 9))
 	add(keys.FamilyKeyIndex, p.keyedKey([]byte("k"), 5), []byte{keyedFormat + 1, 9})
 	f.Fuzz(func(t *testing.T, family byte, suffix, value []byte) {

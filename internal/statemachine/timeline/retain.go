@@ -96,7 +96,7 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 	if limit.Compare(at) <= 0 {
 		return at, total, nil
 	}
-	prefix := len(s.p.prefix(keys.FamilyMilestone))
+	prefix := len(s.p.prefix(keys.FamilyCountCheckpoint))
 	lower := append(bytes.Clone(s.p.checkpointKey(at)), 0)
 	it, err := s.v.NewIter(lower, append(s.p.checkpointKey(limit), 0))
 	if err != nil {

@@ -116,7 +116,7 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 	}
 	switch {
 	case f.Kind == FailureGiveUp:
-		return DeadGivenUp
+		return DeadByRequest
 	case e.Failures >= p.MaxAttempts:
 		return DeadAttempts
 	case e.Taken() >= p.MaxDeliveries:

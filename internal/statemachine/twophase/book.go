@@ -109,9 +109,9 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	return visit(r, span, b.record)
 }
 
-// Older returns the attempts that were prepared in this range before a timestamp, oldest first. A
+// PreparedBefore returns the attempts that were prepared in this range before a timestamp, oldest first. A
 // holder without a Key has no locks left here, but its primary record still has to be cleaned up.
-func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
+func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.entries) {
 		if h.At < than {
@@ -124,10 +124,10 @@ func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
 	return old
 }
 
-// Settled returns the range's closed timestamp: nothing will be written at or below it any more.
+// ClosedTimestamp returns the range's closed timestamp: nothing will be written at or below it any more.
 // last is the highest timestamp that the range has applied. The result is lower if the range has
 // locks, because their transactions may still commit at the timestamp of the lock.
-func (b *TxnTable) Settled(last base.Timestamp) base.Timestamp {
+func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
 	if plant.On(plant.SettledIsLast) {
 		return last
 	}

@@ -188,7 +188,7 @@ func (c *Coordinator) reportIfEnded(send []Message) []Message {
 
 func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	switch {
-	case err != nil && a.Never:
+	case err != nil && a.NeverPrepared:
 		return c.handleRejection(part, err)
 	case err != nil:
 		return c.abort(err)

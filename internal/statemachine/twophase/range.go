@@ -310,9 +310,9 @@ func (*Sweep) Apply(r *Range) error {
 // a record from which other ranges learn an outcome. The caller has already marked the range as
 // closed.
 func (*Close) Apply(r *Range) (Response, error) {
-	a := Response{Left: *r.Locks > 0 && !plant.On(plant.DestroyedLocked)}
+	a := Response{InUse: *r.Locks > 0 && !plant.On(plant.DestroyedLocked)}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {
-		a.Left = a.Left || rec.State != Aborted && !plant.On(plant.DestroyedEarly) &&
+		a.InUse = a.InUse || rec.State != Aborted && !plant.On(plant.DestroyedEarly) &&
 			!(rec.State == Prepared && plant.On(plant.DestroyedLocked))
 	})
 	return a, err

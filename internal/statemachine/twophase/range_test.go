@@ -59,7 +59,7 @@ func (r *replica) apply(kind command.Kind, request uint64, body any) command.Res
 	if err := again.Rebuild(r.view, r.state.Descriptor.Span); err != nil {
 		r.t.Fatal(err)
 	}
-	if got, want := r.book.Older(base.MaxTimestamp), again.Older(base.MaxTimestamp); !reflect.DeepEqual(got, want) {
+	if got, want := r.book.PreparedBefore(base.MaxTimestamp), again.PreparedBefore(base.MaxTimestamp); !reflect.DeepEqual(got, want) {
 		r.t.Fatalf("after a %v, the book has %+v, and the store %+v", kind, got, want)
 	}
 	if n, err := mvcc.CountLocks(r.view, r.state.Descriptor.Span); err != nil || n != r.state.Locks {
@@ -149,7 +149,7 @@ func TestPartIsPreparedAndCommitted(t *testing.T) {
 	if a.State != twophase.Prepared || a.At != r.now || !a.Primary || len(a.Parts) != 2 {
 		t.Fatalf("prepared: %+v", a)
 	}
-	if got := r.book.Settled(r.now); got != a.At-1 {
+	if got := r.book.ClosedTimestamp(r.now); got != a.At-1 {
 		t.Errorf("settled up to %d while the keys are locked since %d", got, a.At)
 	}
 	res := r.put("b", "new")
@@ -183,7 +183,7 @@ func TestPartIsPreparedAndCommitted(t *testing.T) {
 	last := outcome(first, at, "a")
 	last.Outcomes[0].Last = true
 	r.apply(command.KindResolve, 0, last)
-	if a := r.apply(command.KindClose, 0, &twophase.Close{}).Responses[0]; a.Left {
+	if a := r.apply(command.KindClose, 0, &twophase.Close{}).Responses[0]; a.InUse {
 		t.Error("something is left")
 	}
 }

@@ -35,7 +35,7 @@ func TestCoordinatorHandlesRejectedPrewrite(t *testing.T) {
 		if v := m.Verdict(); v != nil {
 			t.Fatal(name, v)
 		}
-		for next := m.HandleResponse(refuses, Response{Never: c.never},
+		for next := m.HandleResponse(refuses, Response{NeverPrepared: c.never},
 			fault.New(c.why, "no")); len(next) > 0; next = next[1:] {
 			o := next[0].Body.(*Outcome)
 			if o.Committed != 0 || told[string(o.Anchor)] {

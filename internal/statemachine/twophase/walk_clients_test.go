@@ -80,7 +80,7 @@ func (w *world) play(m machine, by base.RequestAttempt, changed, dies func()) {
 				w.deliver(msg, by, func(a twophase.Response, err error) {
 					if err != nil {
 						refused++
-						a.Never = refused == sent
+						a.NeverPrepared = refused == sent
 					}
 					answer(a, err)
 				})
@@ -240,7 +240,7 @@ func (w *world) failed(q *request, v twophase.Verdict) {
 	if fault.KindOf(v.Cause) == fault.ItemRefused {
 		w.refusedItem(q, fault.As(v.Cause))
 	}
-	if v.Ends(q.doubt) {
+	if v.EndsRequest(q.doubt) {
 		w.tell(q, 0)
 		return
 	}
@@ -348,7 +348,7 @@ func (w *world) look(k string) {
 	}
 	switch w.r.IntN(3) {
 	case 0: // what is final here
-		if found.at, found.linearized = r.book.Settled(r.state.LastTimestamp), false; found.at >= r.state.GCThreshold {
+		if found.at, found.linearized = r.book.ClosedTimestamp(r.state.LastTimestamp), false; found.at >= r.state.GCThreshold {
 			done(w.value(k, found.at), nil)
 		}
 	case 1: // the newest version

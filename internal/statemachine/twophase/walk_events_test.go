@@ -313,7 +313,7 @@ func (w *world) reset() {
 func (w *world) decide() {
 	p := partitionOf(w.r.IntN(2))
 	until := min(w.owner(keys.Partition(p)).state.Clock.Millis(), w.now.Millis())
-	err := timeline.OpenEvents(w.view, p, until, func(e *timeline.Event) bool {
+	err := timeline.UndecidedEvents(w.view, p, until, func(e *timeline.Event) bool {
 		if w.r.IntN(2) == 0 {
 			return true
 		}

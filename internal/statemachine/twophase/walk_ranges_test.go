@@ -192,13 +192,13 @@ func (w *world) disturb() {
 		h.Kind, h.Time = command.KindSweepAttempts, w.fetch()+tick*base.Timestamp(w.r.IntN(6))
 		w.apply(r, h, &twophase.Sweep{})
 	case n < 10:
-		for _, h := range r.book.Older(w.now - 10*tick) {
+		for _, h := range r.book.PreparedBefore(w.now - 10*tick) {
 			w.recover(&h)
 		}
 	case d.Topic == 0 && d.Keyspace == w.deleted:
 		h.Kind = command.KindClose
 		res := w.apply(r, h, &twophase.Close{})
-		if r.empty = r.empty || len(res.Responses) == 1 && !res.Responses[0].Left; w.r.IntN(3) == 0 {
+		if r.empty = r.empty || len(res.Responses) == 1 && !res.Responses[0].InUse; w.r.IntN(3) == 0 {
 			w.split(r)
 		}
 		w.destroy()

@@ -232,7 +232,7 @@ func (w *world) end() {
 		}
 		left := false
 		for _, r := range w.ranges {
-			for _, h := range r.book.Older(base.MaxTimestamp) {
+			for _, h := range r.book.PreparedBefore(base.MaxTimestamp) {
 				if !r.gone {
 					left = true
 					w.recover(&h)

@@ -223,7 +223,7 @@ func TestCommandsSuggestInitBeforeBootstrap(t *testing.T) {
 	if err := n.Start(); err != nil {
 		t.Fatal(err)
 	}
-	poll.True(t, "the node answers", n.Answers)
+	poll.True(t, "the node answers", n.AcceptsConnections)
 	s := shell{n.Address}
 	command := "almanac init --endpoints " + n.Address
 	var all sync.WaitGroup // at once, because each tries until its time is over

@@ -149,7 +149,7 @@ func TestCorruptFormatFile(t *testing.T) {
 		"newer": {format(strconv.Itoa(datadir.Format + 1)), fault.Unimplemented},
 		"older": {format("7"), fault.Unimplemented},
 		// it asks for a conversion of what is no old data
-		"first":   {format(strconv.Itoa(datadir.First)), fault.Corrupt},
+		"first":   {format(strconv.Itoa(datadir.FirstFormat)), fault.Corrupt},
 		"huge":    {format("99999999999999999999"), fault.Corrupt},
 		"empty":   {"", fault.Corrupt},
 		"cut":     {string(sound[:5]), fault.Corrupt},

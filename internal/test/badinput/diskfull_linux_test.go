@@ -254,7 +254,7 @@ func TestDiskFull(t *testing.T) {
 	if err := n.Start(); err != nil {
 		t.Fatal(err)
 	}
-	poll.True(t, "it serves", n.Answers)
+	poll.True(t, "it serves", n.AcceptsConnections)
 	if !n.Running() {
 		t.Fatalf("with space again: %s", n.LogTail(2000))
 	}

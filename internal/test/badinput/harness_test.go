@@ -177,7 +177,7 @@ func only(t *testing.T, c *localcluster.Cluster) (*localcluster.Node, shell) {
 	if err := c.StartAll(); err != nil {
 		t.Fatal(err)
 	}
-	poll.True(t, "the node answers", c.Nodes[0].Answers)
+	poll.True(t, "the node answers", c.Nodes[0].AcceptsConnections)
 	s := shell{c.Endpoints()}
 	s.ok(t, "kv", "put", "witness", "unharmed")
 	return c.Nodes[0], s

@@ -105,10 +105,10 @@ func killed(n *localcluster.Node) (string, error) {
 }
 
 func endedByKill(n *localcluster.Node, pid int) (string, error) {
-	if byKill(n.Ended()) {
+	if byKill(n.ExitError()) {
 		return fmt.Sprintf("node %d, pid %d, ended by signal 9", n.Index, pid), nil
 	}
-	return "", fmt.Errorf("node %d, pid %d, did not end by signal 9: %v", n.Index, pid, n.Ended())
+	return "", fmt.Errorf("node %d, pid %d, did not end by signal 9: %v", n.Index, pid, n.ExitError())
 }
 
 // byKill says whether a process ended by kill -9.

@@ -30,7 +30,7 @@ func TestChainSurvivesKillOfEachReplica(t *testing.T) {
 	read := func(key, value string) {
 		t.Helper()
 		for _, n := range c.Nodes {
-			if !n.Answers() {
+			if !n.AcceptsConnections() {
 				continue
 			}
 			if a := run(t, time.Minute, "", binary, "kv", "get", key, "--value-only", "--keyspace", "k", "--endpoints",

@@ -83,7 +83,7 @@ func TestCostOfEncryption(t *testing.T) {
 	}
 	dir := certs.Dir{Path: t.TempDir(), Now: time.Now}
 	root := filepath.Join(dir.Path, certs.Root)
-	if err := errors.Join(dir.NewAuthority(), dir.KeepNode("localhost", "127.0.0.1", "::1"),
+	if err := errors.Join(dir.NewAuthority(), dir.EnsureNode("localhost", "127.0.0.1", "::1"),
 		dir.NewUser(root, certs.Root)); err != nil {
 		t.Fatal(err)
 	}

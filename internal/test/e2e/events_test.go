@@ -476,7 +476,7 @@ func TestPendingEventsSurviveRestart(t *testing.T) {
 			}
 			tc.stop(c, first)
 			for _, n := range c.Nodes {
-				if n.Running() || n.Answers() {
+				if n.Running() || n.AcceptsConnections() {
 					t.Fatalf("node %d still runs", n.Index)
 				}
 			}

@@ -65,7 +65,7 @@ func TestRestartInAnyOrder(t *testing.T) {
 			c.StopAll(poll.Context(t, 20*time.Second))
 		}
 		for _, n := range c.Nodes {
-			if n.Running() || n.Answers() {
+			if n.Running() || n.AcceptsConnections() {
 				t.Fatalf("node %d still runs", n.Index)
 			}
 		}

@@ -268,7 +268,7 @@ func (c *cluster) killAll(l *keyLoad) {
 	l.takeGap()
 	c.KillAll()
 	for _, n := range c.Nodes {
-		if n.Running() || n.Answers() {
+		if n.Running() || n.AcceptsConnections() {
 			c.t.Fatalf("node %d lives on after kill -9", n.Index)
 		}
 	}

@@ -59,7 +59,7 @@ func TestNodesLeave(t *testing.T) {
 			return ""
 		})
 		var exit *exec.ExitError
-		if err := c.Nodes[index].Ended(); code == 0 && err != nil ||
+		if err := c.Nodes[index].ExitError(); code == 0 && err != nil ||
 			code != 0 && (!errors.As(err, &exit) || exit.ExitCode() != code) {
 			t.Errorf("node %d ended with %v, want exit code %d", index+1, err, code)
 		}

@@ -112,7 +112,7 @@ func (o *overload) run(name string, l workload.Load) workload.Tally {
 		o.c.t.Fatal(err)
 	}
 	o.c.t.Logf("%s: %.0f puts a second, %d rejected, p99 %v",
-		name, tally.PerSecond(), tally.Refused, tally.Quantile(99))
+		name, tally.PerSecond(), tally.Rejected, tally.Quantile(99))
 	if tally.Errors > 0 {
 		o.c.t.Errorf("%s: %d puts failed without being rejected, the first with: %v",
 			name, tally.Errors, tally.FirstError)

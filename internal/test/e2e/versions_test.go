@@ -84,7 +84,7 @@ func TestCompatibilityWithEarlierReleases(t *testing.T) {
 				}
 				return ""
 			})
-			if c.Nodes[0].Ended() == nil {
+			if c.Nodes[0].ExitError() == nil {
 				t.Error("the node ended as if all were well")
 			}
 		})

@@ -14,7 +14,7 @@ func holdTime(m *wire.Message) time.Duration {
 	if m.Call == nil || m.Call.Method != wire.MethodBackupHold || ask.Decode(m.Call.Body) != nil {
 		return 0
 	}
-	return time.Duration(ask.LastMS) * time.Millisecond
+	return time.Duration(ask.DurationMS) * time.Millisecond
 }
 
 // lateSnapshot has a node of the next backup take its snapshot later than the others, perhaps only

@@ -141,7 +141,7 @@ func TestBackupBacksOffWhenRangeCannotBeHeld(t *testing.T) {
 	hung := w.orderer(base.DefaultRange)
 	hung.enter(func() {
 		// as if another backup never let go
-		hung.store.Submit(base.DefaultRange, &replica.Hold{Last: time.Hour, Done: func(base.Span, error) {}})
+		hung.store.Submit(base.DefaultRange, &replica.Hold{Duration: time.Hour, Done: func(base.Span, error) {}})
 	})
 	via := w.nodes[0]
 	if via == w.orderer(base.SystemRange) {

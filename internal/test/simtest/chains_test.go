@@ -313,7 +313,7 @@ func (s *script) changeChain(a args) (string, error) {
 		return "", err
 	}
 	do := map[string]allocator.ChainVerb{"recover": allocator.RecoverChain, "discard": allocator.DiscardChain}[a.at(0)]
-	order := &allocator.ChainOrder{Range: s.w.owner(logical("")).Range, Do: do, Nodes: []base.NodeID{n.id}, Loses: true}
+	order := &allocator.ChainOrder{Range: s.w.owner(logical("")).Range, Do: do, Nodes: []base.NodeID{n.id}, AcceptDataLoss: true}
 	if do == allocator.RecoverChain { // what others applied need not be what the chain applies from now on
 		delete(s.w.watch.entries, order.Range)
 	}

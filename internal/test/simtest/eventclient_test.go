@@ -467,7 +467,7 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 		Generation: d.Generation, Failures: []timeline.Failure{
 			{Position: pos, Kind: kind, Attempt: d.Attempt},
 		}}}}
-	w.propose(m.leader, keys.Partition(d.Partition), command.Timely(body), body, 2*time.Second,
+	w.propose(m.leader, keys.Partition(d.Partition), command.SettleHeader(body), body, 2*time.Second,
 		func(res *command.Result, err error) {
 			if err != nil {
 				w.after(w.backoff(), func() { m.refuse(id, d, kind, true) })

@@ -229,7 +229,7 @@ func (n *node) collect() store.Collect {
 	}
 	own := rand.New(rand.NewPCG(n.w.cfg.Seed, uint64(n.life)<<8|uint64(n.id)))
 	return store.Collect{
-		Every: time.Millisecond << own.IntN(12), Least: 1, Looks: 1 << own.IntN(6), Piece: 1 << own.IntN(12),
+		Interval: time.Millisecond << own.IntN(12), MinBytes: 1, VersionsPerStep: 1 << own.IntN(6), PieceBytes: 1 << own.IntN(12),
 		Pause: time.Millisecond << own.IntN(8),
 	}
 }

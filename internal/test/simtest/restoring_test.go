@@ -54,7 +54,7 @@ func (w *reborn) time() base.Timestamp { return base.TimestampAt(w.nodes[0].cloc
 func (w *reborn) fill(c *backupClient, d *base.RangeDescriptor) {
 	w.do(d, &command.Load{Begins: true})
 	var records []byte
-	for _, f := range keys.LastingFamilies {
+	for _, f := range keys.PersistentFamilies {
 		lower, upper := keys.FamilySpan(f, d.Span)
 		if err := c.saved.Scan(lower, upper, func(key, value []byte) error {
 			if records = command.AppendRecord(records, key, value); len(records) > 4<<10 {

@@ -55,7 +55,7 @@ func (r *scriptRequest) settle(a args, at *attempt) error {
 		return fmt.Errorf("settle how?")
 	}
 	body := &timeline.Settle{Batches: []timeline.SettleBatch{b}}
-	h := command.Timely(body)
+	h := command.SettleHeader(body)
 	h.SpanEpoch = 1
 	r.propose(h, body, at, func(res *command.Result, err error) {
 		if err != nil {

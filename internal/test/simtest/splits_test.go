@@ -194,7 +194,7 @@ func (o *watcher) serves(v *replica.Visible) bool {
 	}
 	voters, with := 0, 0
 	for _, r := range v.Descriptor.Replicas {
-		if !r.Role.Stays() {
+		if !r.Role.IsNewVoter() {
 			continue
 		}
 		voters++

@@ -110,7 +110,7 @@ func (s *waiting) read(span base.Span, o mvcc.RangeOptions, at base.Timestamp) (
 			resume()
 		})
 	})
-	if rt, ok := s.router.Known(span.Start); fault.KindOf(err) == fault.WrongRange && ok &&
+	if rt, ok := s.router.CachedRoute(span.Start); fault.KindOf(err) == fault.WrongRange && ok &&
 		!rt.Desc.Span.Contains(span) {
 		parts := make([]mvcc.RangeResult, 2)
 		end := rt.Desc.Span.End
@@ -135,7 +135,7 @@ func (s *waiting) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 func (s *waiting) Commit(
 	_ context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 ) (at base.Timestamp, err error) {
-	if by.Request == (base.RequestID{}) && !s.router.NameRequest(&by.Request) {
+	if by.Request == (base.RequestID{}) && !s.router.AssignRequestID(&by.Request) {
 		return 0, errDown // the node has heard no time yet
 	}
 	s.amid(items)

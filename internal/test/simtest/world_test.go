@@ -207,8 +207,8 @@ func newWorld(cfg Config) *World {
 	}
 	random := w.flushEvery.Milliseconds()
 	w.collect = store.Collect{
-		Every: time.Duration(1+random%1999) * time.Millisecond, Least: 1, Looks: int(1 + random%17),
-		Piece: 1 << (random % 12),
+		Interval: time.Duration(1+random%1999) * time.Millisecond, MinBytes: 1, VersionsPerStep: int(1 + random%17),
+		PieceBytes: 1 << (random % 12),
 	}
 	own := rand.New(rand.NewPCG(cfg.Seed, 2))
 	if w.forgets = cfg.Plant.compacts() ||
