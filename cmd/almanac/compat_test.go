@@ -28,7 +28,7 @@ var store = flag.String("store", "",
 
 const releasedInterface = "../../internal/test/compat/testdata/commands.txt"
 
-// TestPromises checks that the command line and the HTTP API are backward compatible with the last release: commands, flags, exit codes and JSON fields.
+// TestCommandLineAndHTTPStayCompatible checks that the command line and the HTTP API are backward compatible with the last release: commands, flags, exit codes and JSON fields.
 func TestPromises(t *testing.T) {
 	if runtime.GOOS == "windows" {
 		t.Skip("nodes don't run on Windows")

@@ -57,7 +57,7 @@ func TestOpenRejectsSecondProcess(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpen(t, path)
 	refused(t, path, fault.Unavailable) // a second time in this process
-	cmd := exec.Command(os.Args[0], "-test.run=^TestSecondProcess$")
+	cmd := exec.Command(os.Args[0], "-test.run=^TestOpenRejectsSecondProcess$")
 	cmd.Env = append(os.Environ(), "ALMANAC_TEST_DATADIR="+path)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)

@@ -54,10 +54,10 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// TestOrdererDiesBetweenSteps runs each script about events several times, and kills the leader of
+// TestLeaderDiesBetweenSteps runs each script about events several times, and kills the leader of
 // the event range before a different command each time. The output may then differ, but all
 // invariants must hold.
-func TestOrdererDiesBetweenSteps(t *testing.T) {
+func TestLeaderDiesBetweenSteps(t *testing.T) {
 	tier.Long(t)
 	paths, err := filepath.Glob("testdata/*.txt")
 	if err != nil {
