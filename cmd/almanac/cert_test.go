@@ -20,7 +20,7 @@ func TestCert(t *testing.T) {
 			t.Errorf("%s: %s, then %s", x.args, made, shown)
 		}
 	}
-	for args, says := range map[string]string{"ca": "has a CA", "user|node": "not the name of a user"} {
+	for args, says := range map[string]string{"ca": "already contains a CA", "user|node": "not a valid user name"} {
 		if r := s.run(append([]string{"cert", "--certs", dir}, strings.Split(args, "|")...)...); r.code != 1 ||
 			!strings.Contains(r.err, says) {
 			t.Errorf("%s: exit %d, %s", args, r.code, r.err)
