@@ -1,0 +1,102 @@
+package main
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+var rewrite = flag.Bool("rewrite", false, "regenerate docs/reference/command-line.md instead of checking it")
+
+const (
+	referencePage    = "../../docs/reference/command-line.md"
+	referenceCommand = "go test ./cmd/almanac -run TestCommandLineReference -rewrite"
+)
+
+// TestCommandLineReferenceIsCurrent checks that the reference page matches the command tree. With
+// -rewrite, it regenerates the page.
+func TestCommandLineReferenceIsCurrent(t *testing.T) {
+	// Some flags take their defaults from the environment, which must not leak into the page.
+	for _, variable := range os.Environ() {
+		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "ALMANAC_") {
+			t.Setenv(name, "")
+		}
+	}
+	want := commandLineReference(newRootCommand(&cli.App{}))
+	if *rewrite {
+		if err := os.WriteFile(referencePage, []byte(want), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		return
+	}
+	page, err := os.ReadFile(referencePage)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if strings.ReplaceAll(string(page), "\r\n", "\n") != want {
+		t.Errorf("docs/reference/command-line.md is out of date; run\n%s", referenceCommand)
+	}
+}
+
+// commandLineReference returns the Markdown page for all visible commands below root.
+func commandLineReference(root *cobra.Command) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "# Command line\n\n<!-- Generated. To update, run: %s -->\n\n", referenceCommand)
+	b.WriteString("This page lists every command and flag of `almanac`. For details and examples, run\n" +
+		"`almanac COMMAND --help`. `almanac --help` describes the formats of times, durations and sizes, and the\n" +
+		"exit codes.\n\n| command | purpose |\n|---|---|\n")
+	for _, cmd := range root.Commands() {
+		fmt.Fprintf(&b, "| [`%s`](#almanac-%[1]s) | %s |\n", cmd.Name(), cmd.Short)
+	}
+	b.WriteString("\n## Global flags\n\nAll commands accept these flags.\n")
+	writeFlagTable(&b, root.PersistentFlags())
+	walk(root, func(cmd *cobra.Command) {
+		heading := "###"
+		if cmd.Parent() == root {
+			heading = "##"
+		}
+		fmt.Fprintf(&b, "\n%s %s\n\n", heading, cmd.CommandPath())
+		if strings.Contains(cmd.Use, " ") {
+			fmt.Fprintf(&b, "`%s %s`\n\n", cmd.Parent().CommandPath(), cmd.Use)
+		}
+		fmt.Fprintf(&b, "%s.\n", cmd.Short)
+		if cmd.HasAvailablePersistentFlags() {
+			b.WriteString("All of its subcommands accept these flags.\n")
+		}
+		writeFlagTable(&b, cmd.LocalFlags())
+	})
+	return b.String()
+}
+
+// writeFlagTable writes a table of the visible flags, or nothing if there are none.
+func writeFlagTable(b *strings.Builder, flags *pflag.FlagSet) {
+	if !flags.HasAvailableFlags() {
+		return
+	}
+	b.WriteString("\n| flag | default | description |\n|---|---|---|\n")
+	flags.VisitAll(func(f *pflag.Flag) {
+		if f.Hidden {
+			return
+		}
+		kind, usage := pflag.UnquoteUsage(f)
+		name := strings.TrimSpace("--" + f.Name + " " + kind)
+		if f.Shorthand != "" {
+			name = "-" + f.Shorthand + ", " + name
+		}
+		value := strings.Trim(f.DefValue, "[]")
+		switch value {
+		case "", "0", "0s", "false":
+			value = ""
+		default:
+			value = "`" + value + "`"
+		}
+		fmt.Fprintf(b, "| `%s` | %s | %s |\n", name, value, strings.ReplaceAll(usage, "|", `\|`))
+	})
+}
