@@ -7,12 +7,12 @@ import (
 	"testing"
 )
 
-// judged checks that exactly one thing is wrong, and that it has this text; none if says is empty.
-func judged(t *testing.T, violations []string, says string) {
+// wantViolation requires exactly one violation that contains want, or none if want is empty.
+func wantViolation(t *testing.T, violations []string, want string) {
 	t.Helper()
-	if says == "" && len(violations) != 0 ||
-		says != "" && (len(violations) != 1 || !strings.Contains(violations[0], says)) {
-		t.Errorf("want %q, found %q", says, violations)
+	if want == "" && len(violations) != 0 ||
+		want != "" && (len(violations) != 1 || !strings.Contains(violations[0], want)) {
+		t.Errorf("want %q, found %q", want, violations)
 	}
 }
 
@@ -26,7 +26,7 @@ func TestCheckTransfersDetectsAnomalies(t *testing.T) {
 		change{3, 30, 105, "4"})
 	reported := map[string]outcome{"2": {revision: 20}, "4": {unknown: true}, "6": {unknown: true}, "8": {}}
 	for _, tc := range []struct {
-		name, says string
+		name, want string
 		plant      func(changes []change, reported map[string]outcome) []change
 	}{
 		{"nothing", "", func(c []change, _ map[string]outcome) []change { return c }},
@@ -59,7 +59,7 @@ func TestCheckTransfersDetectsAnomalies(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			reported := maps.Clone(reported)
-			judged(t, checkTransfers(tc.plant(slices.Clone(good), reported), reported), tc.says)
+			wantViolation(t, checkTransfers(tc.plant(slices.Clone(good), reported), reported), tc.want)
 		})
 	}
 }
@@ -72,7 +72,7 @@ func TestCheckOrdersDetectsAnomalies(t *testing.T) {
 	}
 	back := map[string]outcome{"3": {revision: 31}, "11": {unknown: true}}
 	for _, tc := range []struct {
-		name, says string
+		name, want string
 		plant      func(keys map[string]uint64, events map[string]int)
 	}{
 		{"nothing", "", func(map[string]uint64, map[string]int) {}},
@@ -104,7 +104,7 @@ func TestCheckOrdersDetectsAnomalies(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			keys, events := map[string]uint64{"5": 50, "7": 40, "11": 60}, map[string]int{"5": 1, "7": 1, "11": 1}
 			tc.plant(keys, events)
-			judged(t, checkOrders(keys, events, reported, back), tc.says)
+			wantViolation(t, checkOrders(keys, events, reported, back), tc.want)
 		})
 	}
 }
