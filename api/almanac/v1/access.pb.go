@@ -21,14 +21,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// User is somebody who may do something. The user root may do everything. Who proves nothing is the user anonymous.
+// User is an identity with permissions. The user root has all permissions. A call without
+// credentials runs as the user anonymous.
 type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name: 1 to 255 bytes of printable characters without slashes.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// What he may do, besides what his roles allow.
+	// The user's own grants, in addition to those of its roles.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// The names of his roles.
+	// The names of the user's roles.
 	Roles         []string `protobuf:"bytes,3,rep,name=roles,proto3" json:"roles,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -85,12 +86,12 @@ func (x *User) GetRoles() []string {
 	return nil
 }
 
-// Role is a list of grants with a name.
+// Role is a named list of grants.
 type Role struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// What users with this role may do.
+	// The permissions of every user that has this role.
 	Grants        []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -140,16 +141,17 @@ func (x *Role) GetGrants() []string {
 	return nil
 }
 
-// Token is a proof of a user for programs.
+// Token is a credential with which a program authenticates as a user.
 type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The user whom it proves.
+	// The user that the token authenticates.
 	User string `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
-	// When it ends, in milliseconds since 1970; 0 means never.
+	// When the token expires, in milliseconds since 1970; 0 means never.
 	EndMs int64 `protobuf:"varint,3,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
-	// If there are any, its bearer may do no more than these, and no more than the user.
+	// If not empty, restricts the token to these grants. A token never has more permissions than its
+	// user.
 	Grants        []string `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -213,7 +215,7 @@ func (x *Token) GetGrants() []string {
 	return nil
 }
 
-// WhoAmIRequest asks who makes the call.
+// WhoAmIRequest asks for the identity of the caller.
 type WhoAmIRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -250,16 +252,16 @@ func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_access_proto_rawDescGZIP(), []int{3}
 }
 
-// WhoAmIResponse answers WhoAmIRequest.
+// WhoAmIResponse is the response to WhoAmIRequest.
 type WhoAmIResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user.
 	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// What he may do, his roles included; empty for root, who may do everything.
+	// The user's grants, including those of its roles. Empty for root, which has all permissions.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// When his proof ends, in milliseconds since 1970; 0 means never.
+	// When the caller's credentials expire, in milliseconds since 1970; 0 means never.
 	EndMs int64 `protobuf:"varint,3,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
-	// Whether access is on. If not, everybody may do everything.
+	// Whether access control is enabled. If it is not, every request is permitted.
 	On            bool `protobuf:"varint,4,opt,name=on,proto3" json:"on,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -323,14 +325,14 @@ func (x *WhoAmIResponse) GetOn() bool {
 	return false
 }
 
-// LoginRequest proves a user by a password.
+// LoginRequest authenticates a user by password.
 type LoginRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the user.
 	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// The password.
 	Password string `protobuf:"bytes,2,opt,name=password,proto3" json:"password,omitempty"`
-	// How long the login counts, in milliseconds; 0 means 1 hour, and 8 hours are the most.
+	// Requested lifetime of the token, in milliseconds; 0 means 1 hour. The maximum is 8 hours.
 	LastsMs       int64 `protobuf:"varint,3,opt,name=lasts_ms,json=lastsMs,proto3" json:"lasts_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -387,12 +389,12 @@ func (x *LoginRequest) GetLastsMs() int64 {
 	return 0
 }
 
-// LoginResponse answers LoginRequest.
+// LoginResponse is the response to LoginRequest.
 type LoginResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What further calls send, as in "authorization: Bearer TOKEN".
+	// The token to send with later calls, as in "authorization: Bearer TOKEN".
 	Token string `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// How long it counts, in milliseconds.
+	// Lifetime of the token, in milliseconds.
 	LastsMs       int64 `protobuf:"varint,2,opt,name=lasts_ms,json=lastsMs,proto3" json:"lasts_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -442,12 +444,12 @@ func (x *LoginResponse) GetLastsMs() int64 {
 	return 0
 }
 
-// AccessCheckRequest names a user and something to do.
+// AccessCheckRequest names a user and the permission to check.
 type AccessCheckRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user.
 	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// What he would need, as a grant.
+	// The permission to check, written as a grant.
 	Grant         string `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -497,12 +499,12 @@ func (x *AccessCheckRequest) GetGrant() string {
 	return ""
 }
 
-// AccessCheckResponse answers AccessCheckRequest.
+// AccessCheckResponse is the response to AccessCheckRequest.
 type AccessCheckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether he may.
+	// Whether the user has the permission.
 	Allowed bool `protobuf:"varint,1,opt,name=allowed,proto3" json:"allowed,omitempty"`
-	// Why, or why not, in words.
+	// A human-readable explanation of the decision.
 	Because       string `protobuf:"bytes,2,opt,name=because,proto3" json:"because,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -552,10 +554,10 @@ func (x *AccessCheckResponse) GetBecause() string {
 	return ""
 }
 
-// AccessSetRequest switches access on or off.
+// AccessSetRequest enables or disables access control.
 type AccessSetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether it should be on.
+	// Whether access control should be enabled.
 	On            bool `protobuf:"varint,1,opt,name=on,proto3" json:"on,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -598,10 +600,11 @@ func (x *AccessSetRequest) GetOn() bool {
 	return false
 }
 
-// AccessSetResponse answers AccessSetRequest.
+// AccessSetResponse is the response to AccessSetRequest.
 type AccessSetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Which nodes do not know of the change yet, in words; empty if it is in force.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -649,7 +652,7 @@ type CreateUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// The password, at most 72 bytes; empty means that there is none.
+	// The password, at most 72 bytes. If it is empty, the user has no password.
 	Password      string `protobuf:"bytes,2,opt,name=password,proto3" json:"password,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -699,7 +702,7 @@ func (x *CreateUserRequest) GetPassword() string {
 	return ""
 }
 
-// CreateUserResponse answers CreateUserRequest.
+// CreateUserResponse is the response to CreateUserRequest.
 type CreateUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user.
@@ -761,15 +764,16 @@ type AlterUserRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Grants to add.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// Grants to take away, as they are listed.
+	// Grants to remove, written as ListUsers returns them.
 	RemoveGrants []string `protobuf:"bytes,3,rep,name=remove_grants,json=removeGrants,proto3" json:"remove_grants,omitempty"`
 	// Roles to add.
 	Roles []string `protobuf:"bytes,4,rep,name=roles,proto3" json:"roles,omitempty"`
-	// Roles to take away.
+	// Roles to remove.
 	RemoveRoles []string `protobuf:"bytes,5,rep,name=remove_roles,json=removeRoles,proto3" json:"remove_roles,omitempty"`
-	// Ends all proofs that were made for him before.
+	// Revokes all credentials that were issued for the user before this request.
 	Revoke bool `protobuf:"varint,6,opt,name=revoke,proto3" json:"revoke,omitempty"`
-	// A new password, which ends the logins with the old one; empty takes it away.
+	// A new password, which invalidates the logins made with the old one. An empty string removes the
+	// password.
 	Password      *string `protobuf:"bytes,7,opt,name=password,proto3,oneof" json:"password,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -854,10 +858,10 @@ func (x *AlterUserRequest) GetPassword() string {
 	return ""
 }
 
-// AlterUserResponse answers AlterUserRequest.
+// AlterUserResponse is the response to AlterUserRequest.
 type AlterUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The user as he is now.
+	// The user after the change.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// As in AccessSetResponse.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
@@ -955,7 +959,7 @@ func (x *DeleteUserRequest) GetName() string {
 	return ""
 }
 
-// DeleteUserResponse answers DeleteUserRequest.
+// DeleteUserResponse is the response to DeleteUserRequest.
 type DeleteUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in AccessSetResponse.
@@ -1038,10 +1042,10 @@ func (*ListUsersRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
-// ListUsersResponse answers ListUsersRequest.
+// ListUsersResponse is the response to ListUsersRequest.
 type ListUsersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The users, by name.
+	// The users, sorted by name.
 	Users         []*User `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1130,7 +1134,7 @@ func (x *CreateRoleRequest) GetRole() *Role {
 	return nil
 }
 
-// CreateRoleResponse answers CreateRoleRequest.
+// CreateRoleResponse is the response to CreateRoleRequest.
 type CreateRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The role.
@@ -1192,7 +1196,7 @@ type AlterRoleRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Grants to add.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// Grants to take away, as they are listed.
+	// Grants to remove, written as ListRoles returns them.
 	RemoveGrants  []string `protobuf:"bytes,3,rep,name=remove_grants,json=removeGrants,proto3" json:"remove_grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1249,10 +1253,10 @@ func (x *AlterRoleRequest) GetRemoveGrants() []string {
 	return nil
 }
 
-// AlterRoleResponse answers AlterRoleRequest.
+// AlterRoleResponse is the response to AlterRoleRequest.
 type AlterRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The role as it is now.
+	// The role after the change.
 	Role *Role `protobuf:"bytes,1,opt,name=role,proto3" json:"role,omitempty"`
 	// As in AccessSetResponse.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
@@ -1350,7 +1354,7 @@ func (x *DeleteRoleRequest) GetName() string {
 	return ""
 }
 
-// DeleteRoleResponse answers DeleteRoleRequest.
+// DeleteRoleResponse is the response to DeleteRoleRequest.
 type DeleteRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in AccessSetResponse.
@@ -1433,10 +1437,10 @@ func (*ListRolesRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
-// ListRolesResponse answers ListRolesRequest.
+// ListRolesResponse is the response to ListRolesRequest.
 type ListRolesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The roles, by name.
+	// The roles, sorted by name.
 	Roles         []*Role `protobuf:"bytes,1,rep,name=roles,proto3" json:"roles,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1525,12 +1529,13 @@ func (x *CreateTokenRequest) GetToken() *Token {
 	return nil
 }
 
-// CreateTokenResponse answers CreateTokenRequest.
+// CreateTokenResponse is the response to CreateTokenRequest.
 type CreateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The token.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// What its bearer sends, as in "authorization: Bearer SECRET". Nobody can ask for it again.
+	// The secret to send with calls, as in "authorization: Bearer SECRET". It is returned only in
+	// this response and cannot be retrieved later.
 	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
 	// As in AccessSetResponse.
 	Pending       string `protobuf:"bytes,3,opt,name=pending,proto3" json:"pending,omitempty"`
@@ -1635,7 +1640,7 @@ func (x *DeleteTokenRequest) GetName() string {
 	return ""
 }
 
-// DeleteTokenResponse answers DeleteTokenRequest.
+// DeleteTokenResponse is the response to DeleteTokenRequest.
 type DeleteTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in AccessSetResponse.
@@ -1718,10 +1723,10 @@ func (*ListTokensRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
-// ListTokensResponse answers ListTokensRequest.
+// ListTokensResponse is the response to ListTokensRequest.
 type ListTokensResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The tokens, by name.
+	// The tokens, sorted by name.
 	Tokens        []*Token `protobuf:"bytes,1,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -40,39 +40,42 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Access says who may do what. Users have grants, and roles, which have grants too. A grant is written read:shop/orders/*,
-// write:shop/[a,m), publish:mail-*, manage:shop/*, view or admin. Until access is on, everybody may do everything.
+// Access manages authentication and role-based access control (RBAC). A grant is a permission,
+// written as read:shop/orders/*, write:shop/[a,m), publish:mail-*, manage:shop/*, view or admin. A
+// user has grants of its own and the grants of its roles. Until access control is enabled, every
+// request is permitted.
 type AccessClient interface {
-	// WhoAmI returns the user that the call proves, and what he may do.
+	// WhoAmI returns the authenticated user of the call and that user's permissions.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*WhoAmIResponse, error)
-	// Login returns a token that proves a user for some time. After a wrong password, the next try for that user from that address must
-	// wait.
+	// Login checks a password and returns a temporary token. After a wrong password, the next attempt
+	// for that user from the same address must wait.
 	Login(ctx context.Context, in *LoginRequest, opts ...grpc.CallOption) (*LoginResponse, error)
-	// Check says whether a user may do something, and why.
+	// Check reports whether a user has a permission, and explains the decision.
 	Check(ctx context.Context, in *AccessCheckRequest, opts ...grpc.CallOption) (*AccessCheckResponse, error)
-	// Set switches access on or off. Who switches it on must prove, by something that lasts, that he may administer the cluster.
+	// Set enables or disables access control. To enable it, the caller must authenticate as an
+	// administrator of the cluster with a long-lived credential, such as a token.
 	Set(ctx context.Context, in *AccessSetRequest, opts ...grpc.CallOption) (*AccessSetResponse, error)
-	// CreateUser makes a user.
+	// CreateUser creates a user.
 	CreateUser(ctx context.Context, in *CreateUserRequest, opts ...grpc.CallOption) (*CreateUserResponse, error)
-	// AlterUser changes what a user may do.
+	// AlterUser changes the grants, roles or password of a user, or revokes its credentials.
 	AlterUser(ctx context.Context, in *AlterUserRequest, opts ...grpc.CallOption) (*AlterUserResponse, error)
-	// DeleteUser deletes a user with all his tokens.
+	// DeleteUser deletes a user and all of its tokens.
 	DeleteUser(ctx context.Context, in *DeleteUserRequest, opts ...grpc.CallOption) (*DeleteUserResponse, error)
-	// ListUsers returns all users, by name.
+	// ListUsers returns all users, sorted by name.
 	ListUsers(ctx context.Context, in *ListUsersRequest, opts ...grpc.CallOption) (*ListUsersResponse, error)
-	// CreateRole makes a role.
+	// CreateRole creates a role.
 	CreateRole(ctx context.Context, in *CreateRoleRequest, opts ...grpc.CallOption) (*CreateRoleResponse, error)
-	// AlterRole changes what the users with a role may do.
+	// AlterRole changes the grants of a role.
 	AlterRole(ctx context.Context, in *AlterRoleRequest, opts ...grpc.CallOption) (*AlterRoleResponse, error)
-	// DeleteRole deletes a role, and takes it from all users.
+	// DeleteRole deletes a role and removes it from all users.
 	DeleteRole(ctx context.Context, in *DeleteRoleRequest, opts ...grpc.CallOption) (*DeleteRoleResponse, error)
-	// ListRoles returns all roles, by name.
+	// ListRoles returns all roles, sorted by name.
 	ListRoles(ctx context.Context, in *ListRolesRequest, opts ...grpc.CallOption) (*ListRolesResponse, error)
-	// CreateToken makes a token, by which a program proves that it is a user.
+	// CreateToken creates an API token, with which a program authenticates as a user.
 	CreateToken(ctx context.Context, in *CreateTokenRequest, opts ...grpc.CallOption) (*CreateTokenResponse, error)
-	// DeleteToken ends a token.
+	// DeleteToken revokes a token.
 	DeleteToken(ctx context.Context, in *DeleteTokenRequest, opts ...grpc.CallOption) (*DeleteTokenResponse, error)
-	// ListTokens returns all tokens, by name, without their secrets.
+	// ListTokens returns all tokens, sorted by name, without their secrets.
 	ListTokens(ctx context.Context, in *ListTokensRequest, opts ...grpc.CallOption) (*ListTokensResponse, error)
 }
 
@@ -238,39 +241,42 @@ func (c *accessClient) ListTokens(ctx context.Context, in *ListTokensRequest, op
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
 //
-// Access says who may do what. Users have grants, and roles, which have grants too. A grant is written read:shop/orders/*,
-// write:shop/[a,m), publish:mail-*, manage:shop/*, view or admin. Until access is on, everybody may do everything.
+// Access manages authentication and role-based access control (RBAC). A grant is a permission,
+// written as read:shop/orders/*, write:shop/[a,m), publish:mail-*, manage:shop/*, view or admin. A
+// user has grants of its own and the grants of its roles. Until access control is enabled, every
+// request is permitted.
 type AccessServer interface {
-	// WhoAmI returns the user that the call proves, and what he may do.
+	// WhoAmI returns the authenticated user of the call and that user's permissions.
 	WhoAmI(context.Context, *WhoAmIRequest) (*WhoAmIResponse, error)
-	// Login returns a token that proves a user for some time. After a wrong password, the next try for that user from that address must
-	// wait.
+	// Login checks a password and returns a temporary token. After a wrong password, the next attempt
+	// for that user from the same address must wait.
 	Login(context.Context, *LoginRequest) (*LoginResponse, error)
-	// Check says whether a user may do something, and why.
+	// Check reports whether a user has a permission, and explains the decision.
 	Check(context.Context, *AccessCheckRequest) (*AccessCheckResponse, error)
-	// Set switches access on or off. Who switches it on must prove, by something that lasts, that he may administer the cluster.
+	// Set enables or disables access control. To enable it, the caller must authenticate as an
+	// administrator of the cluster with a long-lived credential, such as a token.
 	Set(context.Context, *AccessSetRequest) (*AccessSetResponse, error)
-	// CreateUser makes a user.
+	// CreateUser creates a user.
 	CreateUser(context.Context, *CreateUserRequest) (*CreateUserResponse, error)
-	// AlterUser changes what a user may do.
+	// AlterUser changes the grants, roles or password of a user, or revokes its credentials.
 	AlterUser(context.Context, *AlterUserRequest) (*AlterUserResponse, error)
-	// DeleteUser deletes a user with all his tokens.
+	// DeleteUser deletes a user and all of its tokens.
 	DeleteUser(context.Context, *DeleteUserRequest) (*DeleteUserResponse, error)
-	// ListUsers returns all users, by name.
+	// ListUsers returns all users, sorted by name.
 	ListUsers(context.Context, *ListUsersRequest) (*ListUsersResponse, error)
-	// CreateRole makes a role.
+	// CreateRole creates a role.
 	CreateRole(context.Context, *CreateRoleRequest) (*CreateRoleResponse, error)
-	// AlterRole changes what the users with a role may do.
+	// AlterRole changes the grants of a role.
 	AlterRole(context.Context, *AlterRoleRequest) (*AlterRoleResponse, error)
-	// DeleteRole deletes a role, and takes it from all users.
+	// DeleteRole deletes a role and removes it from all users.
 	DeleteRole(context.Context, *DeleteRoleRequest) (*DeleteRoleResponse, error)
-	// ListRoles returns all roles, by name.
+	// ListRoles returns all roles, sorted by name.
 	ListRoles(context.Context, *ListRolesRequest) (*ListRolesResponse, error)
-	// CreateToken makes a token, by which a program proves that it is a user.
+	// CreateToken creates an API token, with which a program authenticates as a user.
 	CreateToken(context.Context, *CreateTokenRequest) (*CreateTokenResponse, error)
-	// DeleteToken ends a token.
+	// DeleteToken revokes a token.
 	DeleteToken(context.Context, *DeleteTokenRequest) (*DeleteTokenResponse, error)
-	// ListTokens returns all tokens, by name, without their secrets.
+	// ListTokens returns all tokens, sorted by name, without their secrets.
 	ListTokens(context.Context, *ListTokensRequest) (*ListTokensResponse, error)
 	mustEmbedUnimplementedAccessServer()
 }

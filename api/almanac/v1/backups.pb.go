@@ -21,10 +21,11 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// BackupsBeginRequest asks for the moment of a backup.
+// BackupsBeginRequest asks for a consistent snapshot to back up.
 type BackupsBeginRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names of keyspaces and topics that are left out, for example because one of their ranges has no majority.
+	// Names of keyspaces and topics to exclude, for example because one of their ranges has no
+	// quorum.
 	Without       []string `protobuf:"bytes,1,rep,name=without,proto3" json:"without,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -67,24 +68,25 @@ func (x *BackupsBeginRequest) GetWithout() []string {
 	return nil
 }
 
-// BackupsBeginResponse describes the moment.
+// BackupsBeginResponse describes the snapshot.
 type BackupsBeginResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names the moment for Chunk and End.
+	// Identifies the snapshot in calls of Chunk and End.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// What was written up to this revision is there, and nothing later.
+	// The backup timestamp. The snapshot contains all writes up to this revision and no later ones.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	// For how long writes have waited, in milliseconds.
+	// How long writes were paused, in milliseconds.
 	PauseMs uint32 `protobuf:"varint,3,opt,name=pause_ms,json=pauseMs,proto3" json:"pause_ms,omitempty"`
-	// Keyspaces and topics.
+	// The keyspaces and topics in the snapshot.
 	Owners []*BackupOwner `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
-	// Ranges with their records, in the order of their keys.
+	// The ranges that hold their records, in key order.
 	Ranges []*BackupRange `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// Names the cluster.
+	// The ID of the cluster.
 	ClusterId string `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Users with their grants and the hashes of their passwords, as the cluster keeps them. Tokens are not among them.
+	// The users with their grants and password hashes, in the cluster's internal encoding. Tokens are
+	// not included.
 	Users [][]byte `protobuf:"bytes,7,rep,name=users,proto3" json:"users,omitempty"`
-	// Roles, as the cluster keeps them.
+	// The roles, in the cluster's internal encoding.
 	Roles [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
 	// The keyspaces and topics that the backup omits: those that the request excluded, and those
 	// that are being restored.
@@ -193,16 +195,16 @@ type BackupOwner struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Name of the topic; empty if it is a keyspace.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Its id at that time.
+	// Its ID at the time of the backup.
 	Id uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
-	// Its policy, as the cluster keeps it.
+	// Its policy, in the cluster's internal encoding.
 	Record []byte `protobuf:"bytes,4,opt,name=record,proto3" json:"record,omitempty"`
-	// Consumer groups of the topic, as the cluster keeps them.
+	// The consumer groups of the topic, in the cluster's internal encoding.
 	Groups [][]byte `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The revision at which a keyspace got its name.
 	Made uint64 `protobuf:"varint,6,opt,name=made,proto3" json:"made,omitempty"`
-	// The ids of deleted keyspaces that this keyspace was restored in place of. Guards that name one
-	// of them read this keyspace.
+	// The IDs of the deleted keyspaces that this keyspace replaced when it was restored. Event guards
+	// that refer to one of those IDs read this keyspace.
 	FormerIds     []uint64 `protobuf:"varint,7,rep,packed,name=former_ids,json=formerIds,proto3" json:"former_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -287,28 +289,31 @@ func (x *BackupOwner) GetFormerIds() []uint64 {
 	return nil
 }
 
-// BackupRange is a range at the moment of a backup.
+// BackupRange describes one range in the snapshot of a backup.
 type BackupRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its id.
+	// Its ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// The node that has its records for Chunk.
+	// The node from which Chunk reads the range's records.
 	NodeId uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Id of its keyspace; 0 if it belongs to a topic.
+	// ID of its keyspace; 0 if it belongs to a topic.
 	KeyspaceId uint64 `protobuf:"varint,3,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
-	// Id of its topic; 0 if it belongs to a keyspace.
+	// ID of its topic; 0 if it belongs to a keyspace.
 	TopicId uint64 `protobuf:"varint,4,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// Reads below this revision failed, because versions were missing.
+	// The GC threshold of the range. Reads below this revision failed, because older versions had
+	// been garbage-collected.
 	Horizon uint64 `protobuf:"varint,5,opt,name=horizon,proto3" json:"horizon,omitempty"`
-	// The last entry of its log. While it is the same, so are the records.
+	// Index of the last entry in the range's log. If this entry is unchanged since an earlier backup,
+	// so are the records.
 	LastIndex uint64 `protobuf:"varint,6,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
-	// The term of that entry.
+	// The term of the last entry in the range's log.
 	LastTerm uint64 `protobuf:"varint,7,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	// The first key of the range, if it belongs to a keyspace.
 	Start []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
 	// The first partition of the range, if it belongs to a topic.
 	Partition uint32 `protobuf:"varint,9,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Reads between these revisions failed, because the range had been restored itself.
+	// Intervals of revisions at which reads failed, because the range had itself been restored from a
+	// backup.
 	Gaps          []*BackupGap `protobuf:"bytes,10,rep,name=gaps,proto3" json:"gaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -414,12 +419,12 @@ func (x *BackupRange) GetGaps() []*BackupGap {
 	return nil
 }
 
-// BackupGap is the time between two revisions.
+// BackupGap is an interval between two revisions for which a range has no history.
 type BackupGap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What was written up to this revision is there.
+	// The gap starts after this revision. Writes up to and including it are present.
 	After uint64 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
-	// What was written from this revision on is there.
+	// The gap ends before this revision. Writes at and after it are present.
 	Before        uint64 `protobuf:"varint,2,opt,name=before,proto3" json:"before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -472,17 +477,19 @@ func (x *BackupGap) GetBefore() uint64 {
 // BackupsChunkRequest asks for records of a range.
 type BackupsChunkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The moment.
+	// The ID of the snapshot, from BackupsBeginResponse.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The node that has the range's records.
 	NodeId uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The range.
 	RangeId uint64 `protobuf:"varint,3,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// BackupsChunkResponse.next of the chunk before; empty for the first one.
+	// BackupsChunkResponse.next of the previous chunk; empty for the first chunk.
 	From []byte `protobuf:"bytes,4,opt,name=from,proto3" json:"from,omitempty"`
-	// SHA-256 of the records that an earlier backup had from there on. If they are still the same, they are not sent.
+	// For incremental backups: the SHA-256 of the chunk that an earlier backup stored for this
+	// position. If the records are unchanged, the node does not send them.
 	Known []byte `protobuf:"bytes,5,opt,name=known,proto3" json:"known,omitempty"`
-	// The node answers at once. Otherwise it lets the call wait, the longer the busier its machine is, so that its other clients go first.
+	// Disables throttling. By default, the node delays its response to protect client traffic, and
+	// the delay grows with the load on its machine.
 	Hurry         bool `protobuf:"varint,6,opt,name=hurry,proto3" json:"hurry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -560,14 +567,14 @@ func (x *BackupsChunkRequest) GetHurry() bool {
 	return false
 }
 
-// BackupsChunkResponse has records.
+// BackupsChunkResponse carries one chunk of records.
 type BackupsChunkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Records as they stand on disk, 1 MiB on average.
+	// The records in their on-disk encoding, 1 MiB on average.
 	Records []byte `protobuf:"bytes,1,opt,name=records,proto3" json:"records,omitempty"`
-	// Where the next chunk begins; empty: this was the last one.
+	// Where the next chunk begins; empty if this is the last chunk.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
-	// The records are the known ones.
+	// Set if the records match BackupsChunkRequest.known and were therefore not sent.
 	Same          bool `protobuf:"varint,3,opt,name=same,proto3" json:"same,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -624,12 +631,12 @@ func (x *BackupsChunkResponse) GetSame() bool {
 	return false
 }
 
-// BackupsEndRequest names a moment.
+// BackupsEndRequest names the snapshot to release.
 type BackupsEndRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The moment.
+	// The ID of the snapshot, from BackupsBeginResponse.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The nodes that have records of it.
+	// The nodes that hold parts of the snapshot.
 	NodeIds       []uint64 `protobuf:"varint,2,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -716,25 +723,29 @@ func (*BackupsEndResponse) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_backups_proto_rawDescGZIP(), []int{8}
 }
 
-// BackupTarget is where a keyspace or topic is restored.
+// BackupTarget is the destination into which a keyspace or topic is restored.
 type BackupTarget struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is restored. Requests that load records may omit the groups: see has_groups.
+	// The keyspace or topic to restore. Requests that load records may omit the groups: see
+	// has_groups.
 	Owner *BackupOwner `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"`
-	// The name that it gets.
+	// The name under which it is restored.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Its new id. The server chooses it.
+	// Its new ID. The server chooses it.
 	Id uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
-	// Names the restore. The server chooses it.
+	// Identifies the restore. The server chooses it.
 	Restore uint64 `protobuf:"varint,4,opt,name=restore,proto3" json:"restore,omitempty"`
-	// The revision as of which it comes back: that of the backup, or for a keyspace an earlier one.
+	// The revision to restore: that of the backup or, for a point-in-time restore of a keyspace, an
+	// earlier one.
 	Revision uint64 `protobuf:"varint,5,opt,name=revision,proto3" json:"revision,omitempty"`
 	// Its ranges in the backup. Requests that load records leave them out.
 	Ranges []*BackupRange `protobuf:"bytes,6,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// Of a topic: the keyspaces that guards of its events look at, by their ids in the backup, with their ids now. Those that are
-	// missing here count as deleted. Send the same map when creating the target and when loading it.
+	// For a topic: maps the ID that each keyspace had in the backup to its ID in this cluster, for
+	// the keyspaces that the topic's event guards read. A keyspace that is missing from the map is
+	// treated as deleted. Send the same map when creating the target and when loading it.
 	Keyspaces map[uint64]uint64 `protobuf:"bytes,7,rep,name=keyspaces,proto3" json:"keyspaces,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// Says in words what is not as it was, because this cluster has too few nodes for it.
+	// A human-readable description of the settings that differ from the backup because this cluster
+	// has too few nodes for them.
 	Note string `protobuf:"bytes,8,opt,name=note,proto3" json:"note,omitempty"`
 	// In a request that loads records: owner.groups lists all groups of the topic, so the server
 	// drops the records of any other group.
@@ -744,8 +755,8 @@ type BackupTarget struct {
 	// In the response to a check: the revision of the last write to the history that restoring this
 	// target erases, or 0 if it erases none. Only the keyspace "default" can have such a history.
 	ErasesUntil uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
-	// In the response to a check: all nodes let a restored guard wait for a keyspace that does not
-	// exist yet.
+	// In the response to a check: set if all nodes support restored event guards that wait for a
+	// keyspace that does not exist yet.
 	GuardsCanWait bool `protobuf:"varint,12,opt,name=guards_can_wait,json=guardsCanWait,proto3" json:"guards_can_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -870,22 +881,23 @@ type BackupsLoadRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Revision of the backup.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	// What the step is about. To make a target, leave out its id.
+	// The targets of this step. To create a target, leave its ID unset.
 	Targets []*BackupTarget `protobuf:"bytes,2,rep,name=targets,proto3" json:"targets,omitempty"`
-	// Records of the only target, from a chunk. A chunk may be split between records; its parts
-	// must then be loaded in order.
+	// Records from a chunk, to be loaded into the request's single target. A chunk may be split
+	// between records; its parts must then be loaded in order.
 	Records []byte `protobuf:"bytes,3,opt,name=records,proto3" json:"records,omitempty"`
-	// Opens all targets. All their records are there.
+	// Opens all targets to clients. Set it after all their records have been loaded.
 	Open bool `protobuf:"varint,4,opt,name=open,proto3" json:"open,omitempty"`
-	// Goes on where an interrupted restore of the same has stopped: what is there already stays.
+	// Resumes an interrupted restore of the same data, and keeps the records that are already loaded.
 	Resume bool `protobuf:"varint,5,opt,name=resume,proto3" json:"resume,omitempty"`
-	// Only looks whether the targets, users and roles can be made.
+	// Only checks whether the targets, users and roles can be created, and changes nothing.
 	Check bool `protobuf:"varint,6,opt,name=check,proto3" json:"check,omitempty"`
-	// Users from a backup. Those that are there already must be the same, but for root, who stays as he is.
+	// Users from a backup. A user that already exists must be identical. The exception is root, which
+	// is left unchanged.
 	Users [][]byte `protobuf:"bytes,7,rep,name=users,proto3" json:"users,omitempty"`
-	// Roles from a backup. Those that are there already must be the same.
+	// Roles from a backup. A role that already exists must be identical.
 	Roles [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
-	// The id of the cluster that the backup was taken from.
+	// The ID of the cluster that the backup was taken from.
 	ClusterId string `protobuf:"bytes,9,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// Aborts all unfinished restores. All other fields are ignored.
 	Abort         bool `protobuf:"varint,10,opt,name=abort,proto3" json:"abort,omitempty"`
@@ -993,10 +1005,10 @@ func (x *BackupsLoadRequest) GetAbort() bool {
 	return false
 }
 
-// BackupsLoadResponse answers a step.
+// BackupsLoadResponse is the result of one step of a restore.
 type BackupsLoadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The targets, with their ids.
+	// The targets, with their IDs.
 	Targets []*BackupTarget `protobuf:"bytes,1,rep,name=targets,proto3" json:"targets,omitempty"`
 	// The result of a request to abort. Servers that cannot abort a restore leave it unset.
 	Aborted       *BackupsAborted `protobuf:"bytes,2,opt,name=aborted,proto3" json:"aborted,omitempty"`

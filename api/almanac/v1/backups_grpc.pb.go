@@ -29,18 +29,21 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Backups gives and takes what a cluster holds, as "almanac backup" and "almanac restore" store it. A backup shows all keys and events as of
-// one moment: as if all nodes had lost their power then.
+// Backups exports and imports the data of a cluster. The commands "almanac backup" and "almanac
+// restore" are built on it. A backup is a consistent snapshot of all keys and events at one
+// timestamp: the state that would remain if all nodes had lost power at that instant.
 type BackupsClient interface {
-	// Begin finds the moment of a backup. All writes wait for it, for some milliseconds. Nodes keep what they had at that moment until End, or
-	// until nobody has asked for it for a minute.
+	// Begin takes a consistent snapshot of the cluster and returns its backup timestamp. It pauses
+	// all writes for a few milliseconds. Nodes keep the snapshot until End is called, or until it has
+	// not been used for a minute.
 	Begin(ctx context.Context, in *BackupsBeginRequest, opts ...grpc.CallOption) (*BackupsBeginResponse, error)
-	// Chunk returns some records of a range as of the moment.
+	// Chunk returns the next records of one range from the snapshot.
 	Chunk(ctx context.Context, in *BackupsChunkRequest, opts ...grpc.CallOption) (*BackupsChunkResponse, error)
-	// End says that the moment is no longer needed.
+	// End releases the snapshot.
 	End(ctx context.Context, in *BackupsEndRequest, opts ...grpc.CallOption) (*BackupsEndResponse, error)
-	// Load restores keyspaces and topics, step by step: it makes each one, takes its records, and then opens them all at once. Until
-	// then nobody else can read or write there.
+	// Load performs one step of a restore. A restore creates each keyspace and topic, loads its
+	// records, and finally opens all of them at once. Until then, other clients can neither read nor
+	// write them.
 	Load(ctx context.Context, in *BackupsLoadRequest, opts ...grpc.CallOption) (*BackupsLoadResponse, error)
 }
 
@@ -96,18 +99,21 @@ func (c *backupsClient) Load(ctx context.Context, in *BackupsLoadRequest, opts .
 // All implementations must embed UnimplementedBackupsServer
 // for forward compatibility.
 //
-// Backups gives and takes what a cluster holds, as "almanac backup" and "almanac restore" store it. A backup shows all keys and events as of
-// one moment: as if all nodes had lost their power then.
+// Backups exports and imports the data of a cluster. The commands "almanac backup" and "almanac
+// restore" are built on it. A backup is a consistent snapshot of all keys and events at one
+// timestamp: the state that would remain if all nodes had lost power at that instant.
 type BackupsServer interface {
-	// Begin finds the moment of a backup. All writes wait for it, for some milliseconds. Nodes keep what they had at that moment until End, or
-	// until nobody has asked for it for a minute.
+	// Begin takes a consistent snapshot of the cluster and returns its backup timestamp. It pauses
+	// all writes for a few milliseconds. Nodes keep the snapshot until End is called, or until it has
+	// not been used for a minute.
 	Begin(context.Context, *BackupsBeginRequest) (*BackupsBeginResponse, error)
-	// Chunk returns some records of a range as of the moment.
+	// Chunk returns the next records of one range from the snapshot.
 	Chunk(context.Context, *BackupsChunkRequest) (*BackupsChunkResponse, error)
-	// End says that the moment is no longer needed.
+	// End releases the snapshot.
 	End(context.Context, *BackupsEndRequest) (*BackupsEndResponse, error)
-	// Load restores keyspaces and topics, step by step: it makes each one, takes its records, and then opens them all at once. Until
-	// then nobody else can read or write there.
+	// Load performs one step of a restore. A restore creates each keyspace and topic, loads its
+	// records, and finally opens all of them at once. Until then, other clients can neither read nor
+	// write them.
 	Load(context.Context, *BackupsLoadRequest) (*BackupsLoadResponse, error)
 	mustEmbedUnimplementedBackupsServer()
 }

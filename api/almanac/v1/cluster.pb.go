@@ -21,17 +21,17 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// OracleState says whether the oracle issues timestamps.
+// OracleState reports whether the timestamp oracle is issuing timestamps.
 type OracleState int32
 
 const (
-	// The answering node does not know.
+	// The responding node does not know the state of the oracle.
 	OracleState_ORACLE_STATE_UNSPECIFIED OracleState = 0
 	// The oracle issues timestamps.
 	OracleState_ORACLE_STATE_READY OracleState = 1
 	// The system range has a leader, which must still wait before it may issue timestamps.
 	OracleState_ORACLE_STATE_WAITING OracleState = 2
-	// The system range has no leader, so nobody can write and no event fires.
+	// The system range has no leader, so all writes fail and no event falls due.
 	OracleState_ORACLE_STATE_UNAVAILABLE OracleState = 3
 )
 
@@ -115,12 +115,12 @@ func (*InitRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{0}
 }
 
-// InitResponse answers InitRequest.
+// InitResponse is the response to InitRequest.
 type InitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new cluster's id, in hexadecimal.
+	// The new cluster's ID, in hexadecimal.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The first node's id.
+	// The first node's ID.
 	NodeId        uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -170,10 +170,10 @@ func (x *InitResponse) GetNodeId() uint64 {
 	return 0
 }
 
-// JoinRequest names members of the cluster to join.
+// JoinRequest names nodes of the cluster to join.
 type JoinRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Their peer addresses, as HOST:PORT. One that answers is enough.
+	// The peer addresses of those nodes, as HOST:PORT. One reachable node is enough.
 	Peers         []string `protobuf:"bytes,1,rep,name=peers,proto3" json:"peers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -216,12 +216,12 @@ func (x *JoinRequest) GetPeers() []string {
 	return nil
 }
 
-// JoinResponse answers JoinRequest.
+// JoinResponse is the response to JoinRequest.
 type JoinResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The cluster's id, in hexadecimal.
+	// The cluster's ID, in hexadecimal.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The node's id.
+	// The node's ID.
 	NodeId        uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -308,30 +308,30 @@ func (*StatusRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{4}
 }
 
-// StatusResponse answers StatusRequest.
+// StatusResponse is the response to StatusRequest.
 type StatusResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The cluster's id, in hexadecimal; empty before a cluster is formed.
+	// The cluster's ID, in hexadecimal; empty before a cluster is formed.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Living nodes.
+	// Number of live nodes.
 	NodesAlive uint32 `protobuf:"varint,2,opt,name=nodes_alive,json=nodesAlive,proto3" json:"nodes_alive,omitempty"`
-	// All nodes.
+	// Total number of nodes.
 	NodesTotal uint32 `protobuf:"varint,3,opt,name=nodes_total,json=nodesTotal,proto3" json:"nodes_total,omitempty"`
-	// All ranges.
+	// Total number of ranges.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// Ranges with fewer replicas than they should have.
+	// Number of under-replicated ranges: those with fewer replicas than their target.
 	RangesBelowTarget uint32 `protobuf:"varint,5,opt,name=ranges_below_target,json=rangesBelowTarget,proto3" json:"ranges_below_target,omitempty"`
-	// Ranges without a leader.
+	// Number of ranges without a leader.
 	RangesWithoutLeader uint32 `protobuf:"varint,6,opt,name=ranges_without_leader,json=rangesWithoutLeader,proto3" json:"ranges_without_leader,omitempty"`
 	// Whether the oracle issues timestamps.
 	Oracle OracleState `protobuf:"varint,7,opt,name=oracle,proto3,enum=almanac.v1.OracleState" json:"oracle,omitempty"`
 	// The node that runs the oracle; 0 if unknown.
 	OracleNodeId uint64 `protobuf:"varint,8,opt,name=oracle_node_id,json=oracleNodeId,proto3" json:"oracle_node_id,omitempty"`
-	// The last timestamp that the answering node got; 0 if none.
+	// The last timestamp that the responding node received from the oracle; 0 if none.
 	Revision uint64 `protobuf:"varint,9,opt,name=revision,proto3" json:"revision,omitempty"`
-	// The node that answers.
+	// The state of the responding node.
 	Node *NodeStatus `protobuf:"bytes,10,opt,name=node,proto3" json:"node,omitempty"`
-	// The problems of the cluster, as sentences.
+	// Human-readable descriptions of the cluster's problems.
 	Problems      []string `protobuf:"bytes,11,rep,name=problems,proto3" json:"problems,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -444,10 +444,10 @@ func (x *StatusResponse) GetProblems() []string {
 	return nil
 }
 
-// NodeStatus is the state of the answering node.
+// NodeStatus is the state of the responding node.
 type NodeStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its id; 0 before it belongs to a cluster.
+	// Its ID; 0 before it belongs to a cluster.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Version of its binary.
 	Version string `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
@@ -461,7 +461,8 @@ type NodeStatus struct {
 	DiskBytes uint64 `protobuf:"varint,6,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"`
 	// Goroutines in its process.
 	Goroutines uint32 `protobuf:"varint,7,opt,name=goroutines,proto3" json:"goroutines,omitempty"`
-	// Transactions that it has ended since it was started, because the node that should have done so was silent.
+	// Number of transactions that this node has resolved since it started because their coordinator
+	// was unresponsive.
 	Recoveries    uint64 `protobuf:"varint,8,opt,name=recoveries,proto3" json:"recoveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -590,30 +591,34 @@ func (*OverviewRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{7}
 }
 
-// OverviewResponse answers OverviewRequest.
+// OverviewResponse is the response to OverviewRequest.
 type OverviewResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// When it was made, in milliseconds since 1970.
+	// When the overview was computed, in milliseconds since 1970.
 	MadeMs int64 `protobuf:"varint,1,opt,name=made_ms,json=madeMs,proto3" json:"made_ms,omitempty"`
-	// The state of the cluster. Its problems are those of nodes and ranges alone, at most 200.
+	// The state of the cluster. Its list of problems covers only nodes and ranges, and has at most
+	// 200 entries.
 	Status *StatusResponse `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
-	// All that needs a person. If that is very much, the last ones say how many more there are.
+	// All problems that need an administrator's attention. If there are very many, the last entries
+	// state how many were omitted.
 	Problems []*Problem `protobuf:"bytes,3,rep,name=problems,proto3" json:"problems,omitempty"`
-	// The nodes, by id. If there are more than 200, it is those that are silent, and then the first ones.
+	// The nodes, sorted by ID. If there are more than 200, the list is truncated: unresponsive nodes
+	// take precedence, followed by those with the lowest IDs.
 	Nodes []*NodeOverview `protobuf:"bytes,4,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// Groups for which events wait, those first whose oldest event has waited longest; at most 20.
+	// At most 20 consumer groups that have a backlog, sorted by the age of their oldest waiting
+	// event, oldest first.
 	Groups []*GroupOverview `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
-	// The last hour.
+	// Time series of metrics for the last hour.
 	Series []*Series `protobuf:"bytes,6,rep,name=series,proto3" json:"series,omitempty"`
 	// How many topics there are.
 	TopicsTotal uint32 `protobuf:"varint,7,opt,name=topics_total,json=topicsTotal,proto3" json:"topics_total,omitempty"`
-	// Some of them: first those for which groups are furthest behind, then those with the most data; at most 8.
+	// At most 8 topics: first those whose groups lag most, then those with the most data.
 	Topics []*TopicOverview `protobuf:"bytes,8,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Events of these topics that fell due in the last hour, for each minute.
+	// Per-minute counts of the events of the listed topics that fell due in the last hour.
 	Due []*EventCount `protobuf:"bytes,9,rep,name=due,proto3" json:"due,omitempty"`
-	// Events of these topics that fall due in the next hour, for each minute.
+	// Per-minute counts of the events of the listed topics that will fall due in the next hour.
 	Pending []*EventCount `protobuf:"bytes,10,rep,name=pending,proto3" json:"pending,omitempty"`
-	// What is not here and why, in sentences.
+	// Human-readable descriptions of the information that is missing from this response, and why.
 	Missing       []string `protobuf:"bytes,11,rep,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -726,18 +731,19 @@ func (x *OverviewResponse) GetMissing() []string {
 	return nil
 }
 
-// Problem is something that needs a person.
+// Problem is a condition that needs an administrator's attention.
 type Problem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is wrong, as a sentence. It names each of the things below, like "node 3" or "group mailer of topic reminders".
+	// A sentence that describes the problem. It mentions each object in the fields below, in a form
+	// such as "node 3" or "group mailer of topic reminders".
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
-	// The nodes that it names.
+	// The nodes that the text mentions.
 	NodeIds []uint64 `protobuf:"varint,2,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
-	// The ranges that it names.
+	// The ranges that the text mentions.
 	RangeIds []uint64 `protobuf:"varint,3,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
-	// The topic that it names.
+	// The topic that the text mentions.
 	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group of the topic that it names.
+	// The consumer group that the text mentions.
 	Group         string `protobuf:"bytes,5,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -808,14 +814,15 @@ func (x *Problem) GetGroup() string {
 	return ""
 }
 
-// NodeOverview is a node, and what it does.
+// NodeOverview describes a node and its current load.
 type NodeOverview struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node.
 	Node *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	// The newest point of each series at this node, by the name of the metric. Empty if the node has not told its figures.
+	// The latest value of each time series on this node, keyed by metric name. Empty if the node has
+	// not reported its metrics.
 	Now map[string]float64 `protobuf:"bytes,2,rep,name=now,proto3" json:"now,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
-	// Due events that groups have not settled, in ranges that it leads.
+	// Number of due events that groups have not settled, in the ranges that this node leads.
 	Waiting       uint64 `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -872,22 +879,22 @@ func (x *NodeOverview) GetWaiting() uint64 {
 	return 0
 }
 
-// GroupOverview says how far a group is.
+// GroupOverview describes the backlog of a consumer group.
 type GroupOverview struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Due events that are not settled.
+	// Number of due events that the group has not settled.
 	Lag uint64 `protobuf:"varint,3,opt,name=lag,proto3" json:"lag,omitempty"`
-	// Due time of the oldest of them, in milliseconds since 1970.
+	// Due time of the oldest unsettled event, in milliseconds since 1970.
 	OldestMs int64 `protobuf:"varint,4,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	// Events that are to be tried again.
+	// Number of events that are waiting for a retry.
 	Retrying uint64 `protobuf:"varint,5,opt,name=retrying,proto3" json:"retrying,omitempty"`
-	// Dead letters.
+	// Number of dead letters.
 	Dead uint64 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
-	// The worst state that it has in a partition.
+	// The worst state that the group has in any partition.
 	State         GroupState `protobuf:"varint,7,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -972,14 +979,16 @@ func (x *GroupOverview) GetState() GroupState {
 	return GroupState_GROUP_STATE_UNSPECIFIED
 }
 
-// Series are values of a metric, over all nodes. The last one ends at the end of the last whole step.
+// Series is a time series of one metric, aggregated over all nodes. Its last point covers the last
+// complete step.
 type Series struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the metric.
 	Metric string `protobuf:"bytes,1,opt,name=metric,proto3" json:"metric,omitempty"`
 	// Milliseconds from one point to the next.
 	StepMs int64 `protobuf:"varint,2,opt,name=step_ms,json=stepMs,proto3" json:"step_ms,omitempty"`
-	// The values, the oldest first, at most an hour of them: of a counter how much it rose in a second, of a duration the longest one.
+	// At most one hour of values, oldest first. For a counter, each value is its rate per second. For
+	// a duration, it is the maximum.
 	Points        []float64 `protobuf:"fixed64,3,rep,packed,name=points,proto3" json:"points,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1036,22 +1045,23 @@ func (x *Series) GetPoints() []float64 {
 	return nil
 }
 
-// TopicOverview says what is to come in a topic, and what waits.
+// TopicOverview describes the scheduled events and the backlog of a topic.
 type TopicOverview struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Events to come.
+	// The number of pending events.
 	Pending *EventCount `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
-	// Events to come in each hour of the next 24, the current one first.
+	// The number of events that fall due in each of the next 24 hours, starting with the current
+	// hour.
 	Hours []uint64 `protobuf:"varint,3,rep,packed,name=hours,proto3" json:"hours,omitempty"`
 	// Due time of the next event, in milliseconds since 1970; 0 if there is none.
 	NextDueMs int64 `protobuf:"varint,4,opt,name=next_due_ms,json=nextDueMs,proto3" json:"next_due_ms,omitempty"`
-	// Due events that are not settled, counted for each group.
+	// Number of due events that are not settled, summed over all groups.
 	Waiting uint64 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	// Due time of the oldest of them, in milliseconds since 1970; 0 if there is none.
+	// Due time of the oldest unsettled event, in milliseconds since 1970; 0 if there is none.
 	OldestMs int64 `protobuf:"varint,6,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	// Dead letters of its groups.
+	// Number of dead letters of the topic's groups.
 	Dead          uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1136,12 +1146,12 @@ func (x *TopicOverview) GetDead() uint64 {
 	return 0
 }
 
-// NodesRequest asks for nodes. Without fields it asks for all.
+// NodesRequest asks for nodes. An empty request asks for all of them.
 type NodesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only those with a higher id: that of the last one of the page before.
+	// For pagination: return only nodes with a higher ID. Pass the last ID of the previous page.
 	After uint64 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
-	// At most so many; 0 means all.
+	// Maximum number of nodes to return; 0 means no limit.
 	Limit         uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1191,12 +1201,12 @@ func (x *NodesRequest) GetLimit() uint32 {
 	return 0
 }
 
-// NodesResponse answers NodesRequest.
+// NodesResponse is the response to NodesRequest.
 type NodesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The nodes, by id.
+	// The nodes, sorted by ID.
 	Nodes []*Node `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// How many nodes there are in all.
+	// Total number of nodes, across all pages.
 	Total         uint32 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1249,7 +1259,7 @@ func (x *NodesResponse) GetTotal() uint32 {
 // Node is one node of the cluster.
 type Node struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its id, never reused.
+	// Its ID, which is never reused.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Client address, host:port.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
@@ -1259,30 +1269,32 @@ type Node struct {
 	HttpAddress string `protobuf:"bytes,4,opt,name=http_address,json=httpAddress,proto3" json:"http_address,omitempty"`
 	// Version of its binary.
 	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
-	// Whether placement has heard from it recently.
+	// Whether the placement service has recently received a heartbeat from the node.
 	Alive bool `protobuf:"varint,6,opt,name=alive,proto3" json:"alive,omitempty"`
-	// Ranges that it orders.
+	// Number of ranges that the node leads.
 	Leaders uint32 `protobuf:"varint,7,opt,name=leaders,proto3" json:"leaders,omitempty"`
-	// Replicas that it holds.
+	// Number of replicas that the node holds.
 	Replicas uint32 `protobuf:"varint,8,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	// How it is: joining, up, suspect (silent), down (silent for so long that others take over its
-	// replicas), draining, drained, or removed.
+	// One of joining, up, suspect (unresponsive), down (unresponsive for so long that its replicas
+	// are being replaced), draining, drained or removed.
 	State string `protobuf:"bytes,9,opt,name=state,proto3" json:"state,omitempty"`
-	// Replicas there that still get their data, and do not vote.
+	// Number of learners on the node: replicas that are still catching up and do not vote.
 	Learners uint32 `protobuf:"varint,10,opt,name=learners,proto3" json:"learners,omitempty"`
 	// Approximate size of its replicas, in bytes.
 	Bytes uint64 `protobuf:"varint,11,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Free space on its disk, in bytes.
 	FreeBytes uint64 `protobuf:"varint,12,opt,name=free_bytes,json=freeBytes,proto3" json:"free_bytes,omitempty"`
-	// Ranges that have it among their members. It destroys its replicas a moment after they have left.
+	// Number of ranges whose membership includes this node. The node destroys a replica shortly after
+	// that replica has left its range.
 	Ranges uint32 `protobuf:"varint,13,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// Where it is: labels such as region=eu,zone=a, the outermost first; empty if nobody has said.
+	// The node's locality labels, such as region=eu,zone=a, from the outermost to the innermost;
+	// empty if none are configured.
 	Locality string `protobuf:"bytes,14,opt,name=locality,proto3" json:"locality,omitempty"`
-	// Chains whose writes enter there.
+	// Number of chains whose head is on this node. Writes enter a chain at its head.
 	Heads uint32 `protobuf:"varint,15,opt,name=heads,proto3" json:"heads,omitempty"`
-	// Chains whose writes it commits.
+	// Number of chains whose tail is on this node. The tail commits the writes.
 	Tails uint32 `protobuf:"varint,16,opt,name=tails,proto3" json:"tails,omitempty"`
-	// Size of its disk, in bytes; 0 if it is not heard from.
+	// Size of its disk, in bytes; 0 if the node is not sending heartbeats.
 	DiskBytes     uint64 `protobuf:"varint,17,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1437,12 +1449,12 @@ func (x *Node) GetDiskBytes() uint64 {
 	return 0
 }
 
-// DrainRequest names the node that is to give away what it has.
+// DrainRequest names the node to drain.
 type DrainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node's id.
+	// The node's ID.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// It keeps its replicas, and others lead their ranges.
+	// Transfer only the node's leaderships, and leave its replicas in place.
 	OnlyLeaders   bool `protobuf:"varint,2,opt,name=only_leaders,json=onlyLeaders,proto3" json:"only_leaders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1492,10 +1504,10 @@ func (x *DrainRequest) GetOnlyLeaders() bool {
 	return false
 }
 
-// DrainResponse answers DrainRequest.
+// DrainResponse is the response to DrainRequest.
 type DrainResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node; its replicas and leaders are those that are left there.
+	// The node, with the numbers of replicas and leaders that remain on it.
 	Node          *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1538,10 +1550,10 @@ func (x *DrainResponse) GetNode() *Node {
 	return nil
 }
 
-// UndrainRequest names the node whose drain ends.
+// UndrainRequest names the node whose drain should end.
 type UndrainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node's id.
+	// The node's ID.
 	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1584,7 +1596,7 @@ func (x *UndrainRequest) GetNodeId() uint64 {
 	return 0
 }
 
-// UndrainResponse answers UndrainRequest.
+// UndrainResponse is the response to UndrainRequest.
 type UndrainResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node.
@@ -1633,7 +1645,7 @@ func (x *UndrainResponse) GetNode() *Node {
 // RemoveRequest names the node that is to be removed.
 type RemoveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node's id.
+	// The node's ID.
 	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1676,10 +1688,10 @@ func (x *RemoveRequest) GetNodeId() uint64 {
 	return 0
 }
 
-// RemoveResponse answers RemoveRequest.
+// RemoveResponse is the response to RemoveRequest.
 type RemoveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node, as it was.
+	// The node as it was before its removal.
 	Node          *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1725,7 +1737,8 @@ func (x *RemoveResponse) GetNode() *Node {
 // LeaveRequest asks a node to leave its cluster.
 type LeaveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node's id, so that no other node leaves by mistake; 0 means whichever node answers.
+	// The ID that the responding node must have, so that no other node leaves by mistake. 0 means
+	// whichever node receives the request.
 	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1768,10 +1781,10 @@ func (x *LeaveRequest) GetNodeId() uint64 {
 	return 0
 }
 
-// LeaveResponse answers LeaveRequest.
+// LeaveResponse is the response to LeaveRequest.
 type LeaveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node; its replicas and leaders are those that are left there.
+	// The node, with the numbers of replicas and leaders that remain on it.
 	Node          *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1821,15 +1834,17 @@ type RangesRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Only ranges of this topic, by name.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Only the range that owns this key of the keyspace. An empty keyspace then means the default one.
+	// Return only the range that owns this key. An empty keyspace then means the default keyspace.
 	Key []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
-	// Where the last answer ended: its next.
+	// For pagination: the `next` field of the previous response.
 	Page []byte `protobuf:"bytes,4,opt,name=page,proto3" json:"page,omitempty"`
-	// Only so many of all that the other fields select: those with the most bytes, the largest first. 0 means all. At most 1,000.
+	// Return only this many of the selected ranges, choosing the largest by size and listing the
+	// largest first. 0 means all. The maximum is 1,000.
 	Largest uint32 `protobuf:"varint,5,opt,name=largest,proto3" json:"largest,omitempty"`
-	// Only the ranges with these ids, the largest first; at most 1,000.
+	// Return only the ranges with these IDs, largest first; at most 1,000.
 	RangeIds []uint64 `protobuf:"varint,6,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
-	// At most so many; 0 means as many as fit into an answer. Not with largest or range_ids.
+	// Maximum number of ranges to return; 0 means as many as fit into one response. It cannot be
+	// combined with largest or range_ids.
 	Limit         uint32 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1914,12 +1929,12 @@ func (x *RangesRequest) GetLimit() uint32 {
 	return 0
 }
 
-// RangesResponse answers RangesRequest.
+// RangesResponse is the response to RangesRequest.
 type RangesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ranges, in the order of their keys; at most some thousands.
+	// The ranges in key order; at most a few thousand.
 	Ranges []*RangeInfo `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// If there are more ranges, the page that has them.
+	// If there are more ranges, the value to pass as `page` in the next request.
 	Next          []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1972,47 +1987,47 @@ func (x *RangesResponse) GetNext() []byte {
 // RangeInfo is one range.
 type RangeInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its id, never reused.
+	// Its ID, which is never reused.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// Name of its keyspace; empty if it belongs to a topic.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Name of its topic; empty if it belongs to a keyspace.
 	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
-	// First key, as users write it: a key of the keyspace. For a topic's range: the number
-	// of the first partition, in decimal. Empty means from the start.
+	// The first key of the range, as a user key of the keyspace. For a range of a topic, it is the
+	// number of the first partition, in decimal. Empty means from the start.
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
-	// First key after it, in the same way; empty means to the end.
+	// The exclusive end of the range, in the same format as start; empty means no end.
 	End []byte `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
-	// Rises when the span changes.
+	// Increases when the range's span changes.
 	SpanEpoch uint64 `protobuf:"varint,6,opt,name=span_epoch,json=spanEpoch,proto3" json:"span_epoch,omitempty"`
-	// Rises when the members change.
+	// Increases when the range's set of replicas changes.
 	ConfigEpoch uint64 `protobuf:"varint,7,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`
-	// "raft" or "chain".
+	// The replication protocol: "raft" or "chain".
 	Protocol string `protobuf:"bytes,8,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// Nodes that hold its replicas. With raft, a majority of them must be alive, and they stand by id. Those of a chain stand in its
-	// order, the head first.
+	// The nodes that hold the range's replicas. With Raft, they are sorted by ID, and a majority of
+	// them must be alive. In a chain, they are in chain order, head first.
 	Replicas []uint64 `protobuf:"varint,9,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
-	// The node that orders it; 0 if there is none.
+	// The node that leads the range (the Raft leader or the head of the chain); 0 if there is none.
 	Leader uint64 `protobuf:"varint,10,opt,name=leader,proto3" json:"leader,omitempty"`
 	// Approximate size of its data, in bytes.
 	Bytes uint64 `protobuf:"varint,11,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Number of replicas that it should have.
 	TargetReplicas uint32 `protobuf:"varint,12,opt,name=target_replicas,json=targetReplicas,proto3" json:"target_replicas,omitempty"`
-	// Due time of the next event in a topic's range, in milliseconds since 1970. It may be a
-	// moment old. 0 if no event is pending or no leader has reported one.
+	// Due time of the next event in a topic's range, in milliseconds since 1970. It may be slightly
+	// stale. 0 if no event is pending or no leader has reported one.
 	NextDueMs int64 `protobuf:"varint,13,opt,name=next_due_ms,json=nextDueMs,proto3" json:"next_due_ms,omitempty"`
-	// Nodes whose replicas do not count, by id: they get the data, are about to take the place of others, or
-	// take no part in their chain.
+	// The nodes, sorted by ID, whose replicas do not count as full replicas: they are catching up,
+	// are about to replace another replica, or are not active in their chain.
 	Learners []uint64 `protobuf:"varint,14,rep,packed,name=learners,proto3" json:"learners,omitempty"`
-	// Why its replicas are where they are, and what will become of it, in sentences. Only set if the request
-	// has a key.
+	// Human-readable explanations of the placement of the replicas and of any planned changes. Set
+	// only if the request has a key.
 	Why []string `protobuf:"bytes,15,rep,name=why,proto3" json:"why,omitempty"`
 	// "up", "no_leader", or "below_target" if it has too few replicas.
 	State string `protobuf:"bytes,16,opt,name=state,proto3" json:"state,omitempty"`
-	// Bytes of its keys and of their newest values, or of its events. Older versions and what was deleted
-	// do not count. 0 for a moment after a split.
+	// Bytes of live data: the keys with their newest values, or the events. Older versions and
+	// deleted data are not counted. It is 0 for a short time after a split.
 	LiveBytes uint64 `protobuf:"varint,17,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
-	// Bytes of the versions of keys that newer ones have replaced. 0 for a moment after a split.
+	// Bytes of superseded key versions. It is 0 for a short time after a split.
 	OldBytes      uint64 `protobuf:"varint,18,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2177,7 +2192,8 @@ func (x *RangeInfo) GetOldBytes() uint64 {
 // RoutesRequest asks for the routes of all ranges.
 type RoutesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only the ranges of this keyspace, by name; empty means all, those of topics too.
+	// Return only the ranges of the keyspace with this name; empty means all ranges, including those
+	// of topics.
 	Keyspace      string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2220,16 +2236,16 @@ func (x *RoutesRequest) GetKeyspace() string {
 	return ""
 }
 
-// RoutesResponse changes the table of routes.
+// RoutesResponse is an update to the routing table.
 type RoutesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// New routes, and those that differ from what was sent before.
 	Changed []*Route `protobuf:"bytes,1,rep,name=changed,proto3" json:"changed,omitempty"`
-	// Ids of ranges that are no longer there.
+	// IDs of ranges that no longer exist.
 	Gone []uint64 `protobuf:"varint,2,rep,packed,name=gone,proto3" json:"gone,omitempty"`
-	// All nodes, with their addresses, if one is new or has another address.
+	// All nodes with their addresses. Set only if a node was added or an address changed.
 	Nodes []*Node `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// The table is whole with this response. Large tables take several.
+	// Set if the table is complete after this response. A large table spans several responses.
 	Complete      bool `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2366,10 +2382,10 @@ func (x *SplitRequest) GetPartition() uint32 {
 	return 0
 }
 
-// SplitResponse answers SplitRequest.
+// SplitResponse is the response to SplitRequest.
 type SplitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The range that was split. It keeps the keys below the new one.
+	// The range that was split. It keeps the keys below the split point.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// The new range.
 	NewRangeId uint64 `protobuf:"varint,2,opt,name=new_range_id,json=newRangeId,proto3" json:"new_range_id,omitempty"`
@@ -2430,14 +2446,14 @@ func (x *SplitResponse) GetStart() []byte {
 	return nil
 }
 
-// MoveRequest says which replica moves where.
+// MoveRequest specifies which replica to move, and its destination.
 type MoveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The range's id.
+	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// The node that has the replica.
 	From uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
-	// The node that gets it.
+	// The node that receives the replica.
 	To            uint64 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2494,10 +2510,10 @@ func (x *MoveRequest) GetTo() uint64 {
 	return 0
 }
 
-// MoveResponse answers MoveRequest.
+// MoveResponse is the response to MoveRequest.
 type MoveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Id of the operator that moves the replica.
+	// ID of the operator that moves the replica.
 	OperatorId    uint64 `protobuf:"varint,1,opt,name=operator_id,json=operatorId,proto3" json:"operator_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2540,12 +2556,12 @@ func (x *MoveResponse) GetOperatorId() uint64 {
 	return 0
 }
 
-// TransferLeaderRequest says who is to lead a range.
+// TransferLeaderRequest names a range and its new leader.
 type TransferLeaderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The range's id.
+	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// A node that has a replica of it.
+	// The new leader. It must hold a replica of the range.
 	NodeId        uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2595,7 +2611,7 @@ func (x *TransferLeaderRequest) GetNodeId() uint64 {
 	return 0
 }
 
-// TransferLeaderResponse answers TransferLeaderRequest.
+// TransferLeaderResponse is the response to TransferLeaderRequest.
 type TransferLeaderResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2635,9 +2651,9 @@ func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
 // OperatorsRequest asks for operators.
 type OperatorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also those that wait for their turn, or for a node with room.
+	// Also return operators that are queued, or that are waiting for a node with free capacity.
 	All bool `protobuf:"varint,1,opt,name=all,proto3" json:"all,omitempty"`
-	// At most so many; 0 means all.
+	// Maximum number of operators to return; 0 means no limit.
 	Limit         uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2687,12 +2703,12 @@ func (x *OperatorsRequest) GetLimit() uint32 {
 	return 0
 }
 
-// OperatorsResponse answers OperatorsRequest.
+// OperatorsResponse is the response to OperatorsRequest.
 type OperatorsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The operators, in the order of their ranges' keys.
 	Operators []*Operator `protobuf:"bytes,1,rep,name=operators,proto3" json:"operators,omitempty"`
-	// How many there are in all.
+	// Total number of operators, ignoring the limit.
 	Total         uint32 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2742,28 +2758,28 @@ func (x *OperatorsResponse) GetTotal() uint32 {
 	return 0
 }
 
-// Operator changes the replicas of a range, step by step. A range has one at most.
+// Operator is a multi-step change to the replicas of a range. A range has at most one operator.
 type Operator struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its id, which is that of its range.
+	// The operator's ID, which equals the ID of its range.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The range.
 	RangeId uint64 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// What becomes of the range: add, replace, move, reduce or transfer.
+	// The kind of change: add, replace, move, reduce or transfer.
 	Kind string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
-	// Who wanted it: "user" or "planner".
+	// The initiator of the change: "user" or "planner".
 	Origin string `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
-	// How it is: running, waiting, or stuck (it has made no progress for 5 minutes).
+	// One of running, waiting or stuck (no progress for 5 minutes).
 	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
-	// Its steps, in words.
+	// Human-readable descriptions of its steps.
 	Steps []string `protobuf:"bytes,6,rep,name=steps,proto3" json:"steps,omitempty"`
-	// The step that it is at, from 1.
+	// The number of the current step, starting at 1.
 	Step uint32 `protobuf:"varint,7,opt,name=step,proto3" json:"step,omitempty"`
-	// Why there is this operator.
+	// Why the operator was created.
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Part of the step that is done, in percent; 0 if unknown.
+	// Progress of the current step, in percent; 0 if unknown.
 	Progress uint32 `protobuf:"varint,9,opt,name=progress,proto3" json:"progress,omitempty"`
-	// Time since the cluster's leader first saw it, in milliseconds.
+	// Time since the leader of the system range first saw the operator, in milliseconds.
 	AgeMs         int64 `protobuf:"varint,10,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2869,16 +2885,16 @@ func (x *Operator) GetAgeMs() int64 {
 	return 0
 }
 
-// LocksRequest selects locks. Without a keyspace, a topic and a range, it means all.
+// LocksRequest selects locks. Without a keyspace, topic or range, it selects all locks.
 type LocksRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only those in this keyspace.
+	// Return only the locks in this keyspace.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Only those in this topic; with a keyspace too, those in either.
+	// Return only the locks in this topic. If keyspace is also set, return the locks in either.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Only those in this range.
+	// Return only the locks in this range.
 	RangeId uint64 `protobuf:"varint,3,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// At most so many; 0, or more than 256, means 256.
+	// Maximum number of locks to return. 0, or a value above 256, means 256.
 	Limit         uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2942,14 +2958,14 @@ func (x *LocksRequest) GetLimit() uint32 {
 	return 0
 }
 
-// LocksResponse answers LocksRequest.
+// LocksResponse is the response to LocksRequest.
 type LocksResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The oldest locks.
 	Locks []*Lock `protobuf:"bytes,1,rep,name=locks,proto3" json:"locks,omitempty"`
-	// How many there are in all.
+	// Total number of locks, ignoring the limit.
 	Total uint64 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
-	// Nodes that did not answer. Locks in the ranges that they lead are missing.
+	// Nodes that did not respond. The locks in the ranges that they lead are missing.
 	MissingNodeIds []uint64 `protobuf:"varint,3,rep,packed,name=missing_node_ids,json=missingNodeIds,proto3" json:"missing_node_ids,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -3006,27 +3022,32 @@ func (x *LocksResponse) GetMissingNodeIds() []uint64 {
 	return nil
 }
 
-// Lock is a lock of a transaction that is being committed. Whoever reads or writes what it is on waits until it is gone.
+// Lock is held by a transaction during two-phase commit. Reads and writes of the locked item wait
+// until the lock is released.
 type Lock struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range that has the lock.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// What is locked: "key", or "event" for events of a partition.
+	// The kind of item that is locked: "key", or "event" for events of a partition.
 	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	// The key's keyspace.
 	Keyspace string `protobuf:"bytes,3,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The key; empty if the caller may not read it.
 	Key []byte `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
-	// The transaction, or rather this attempt to commit it: its locks have the same id in all ranges.
+	// Identifies the commit attempt that holds the lock. All locks of one attempt have the same ID in
+	// all ranges.
 	Id string `protobuf:"bytes,5,opt,name=id,proto3" json:"id,omitempty"`
-	// Time since it locked the key, in milliseconds.
+	// How long the lock has been held, in milliseconds.
 	HeldMs int64 `protobuf:"varint,6,opt,name=held_ms,json=heldMs,proto3" json:"held_ms,omitempty"`
-	// The range that records how the transaction ends; 0 if its keyspace was deleted.
+	// The transaction's primary range, which records its outcome; 0 if that range's keyspace was
+	// deleted.
 	PrimaryRangeId uint64 `protobuf:"varint,7,opt,name=primary_range_id,json=primaryRangeId,proto3" json:"primary_range_id,omitempty"`
-	// What that range knows: beginning (nothing yet), prepared (it may still end in any way), committed or aborted (and the lock is about
-	// to go), or unknown (the range does not answer).
+	// The state of the transaction in its primary range: beginning (no record yet), prepared (it may
+	// still commit or abort), committed or aborted (the lock is about to be released), or unknown
+	// (the primary range does not respond).
 	State string `protobuf:"bytes,8,opt,name=state,proto3" json:"state,omitempty"`
-	// If the lock is older than 10 s: ranges that take part in the transaction and do not answer. Until they do, the lock stays.
+	// If the lock is older than 10 s: the unresponsive ranges among the participants of the
+	// transaction. The lock is held until they respond.
 	WaitsFor      []uint64 `protobuf:"varint,9,rep,packed,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3125,10 +3146,10 @@ func (x *Lock) GetWaitsFor() []uint64 {
 	return nil
 }
 
-// CancelOperatorRequest names the operator to end.
+// CancelOperatorRequest names the operator to cancel.
 type CancelOperatorRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its id.
+	// Its ID.
 	Id            uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3171,7 +3192,7 @@ func (x *CancelOperatorRequest) GetId() uint64 {
 	return 0
 }
 
-// CancelOperatorResponse answers CancelOperatorRequest.
+// CancelOperatorResponse is the response to CancelOperatorRequest.
 type CancelOperatorResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -3215,7 +3236,7 @@ type ChainsRequest struct {
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// Only ranges of this keyspace, by name.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Where the last answer ended: its next.
+	// For pagination: the `next` field of the previous response.
 	Page []byte `protobuf:"bytes,3,opt,name=page,proto3" json:"page,omitempty"`
 	// Only ranges of this topic, by name.
 	Topic         string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -3281,12 +3302,13 @@ func (x *ChainsRequest) GetTopic() string {
 	return ""
 }
 
-// ChainsResponse answers ChainsRequest.
+// ChainsResponse is the response to ChainsRequest.
 type ChainsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The chains, in the order of their keys; at most some thousands, and perhaps none of the first page.
+	// The chains in key order; at most a few thousand. The list may be empty even if more pages
+	// follow.
 	Chains []*Chain `protobuf:"bytes,1,rep,name=chains,proto3" json:"chains,omitempty"`
-	// If there may be more, the page that has them.
+	// If there may be more chains, the value to pass as `page` in the next request.
 	Next          []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3336,31 +3358,33 @@ func (x *ChainsResponse) GetNext() []byte {
 	return nil
 }
 
-// Chain is a range that replicates by a chain.
+// Chain is a range that uses chain replication (CRAQ).
 type Chain struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The range's id.
+	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// Name of its keyspace; empty if it belongs to a topic.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Rises when the members change, or start again.
+	// The configuration epoch. It increases when the members change or restart.
 	Epoch uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Rises when another replica becomes the head, or the head starts again.
+	// Increases when another replica becomes the head, or when the head restarts.
 	Term uint64 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
-	// Whether all members that take writes know everything that was committed before this epoch.
+	// Whether every member that accepts writes has all entries that were committed before this epoch.
 	Effective bool `protobuf:"varint,5,opt,name=effective,proto3" json:"effective,omitempty"`
-	// "serving"; "repairing" while replicas come, leave or get data; "short" if it has too few replicas and no node can
-	// take another one; "unavailable" while no replica that surely has all data answers; "lost" if none ever will.
+	// One of: "serving"; "repairing" while replicas join, leave or catch up; "short" if the chain has
+	// too few replicas and no node can host another; "unavailable" while no replica that is known to
+	// have all data responds; "lost" if no such replica will ever respond again.
 	State string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
-	// The node where writes enter.
+	// The node of the head, where writes enter the chain.
 	Head uint64 `protobuf:"varint,7,opt,name=head,proto3" json:"head,omitempty"`
-	// The node that commits them.
+	// The node of the tail, which commits the writes.
 	Tail uint64 `protobuf:"varint,8,opt,name=tail,proto3" json:"tail,omitempty"`
-	// For what the chain waits, and what helps, in a sentence; empty if it waits for nothing.
+	// A sentence that describes what the chain is waiting for and suggests an action; empty if it is
+	// not waiting.
 	WaitingFor string `protobuf:"bytes,9,opt,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// Number of replicas that it should have.
 	TargetReplicas uint32 `protobuf:"varint,10,opt,name=target_replicas,json=targetReplicas,proto3" json:"target_replicas,omitempty"`
-	// Its replicas: from head to tail, then those that take no writes.
+	// The replicas in chain order, from head to tail, followed by those that accept no writes.
 	Members []*ChainMember `protobuf:"bytes,11,rep,name=members,proto3" json:"members,omitempty"`
 	// Name of its topic; empty if it belongs to a keyspace.
 	Topic         string `protobuf:"bytes,12,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -3482,21 +3506,23 @@ func (x *Chain) GetTopic() string {
 	return ""
 }
 
-// ChainMember is a replica of a chain. Its numbers are as its node reported them last, and 0 if it did not.
+// ChainMember is a replica in a chain. Its numeric fields have the values that its node last
+// reported, or 0 if the node has not reported any.
 type ChainMember struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node that has the replica.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The replica's id, never reused in its range.
+	// The replica's ID, never reused in its range.
 	ReplicaId uint64 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
-	// "serving"; "joining" if it takes writes and may lack earlier ones; "syncing" if it gets the data that it lacks;
-	// "out" if it takes no part; or "orphan" if its data was given up, and waits for a user to recover or discard it.
+	// One of: "serving"; "joining" if it accepts new writes but may lack earlier ones; "syncing" if
+	// it is receiving the data that it lacks; "out" if it does not participate; "orphan" if the chain
+	// abandoned its data, which a user must recover or discard.
 	Role string `protobuf:"bytes,3,opt,name=role,proto3" json:"role,omitempty"`
-	// Where it stands, from 1 for the head; 0 if it takes no writes.
+	// Its position in the chain, starting at 1 for the head; 0 if it accepts no writes.
 	Position uint32 `protobuf:"varint,4,opt,name=position,proto3" json:"position,omitempty"`
-	// The epoch in which it takes part, or took part last.
+	// The epoch in which it participates, or last participated.
 	Epoch uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Whether it takes part.
+	// Whether it currently participates in the chain.
 	Active bool `protobuf:"varint,6,opt,name=active,proto3" json:"active,omitempty"`
 	// Index of the last entry in its log.
 	Last uint64 `protobuf:"varint,7,opt,name=last,proto3" json:"last,omitempty"`
@@ -3504,17 +3530,21 @@ type ChainMember struct {
 	Saved uint64 `protobuf:"varint,8,opt,name=saved,proto3" json:"saved,omitempty"`
 	// Its log is committed up to this index, as far as it knows.
 	Commit uint64 `protobuf:"varint,9,opt,name=commit,proto3" json:"commit,omitempty"`
-	// Reads there see the log up to this index.
+	// Reads at this replica see the log up to this index.
 	Applied uint64 `protobuf:"varint,10,opt,name=applied,proto3" json:"applied,omitempty"`
-	// Entries after that. Reads of their keys ask the tail.
+	// Number of entries after the applied index. The keys that they write are dirty: a read of such a
+	// key queries the tail.
 	Dirty uint64 `protobuf:"varint,11,opt,name=dirty,proto3" json:"dirty,omitempty"`
-	// For how long its node may still answer reads without asking anybody, at most, in milliseconds.
+	// Upper bound on the remaining lease of its node, in milliseconds. With a lease, the node serves
+	// reads without contacting another node.
 	LeaseMs int64 `protobuf:"varint,12,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// Why it does not serve with all data; empty if it does.
+	// Why the replica is not serving with complete data; empty if it is.
 	Why string `protobuf:"bytes,13,opt,name=why,proto3" json:"why,omitempty"`
-	// How many percent of the writes came through its node in the last whole minute; 0 if there were few.
+	// Percentage of the chain's writes that were submitted through this replica's node in the last
+	// full minute; 0 if there were few writes.
 	WritesShare uint32 `protobuf:"varint,14,opt,name=writes_share,json=writesShare,proto3" json:"writes_share,omitempty"`
-	// About how many bytes of the head's log it lacks, or of all data if it has none yet.
+	// Approximate number of bytes of the head's log that it lacks, or the size of all data if it has
+	// none yet.
 	LagBytes      uint64 `protobuf:"varint,15,opt,name=lag_bytes,json=lagBytes,proto3" json:"lag_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3655,10 +3685,10 @@ func (x *ChainMember) GetLagBytes() uint64 {
 	return 0
 }
 
-// ChangeChainRequest says what becomes of a chain.
+// ChangeChainRequest describes a change to a chain.
 type ChangeChainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The range's id.
+	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// The change.
 	//
@@ -3670,12 +3700,13 @@ type ChangeChainRequest struct {
 	//	*ChangeChainRequest_Recover
 	//	*ChangeChainRequest_Discard
 	Change isChangeChainRequest_Change `protobuf_oneof:"change"`
-	// Whether the change may lose acknowledged writes. Without that, recover and discard change nothing, and the error says
-	// what would be lost.
+	// Whether the change may lose acknowledged writes. If it is not set, recover and discard change
+	// nothing and fail with an error that describes what would be lost.
 	AcceptDataLoss bool `protobuf:"varint,7,opt,name=accept_data_loss,json=acceptDataLoss,proto3" json:"accept_data_loss,omitempty"`
-	// Whether to change nothing, and only say what would happen.
+	// Change nothing, and only report what would happen.
 	DryRun bool `protobuf:"varint,8,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// With add, where the writes reach the new replica once it has all data: 1 makes it the head; 0 leaves it the last.
+	// With add: the position that the new replica takes in the chain once it has caught up. 1 makes
+	// it the head, and 0 leaves it at the tail.
 	AddAt         uint32 `protobuf:"varint,9,opt,name=add_at,json=addAt,proto3" json:"add_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3796,29 +3827,31 @@ type isChangeChainRequest_Change interface {
 }
 
 type ChangeChainRequest_Reorder struct {
-	// Another order of the replicas that take writes.
+	// Reorders the replicas that accept writes.
 	Reorder *ChainOrder `protobuf:"bytes,2,opt,name=reorder,proto3,oneof"`
 }
 
 type ChangeChainRequest_Add struct {
-	// This node gets a replica too. If the chain has as many as it should, it should have one more from then on. The answer does
-	// not wait until the replica has its data, nor until it has its position.
+	// Adds a replica on this node. If the chain already has its target number of replicas, the
+	// target increases by one. The call does not wait until the replica has caught up or reached
+	// its position.
 	Add uint64 `protobuf:"varint,3,opt,name=add,proto3,oneof"`
 }
 
 type ChangeChainRequest_Remove struct {
-	// This node has no replica any more, and the chain should have one less from then on.
+	// Removes the replica on this node, and decreases the chain's target number of replicas by one.
 	Remove uint64 `protobuf:"varint,4,opt,name=remove,proto3,oneof"`
 }
 
 type ChangeChainRequest_Recover struct {
-	// The chain goes on with the data of this node's replica alone, although acknowledged writes may be lost. The other
-	// replicas become orphans. Only if no replica that surely has all data answers.
+	// Restarts the chain from the data of this node's replica alone, which may lose acknowledged
+	// writes. The other replicas become orphans. It is allowed only if no replica that is known to
+	// have all data responds.
 	Recover uint64 `protobuf:"varint,5,opt,name=recover,proto3,oneof"`
 }
 
 type ChangeChainRequest_Discard struct {
-	// This node's replica, which is an orphan, is destroyed.
+	// Destroys the orphaned replica on this node.
 	Discard uint64 `protobuf:"varint,6,opt,name=discard,proto3,oneof"`
 }
 
@@ -3835,7 +3868,7 @@ func (*ChangeChainRequest_Discard) isChangeChainRequest_Change() {}
 // ChainOrder is an order of a chain's replicas.
 type ChainOrder struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The nodes of all replicas that take writes, from the head to the tail. The first one must be serving.
+	// The nodes of all replicas that accept writes, from head to tail. The first one must be serving.
 	NodeIds       []uint64 `protobuf:"varint,1,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3878,12 +3911,12 @@ func (x *ChainOrder) GetNodeIds() []uint64 {
 	return nil
 }
 
-// ChangeChainResponse answers ChangeChainRequest.
+// ChangeChainResponse is the response to ChangeChainRequest.
 type ChangeChainResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The chain as it is now.
+	// The chain after the change.
 	Chain *Chain `protobuf:"bytes,1,opt,name=chain,proto3" json:"chain,omitempty"`
-	// With dry_run, what would be lost, in a sentence; empty if nothing would.
+	// With dry_run: a sentence that describes the data that would be lost; empty if there is none.
 	Loses         string `protobuf:"bytes,2,opt,name=loses,proto3" json:"loses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3970,10 +4003,10 @@ func (*SettingsRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
-// SettingsResponse answers SettingsRequest.
+// SettingsResponse is the response to SettingsRequest.
 type SettingsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The settings, by name.
+	// The settings, sorted by name.
 	Settings      []*Setting `protobuf:"bytes,1,rep,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4016,16 +4049,16 @@ func (x *SettingsResponse) GetSettings() []*Setting {
 	return nil
 }
 
-// Setting is a setting that holds for all nodes.
+// Setting is a cluster-wide setting.
 type Setting struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Its value.
 	Value string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// The value that it has unless somebody changes it.
+	// Its default value.
 	Default string `protobuf:"bytes,3,opt,name=default,proto3" json:"default,omitempty"`
-	// What it means, and which values it takes.
+	// A description of the setting and of its valid values.
 	Meaning       string `protobuf:"bytes,4,opt,name=meaning,proto3" json:"meaning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4144,10 +4177,10 @@ func (x *SetRequest) GetValue() string {
 	return ""
 }
 
-// SetResponse answers SetRequest.
+// SetResponse is the response to SetRequest.
 type SetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The setting as it is now.
+	// The setting after the change.
 	Setting       *Setting `protobuf:"bytes,1,opt,name=setting,proto3" json:"setting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

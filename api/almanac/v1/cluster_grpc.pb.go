@@ -46,61 +46,69 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Cluster forms a cluster and describes its state.
+// Cluster bootstraps a cluster, administers its nodes and ranges, and reports its state.
 type ClusterClient interface {
-	// Init forms a cluster of the nodes that name each other in --join. Call it on any of
-	// them. You may repeat it, and call it on several at once. A node that already belongs to
-	// a cluster returns that cluster.
+	// Init bootstraps a cluster from the nodes that name each other in --join. Call it on any of
+	// them. It is idempotent and may be called on several nodes at once. A node that already belongs
+	// to a cluster returns that cluster.
 	Init(ctx context.Context, in *InitRequest, opts ...grpc.CallOption) (*InitResponse, error)
-	// Join has a node that belongs to no cluster yet join the cluster of a peer. You may repeat it. A
-	// node that belongs to that cluster already returns it.
+	// Join makes a node that does not belong to a cluster yet join the cluster of a peer. It is
+	// idempotent: a node that already belongs to that cluster returns it.
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
-	// Status returns the state of the answering node, and the state of the cluster as far
-	// as this node knows it. It answers even if nothing else does.
+	// Status returns the state of the responding node, and the state of the cluster as far as this
+	// node knows it. It works even when the rest of the cluster is unavailable.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
-	// Overview returns what a person wants to see first: what needs help, and how busy the cluster is. The answering node makes it at
-	// most once a second, however many ask. It answers even if a part is missing, and says so.
+	// Overview returns a summary for administrators: the problems that need attention, and the load
+	// on the cluster. The responding node recomputes it at most once a second, regardless of the
+	// number of callers. If some information is unavailable, the response lists it in `missing`.
 	Overview(ctx context.Context, in *OverviewRequest, opts ...grpc.CallOption) (*OverviewResponse, error)
-	// Nodes returns nodes, by id.
+	// Nodes returns nodes, sorted by ID.
 	Nodes(ctx context.Context, in *NodesRequest, opts ...grpc.CallOption) (*NodesResponse, error)
-	// Ranges returns ranges, in the order of their keys.
+	// Ranges returns ranges in key order.
 	Ranges(ctx context.Context, in *RangesRequest, opts ...grpc.CallOption) (*RangesResponse, error)
-	// Routes tells where all ranges are: first the whole table, then what changes, about a second
-	// later. Any node answers any request, so a client needs this only to save a step: it can send
-	// each call to the node that orders the range.
+	// Routes streams the routing table: first the whole table, then each change, about a second after
+	// it happens. Any node accepts any request, so routes are only an optimization: a client that
+	// sends each call to the leader of its range saves a network hop.
 	Routes(ctx context.Context, in *RoutesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RoutesResponse], error)
-	// Split cuts a range in two, so that a new range starts at a key or at a partition. It answers
-	// when the new range serves. No data moves, and clients notice nothing but a short delay.
+	// Split splits a range in two, so that a new range starts at the given key or partition. It
+	// returns when the new range serves requests. No data moves, and clients notice only a short
+	// delay.
 	Split(ctx context.Context, in *SplitRequest, opts ...grpc.CallOption) (*SplitResponse, error)
-	// Drain has other nodes take over the replicas of a node, or only its leadership of ranges. It
-	// answers at once; Nodes shows the progress. Until the end the node serves as before. It stays
-	// drained until Undrain. You may repeat it.
+	// Drain moves the replicas of a node, or only its range leaderships, to other nodes. It returns
+	// immediately; Nodes shows the progress. The node continues to serve requests meanwhile, and
+	// stays drained until Undrain is called. Drain is idempotent.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainResponse, error)
 	// Undrain ends a drain, so that the node gets replicas and leaders again.
 	Undrain(ctx context.Context, in *UndrainRequest, opts ...grpc.CallOption) (*UndrainResponse, error)
-	// Remove takes a node out of the cluster for good: one that was drained, or one that is lost. Other
-	// nodes take over what a lost one had. A living process of the node ends.
+	// Remove permanently removes a drained or lost node from the cluster. The replicas of a lost node
+	// are recreated on other nodes. If the node's process is still running, it exits.
 	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error)
-	// Leave has the answering node drained. Once it has no replicas any more, Leave removes it, and its
-	// process ends. It answers at once, so repeat it until the node's state is "removed".
+	// Leave decommissions the responding node. It drains the node and, once the node has no replicas,
+	// removes it, after which the node's process exits. Leave returns immediately, so call it
+	// repeatedly until the node's state is "removed".
 	Leave(ctx context.Context, in *LeaveRequest, opts ...grpc.CallOption) (*LeaveResponse, error)
-	// Move begins to move a replica of a range to another node. Operators shows the progress.
+	// Move starts moving a replica of a range to another node. The Operators call shows the progress.
 	Move(ctx context.Context, in *MoveRequest, opts ...grpc.CallOption) (*MoveResponse, error)
-	// TransferLeader has another node lead a range, and answers when it does.
+	// TransferLeader transfers the leadership of a range to another node, and returns when that node
+	// leads the range.
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
-	// Operators returns what the cluster does, or will do, with its ranges.
+	// Operators returns the running and planned changes to the replicas of ranges.
 	Operators(ctx context.Context, in *OperatorsRequest, opts ...grpc.CallOption) (*OperatorsResponse, error)
-	// CancelOperator ends a move that was ordered. Replicas that are complete already stay where they are.
+	// CancelOperator cancels a move that a user requested. Replicas that are already complete stay
+	// where they are.
 	CancelOperator(ctx context.Context, in *CancelOperatorRequest, opts ...grpc.CallOption) (*CancelOperatorResponse, error)
-	// Chains returns the ranges that replicate by chains, in the order of their keys, and for what each of them waits.
+	// Chains returns the ranges that use chain replication, in key order, and reports anything that
+	// each chain is waiting for.
 	Chains(ctx context.Context, in *ChainsRequest, opts ...grpc.CallOption) (*ChainsResponse, error)
-	// ChangeChain gives a chain another shape, and answers once the cluster has decided that.
+	// ChangeChain changes the members of a chain or their order, and returns once the cluster has
+	// committed to the change.
 	ChangeChain(ctx context.Context, in *ChangeChainRequest, opts ...grpc.CallOption) (*ChangeChainResponse, error)
-	// Locks returns the locks that transactions have, the oldest first. A lock lasts some milliseconds, unless a node or a range fails.
+	// Locks returns the locks held by transactions, oldest first. A lock is normally held for a few
+	// milliseconds, and longer only if a node or a range fails.
 	Locks(ctx context.Context, in *LocksRequest, opts ...grpc.CallOption) (*LocksResponse, error)
-	// Settings returns the settings that hold for all nodes, by name.
+	// Settings returns the cluster-wide settings, sorted by name.
 	Settings(ctx context.Context, in *SettingsRequest, opts ...grpc.CallOption) (*SettingsResponse, error)
-	// Set changes a setting for all nodes.
+	// Set changes a cluster-wide setting.
 	Set(ctx context.Context, in *SetRequest, opts ...grpc.CallOption) (*SetResponse, error)
 }
 
@@ -335,61 +343,69 @@ func (c *clusterClient) Set(ctx context.Context, in *SetRequest, opts ...grpc.Ca
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
 //
-// Cluster forms a cluster and describes its state.
+// Cluster bootstraps a cluster, administers its nodes and ranges, and reports its state.
 type ClusterServer interface {
-	// Init forms a cluster of the nodes that name each other in --join. Call it on any of
-	// them. You may repeat it, and call it on several at once. A node that already belongs to
-	// a cluster returns that cluster.
+	// Init bootstraps a cluster from the nodes that name each other in --join. Call it on any of
+	// them. It is idempotent and may be called on several nodes at once. A node that already belongs
+	// to a cluster returns that cluster.
 	Init(context.Context, *InitRequest) (*InitResponse, error)
-	// Join has a node that belongs to no cluster yet join the cluster of a peer. You may repeat it. A
-	// node that belongs to that cluster already returns it.
+	// Join makes a node that does not belong to a cluster yet join the cluster of a peer. It is
+	// idempotent: a node that already belongs to that cluster returns it.
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
-	// Status returns the state of the answering node, and the state of the cluster as far
-	// as this node knows it. It answers even if nothing else does.
+	// Status returns the state of the responding node, and the state of the cluster as far as this
+	// node knows it. It works even when the rest of the cluster is unavailable.
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
-	// Overview returns what a person wants to see first: what needs help, and how busy the cluster is. The answering node makes it at
-	// most once a second, however many ask. It answers even if a part is missing, and says so.
+	// Overview returns a summary for administrators: the problems that need attention, and the load
+	// on the cluster. The responding node recomputes it at most once a second, regardless of the
+	// number of callers. If some information is unavailable, the response lists it in `missing`.
 	Overview(context.Context, *OverviewRequest) (*OverviewResponse, error)
-	// Nodes returns nodes, by id.
+	// Nodes returns nodes, sorted by ID.
 	Nodes(context.Context, *NodesRequest) (*NodesResponse, error)
-	// Ranges returns ranges, in the order of their keys.
+	// Ranges returns ranges in key order.
 	Ranges(context.Context, *RangesRequest) (*RangesResponse, error)
-	// Routes tells where all ranges are: first the whole table, then what changes, about a second
-	// later. Any node answers any request, so a client needs this only to save a step: it can send
-	// each call to the node that orders the range.
+	// Routes streams the routing table: first the whole table, then each change, about a second after
+	// it happens. Any node accepts any request, so routes are only an optimization: a client that
+	// sends each call to the leader of its range saves a network hop.
 	Routes(*RoutesRequest, grpc.ServerStreamingServer[RoutesResponse]) error
-	// Split cuts a range in two, so that a new range starts at a key or at a partition. It answers
-	// when the new range serves. No data moves, and clients notice nothing but a short delay.
+	// Split splits a range in two, so that a new range starts at the given key or partition. It
+	// returns when the new range serves requests. No data moves, and clients notice only a short
+	// delay.
 	Split(context.Context, *SplitRequest) (*SplitResponse, error)
-	// Drain has other nodes take over the replicas of a node, or only its leadership of ranges. It
-	// answers at once; Nodes shows the progress. Until the end the node serves as before. It stays
-	// drained until Undrain. You may repeat it.
+	// Drain moves the replicas of a node, or only its range leaderships, to other nodes. It returns
+	// immediately; Nodes shows the progress. The node continues to serve requests meanwhile, and
+	// stays drained until Undrain is called. Drain is idempotent.
 	Drain(context.Context, *DrainRequest) (*DrainResponse, error)
 	// Undrain ends a drain, so that the node gets replicas and leaders again.
 	Undrain(context.Context, *UndrainRequest) (*UndrainResponse, error)
-	// Remove takes a node out of the cluster for good: one that was drained, or one that is lost. Other
-	// nodes take over what a lost one had. A living process of the node ends.
+	// Remove permanently removes a drained or lost node from the cluster. The replicas of a lost node
+	// are recreated on other nodes. If the node's process is still running, it exits.
 	Remove(context.Context, *RemoveRequest) (*RemoveResponse, error)
-	// Leave has the answering node drained. Once it has no replicas any more, Leave removes it, and its
-	// process ends. It answers at once, so repeat it until the node's state is "removed".
+	// Leave decommissions the responding node. It drains the node and, once the node has no replicas,
+	// removes it, after which the node's process exits. Leave returns immediately, so call it
+	// repeatedly until the node's state is "removed".
 	Leave(context.Context, *LeaveRequest) (*LeaveResponse, error)
-	// Move begins to move a replica of a range to another node. Operators shows the progress.
+	// Move starts moving a replica of a range to another node. The Operators call shows the progress.
 	Move(context.Context, *MoveRequest) (*MoveResponse, error)
-	// TransferLeader has another node lead a range, and answers when it does.
+	// TransferLeader transfers the leadership of a range to another node, and returns when that node
+	// leads the range.
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
-	// Operators returns what the cluster does, or will do, with its ranges.
+	// Operators returns the running and planned changes to the replicas of ranges.
 	Operators(context.Context, *OperatorsRequest) (*OperatorsResponse, error)
-	// CancelOperator ends a move that was ordered. Replicas that are complete already stay where they are.
+	// CancelOperator cancels a move that a user requested. Replicas that are already complete stay
+	// where they are.
 	CancelOperator(context.Context, *CancelOperatorRequest) (*CancelOperatorResponse, error)
-	// Chains returns the ranges that replicate by chains, in the order of their keys, and for what each of them waits.
+	// Chains returns the ranges that use chain replication, in key order, and reports anything that
+	// each chain is waiting for.
 	Chains(context.Context, *ChainsRequest) (*ChainsResponse, error)
-	// ChangeChain gives a chain another shape, and answers once the cluster has decided that.
+	// ChangeChain changes the members of a chain or their order, and returns once the cluster has
+	// committed to the change.
 	ChangeChain(context.Context, *ChangeChainRequest) (*ChangeChainResponse, error)
-	// Locks returns the locks that transactions have, the oldest first. A lock lasts some milliseconds, unless a node or a range fails.
+	// Locks returns the locks held by transactions, oldest first. A lock is normally held for a few
+	// milliseconds, and longer only if a node or a range fails.
 	Locks(context.Context, *LocksRequest) (*LocksResponse, error)
-	// Settings returns the settings that hold for all nodes, by name.
+	// Settings returns the cluster-wide settings, sorted by name.
 	Settings(context.Context, *SettingsRequest) (*SettingsResponse, error)
-	// Set changes a setting for all nodes.
+	// Set changes a cluster-wide setting.
 	Set(context.Context, *SetRequest) (*SetResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }

@@ -139,14 +139,14 @@ func (Compare_Relation) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_compare_proto_rawDescGZIP(), []int{0, 1}
 }
 
-// Compare holds if every key in its span has the given relation to the operand. For a key
-// that does not exist, version, revisions and lease are 0, and a compare of its value fails.
-// A span without keys counts as one such key, as in etcd.
+// Compare is a condition that holds if every key in its span has the given relation to the operand.
+// For a key that does not exist, the version, revisions and lease are 0, and a comparison of the
+// value fails. As in etcd, a span without keys is treated as one such key.
 type Compare struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, or the first key of the span.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// First key after the span; empty means key alone.
+	// The exclusive end of the span; empty means the single key.
 	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
 	// The part of a version to compare.
 	Target Compare_Target `protobuf:"varint,3,opt,name=target,proto3,enum=almanac.v1.Compare_Target" json:"target,omitempty"`
@@ -232,13 +232,14 @@ func (x *Compare) GetValue() []byte {
 	return nil
 }
 
-// Guard is a condition on keys. It holds if all its compares do. When an event with a guard falls due, one
-// transaction evaluates it, and groups get the event only if it holds.
+// Guard is a condition on keys that is attached to an event. It holds if all its compares hold.
+// When the event falls due, one transaction evaluates the guard, and the event is delivered only if
+// the guard holds.
 type Guard struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Keyspace of the keys, by name; empty means the default keyspace.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// One to 16 compares, of 16 KiB together.
+	// Between 1 and 16 compares, at most 16 KiB in total.
 	Compares      []*Compare `protobuf:"bytes,2,rep,name=compares,proto3" json:"compares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

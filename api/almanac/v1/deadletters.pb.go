@@ -21,17 +21,17 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// DeadReason says why a group gave an event up.
+// DeadReason is the reason why an event was dead-lettered.
 type DeadReason int32
 
 const (
 	// Not used.
 	DeadReason_DEAD_REASON_UNSPECIFIED DeadReason = 0
-	// It failed as often as the policy allows.
+	// The event reached the policy's max_attempts failures.
 	DeadReason_DEAD_REASON_ATTEMPTS DeadReason = 1
-	// It was delivered as often as the policy allows.
+	// The event reached the policy's max_deliveries deliveries.
 	DeadReason_DEAD_REASON_DELIVERIES DeadReason = 2
-	// A member gave it up.
+	// A group member nacked the event with `give_up`.
 	DeadReason_DEAD_REASON_GIVEN_UP DeadReason = 3
 )
 
@@ -78,24 +78,24 @@ func (DeadReason) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_deadletters_proto_rawDescGZIP(), []int{0}
 }
 
-// DeadLetter is an event that a group gave up.
+// DeadLetter is an event in the dead-letter queue of a group.
 type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Number of the letter in the group's partition, never reused.
+	// Number of the dead letter within the group and partition. It is never reused.
 	Number uint64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	// The event.
 	Event *StoredEvent `protobuf:"bytes,3,opt,name=event,proto3" json:"event,omitempty"`
-	// How often it was delivered.
+	// Number of times that the event was delivered.
 	Deliveries uint32 `protobuf:"varint,4,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
-	// How often it was refused, or not acknowledged in time.
+	// Number of times that the event was nacked or missed its ack deadline.
 	Failures uint32 `protobuf:"varint,5,opt,name=failures,proto3" json:"failures,omitempty"`
-	// Why the group gave it up.
+	// Why the event was dead-lettered.
 	Reason DeadReason `protobuf:"varint,6,opt,name=reason,proto3,enum=almanac.v1.DeadReason" json:"reason,omitempty"`
-	// What the last failure said; may be empty.
+	// The error text of the last failure; may be empty.
 	Error string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`
-	// When the group gave it up, in milliseconds since 1970.
+	// When the event was dead-lettered, in milliseconds since 1970.
 	DiedMs        int64 `protobuf:"varint,8,opt,name=died_ms,json=diedMs,proto3" json:"died_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -187,20 +187,22 @@ func (x *DeadLetter) GetDiedMs() int64 {
 	return 0
 }
 
-// DeadLetterSelection names dead letters of a group.
+// DeadLetterSelection selects dead letters of a group.
 type DeadLetterSelection struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Only of this partition; absent: of all.
+	// Select only this partition. If absent, all partitions are selected.
 	Partition *uint32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
-	// Only the letter with this number, of the partition; absent: all.
+	// Select only the dead letter with this number in the partition. If absent, all are selected.
 	Number *uint64 `protobuf:"varint,4,opt,name=number,proto3,oneof" json:"number,omitempty"`
-	// Only those that the group gave up before this time, in milliseconds since 1970; 0: all.
+	// Select only events that were dead-lettered before this time, in milliseconds since 1970; 0
+	// means no bound.
 	BeforeMs int64 `protobuf:"varint,5,opt,name=before_ms,json=beforeMs,proto3" json:"before_ms,omitempty"`
-	// Only those whose last failure said this; absent: all. Nodes of release 2026-12-20 don't know this field, and select all.
+	// Select only dead letters whose last failure had this error text. If absent, all are selected.
+	// Nodes of release 2026-12-20 ignore this field and select all.
 	Error         *string `protobuf:"bytes,6,opt,name=error,proto3,oneof" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -281,11 +283,11 @@ func (x *DeadLetterSelection) GetError() string {
 // DeadLettersListRequest asks for dead letters.
 type DeadLettersListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Which ones.
+	// The dead letters to list.
 	Select *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
-	// Most letters; 0 means all.
+	// Maximum number of dead letters to return; 0 means no limit.
 	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Most bytes of each payload; 0 means all.
+	// Truncate each payload to this many bytes; 0 means no limit.
 	PayloadBytes  uint32 `protobuf:"varint,3,opt,name=payload_bytes,json=payloadBytes,proto3" json:"payload_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -342,10 +344,10 @@ func (x *DeadLettersListRequest) GetPayloadBytes() uint32 {
 	return 0
 }
 
-// DeadLettersListResponse is a piece of the answer.
+// DeadLettersListResponse is one chunk of the list.
 type DeadLettersListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The letters.
+	// The dead letters.
 	Letters       []*DeadLetter `protobuf:"bytes,1,rep,name=letters,proto3" json:"letters,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -391,7 +393,7 @@ func (x *DeadLettersListResponse) GetLetters() []*DeadLetter {
 // DeadLettersGetRequest asks for one dead letter.
 type DeadLettersGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The one, by partition and number.
+	// The dead letter to return, selected by partition and number.
 	Select        *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -434,10 +436,10 @@ func (x *DeadLettersGetRequest) GetSelect() *DeadLetterSelection {
 	return nil
 }
 
-// DeadLettersGetResponse answers DeadLettersGetRequest.
+// DeadLettersGetResponse is the response to DeadLettersGetRequest.
 type DeadLettersGetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The letter.
+	// The dead letter.
 	Letter        *DeadLetter `protobuf:"bytes,1,opt,name=letter,proto3" json:"letter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -480,14 +482,15 @@ func (x *DeadLettersGetResponse) GetLetter() *DeadLetter {
 	return nil
 }
 
-// DeadLettersRedriveRequest has events delivered again.
+// DeadLettersRedriveRequest asks for dead letters to be delivered again.
 type DeadLettersRedriveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Which ones.
+	// The dead letters to redrive.
 	Select *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
-	// Most events in a second; 0 means no limit.
+	// Maximum number of events per second; 0 means no limit.
 	Rate uint32 `protobuf:"varint,2,opt,name=rate,proto3" json:"rate,omitempty"`
-	// Only says how many letters it would be. Nodes of release 2026-12-20 don't know this field, and redrive them.
+	// Only count the selected dead letters. Nodes of release 2026-12-20 ignore this field and redrive
+	// them.
 	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -544,10 +547,10 @@ func (x *DeadLettersRedriveRequest) GetDryRun() bool {
 	return false
 }
 
-// DeadLettersRedriveResponse tells progress.
+// DeadLettersRedriveResponse reports the progress of a redrive.
 type DeadLettersRedriveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Events that the group gets again, so far.
+	// Number of events redriven so far.
 	Done          uint64 `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -590,12 +593,13 @@ func (x *DeadLettersRedriveResponse) GetDone() uint64 {
 	return 0
 }
 
-// DeadLettersPurgeRequest forgets dead letters.
+// DeadLettersPurgeRequest deletes dead letters.
 type DeadLettersPurgeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Which ones.
+	// The dead letters to delete.
 	Select *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
-	// Only says how many letters it would be. Nodes of release 2026-12-20 don't know this field, and purge them.
+	// Only count the selected dead letters. Nodes of release 2026-12-20 ignore this field and purge
+	// them.
 	DryRun        bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -645,10 +649,10 @@ func (x *DeadLettersPurgeRequest) GetDryRun() bool {
 	return false
 }
 
-// DeadLettersPurgeResponse tells progress.
+// DeadLettersPurgeResponse reports the progress of a purge.
 type DeadLettersPurgeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Letters that are gone, so far.
+	// Number of dead letters deleted so far.
 	Done          uint64 `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

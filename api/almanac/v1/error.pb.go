@@ -21,24 +21,24 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// ErrorDetail is in the details of the gRPC status of every failed call, and in Error.
-// Programs should look at reason, never at the text.
+// ErrorDetail is attached to the gRPC status of every failed call, and is part of Error. Programs
+// should branch on reason, never on the message text.
 type ErrorDetail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Reason code, for example "compare_failed", "not_leader", "unknown_outcome".
 	Reason string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
-	// What to do about it, one sentence; may be empty.
+	// A suggested action, in one sentence; may be empty.
 	Remedy string `protobuf:"bytes,2,opt,name=remedy,proto3" json:"remedy,omitempty"`
-	// Client address (host:port) of the node that orders the range, if known.
+	// Client address (host:port) of the range's leader, if known.
 	LeaderAddress string `protobuf:"bytes,3,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
 	// The range that the error is about; 0 if none.
 	RangeId uint64 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// Ranges as the answering node knows them, if the error is about where keys are,
-	// for example "cross_range".
+	// The routes of the affected ranges as the responding node knows them, if the error concerns the
+	// location of keys, for example with "cross_range".
 	Routes []*Route `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
-	// How long to wait before trying again, in milliseconds, with "rate_limited"; else 0.
+	// With "rate_limited": how long to wait before a retry, in milliseconds. Otherwise 0.
 	RetryAfterMs int64 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// What can't be done, with "item_refused".
+	// With "item_refused": the event operation that was rejected.
 	Refused       *RefusedItem `protobuf:"bytes,7,opt,name=refused,proto3" json:"refused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -123,18 +123,22 @@ func (x *ErrorDetail) GetRefused() *RefusedItem {
 	return nil
 }
 
-// RefusedItem says which event makes a transaction impossible.
+// RefusedItem identifies the event operation that caused a transaction to be rejected.
 type RefusedItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the item in the request, from 0.
+	// Zero-based index of the item in the request.
 	Item uint32 `protobuf:"varint,1,opt,name=item,proto3" json:"item,omitempty"`
-	// The number of the event in the item, from 0. The positions of all acks of an item are counted through.
+	// Zero-based index of the event in the item. In an ack item, the positions of all its acks are
+	// numbered consecutively.
 	Event uint32 `protobuf:"varint,2,opt,name=event,proto3" json:"event,omitempty"`
-	// What the plain call answers: a PublishOutcome, EventAnswer or AckOutcome, such as "ACK_OUTCOME_ALREADY".
+	// The result that the operation would have had outside a transaction: the name of a
+	// PublishOutcome, EventAnswer or AckOutcome, such as "ACK_OUTCOME_ALREADY".
 	Answer string `protobuf:"bytes,3,opt,name=answer,proto3" json:"answer,omitempty"`
-	// Why the topic does not take a published or moved event, such as "quota_exceeded"; else empty.
+	// Why the topic rejected a published or rescheduled event, such as "quota_exceeded"; otherwise
+	// empty.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
-	// With "PUBLISH_OUTCOME_CONFLICT": the sequence of the last event of the ordering key; -1 if it has none.
+	// With "PUBLISH_OUTCOME_CONFLICT": the sequence of the last event of the ordering key; -1 if it
+	// has none.
 	LastSequence  int64 `protobuf:"varint,5,opt,name=last_sequence,json=lastSequence,proto3" json:"last_sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -205,32 +209,35 @@ func (x *RefusedItem) GetLastSequence() int64 {
 	return 0
 }
 
-// Route says where a range is.
+// Route describes the span of a range and the nodes that hold it.
 type Route struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The range's id.
+	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// Name of its keyspace; empty if it belongs to a topic, or if the answering node does not know it.
+	// Name of its keyspace; empty if the range belongs to a topic, or if the responding node does not
+	// know the name.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Name of its topic; empty if it belongs to a keyspace, or if the answering node does not know it.
+	// Name of its topic; empty if the range belongs to a keyspace, or if the responding node does not
+	// know the name.
 	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
-	// First key; empty means the first of all. For a topic's range: the number of the first
-	// partition, in decimal.
+	// The first key of the range; empty means the start of the keyspace. For a range of a topic, it
+	// is the number of the first partition, in decimal.
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
-	// First key after the range, in the same way; empty means no end.
+	// The exclusive end of the range, in the same format as start; empty means no end.
 	End []byte `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
-	// Rises when the range splits or merges.
+	// Increases when the range splits or merges.
 	SpanEpoch uint64 `protobuf:"varint,6,opt,name=span_epoch,json=spanEpoch,proto3" json:"span_epoch,omitempty"`
-	// Rises when the range's replicas change.
+	// Increases when the range's replicas change.
 	ConfigEpoch uint64 `protobuf:"varint,7,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`
-	// The node that orders the range; 0 if unknown.
+	// The node that leads the range (the Raft leader or the head of the chain); 0 if unknown.
 	Leader uint64 `protobuf:"varint,8,opt,name=leader,proto3" json:"leader,omitempty"`
 	// The nodes with a replica.
 	Replicas []uint64 `protobuf:"varint,9,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
-	// How many partitions the topic has; 0 if the range belongs to a keyspace, or if the answering node
-	// does not know it.
+	// Number of partitions of the topic; 0 if the range belongs to a keyspace, or if the responding
+	// node does not know the topic.
 	Partitions uint32 `protobuf:"varint,10,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// The nodes whose replicas serve reads of the newest versions by themselves, which those of chains do.
+	// The nodes whose replicas can serve reads of the newest versions without the leader. Replicas in
+	// a chain can do that.
 	Readers       []uint64 `protobuf:"varint,11,rep,packed,name=readers,proto3" json:"readers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -343,13 +350,13 @@ func (x *Route) GetReaders() []uint64 {
 	return nil
 }
 
-// Error is the error of one of several things in a message. It cannot be the status of
-// the call, because the others may have succeeded.
+// Error is the failure of one item in a message that carries several. It cannot be returned as the
+// status of the call, because the other items may have succeeded.
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// gRPC status code (google.rpc.Code).
 	Code int32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
-	// What was wrong, one sentence.
+	// A sentence that describes the failure.
 	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	// Reason, remedy and hints.
 	Detail        *ErrorDetail `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`

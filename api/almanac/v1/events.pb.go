@@ -21,21 +21,22 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// PublishOutcome is what became of an event.
+// PublishOutcome is the result of publishing one event.
 type PublishOutcome int32
 
 const (
-	// It may or may not have been published; the error says more.
+	// The outcome is unknown: the event may or may not have been published. See the error for
+	// details.
 	PublishOutcome_PUBLISH_OUTCOME_UNSPECIFIED PublishOutcome = 0
-	// It is a new event.
+	// The event was published as a new event.
 	PublishOutcome_PUBLISH_OUTCOME_PUBLISHED PublishOutcome = 1
-	// Its message id is taken; nothing was done.
+	// Its message ID is already in use, so nothing was published.
 	PublishOutcome_PUBLISH_OUTCOME_DUPLICATE PublishOutcome = 2
-	// It took the place of the pending event with its message id.
+	// It replaced the pending event with the same message ID.
 	PublishOutcome_PUBLISH_OUTCOME_REPLACED PublishOutcome = 3
-	// The last event of its ordering key is another than expected; nothing was done.
+	// The last event of its ordering key does not match expect_last, so nothing was published.
 	PublishOutcome_PUBLISH_OUTCOME_CONFLICT PublishOutcome = 4
-	// The topic does not take it; nothing was done.
+	// The topic rejected the event, so nothing was published.
 	PublishOutcome_PUBLISH_OUTCOME_REFUSED PublishOutcome = 5
 )
 
@@ -86,13 +87,13 @@ func (PublishOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{0}
 }
 
-// StartRule says where a new group starts.
+// StartRule specifies where a new group starts.
 type StartRule int32
 
 const (
 	// Same as START_RULE_EARLIEST.
 	StartRule_START_RULE_UNSPECIFIED StartRule = 0
-	// At the earliest event that is kept.
+	// At the earliest retained event.
 	StartRule_START_RULE_EARLIEST StartRule = 1
 	// After all events that are due now.
 	StartRule_START_RULE_LATEST StartRule = 2
@@ -147,18 +148,19 @@ const (
 	AckOutcome_ACK_OUTCOME_UNSPECIFIED AckOutcome = 0
 	// This ack acknowledged the event.
 	AckOutcome_ACK_OUTCOME_DONE AckOutcome = 1
-	// The event was acknowledged, or this delivery refused, before.
+	// The event was already acked, or this delivery was already nacked.
 	AckOutcome_ACK_OUTCOME_ALREADY AckOutcome = 2
 	// There is no such due event.
 	AckOutcome_ACK_OUTCOME_NOT_FOUND AckOutcome = 3
-	// The group's window of acks, or its retry list, has no room; the event is as it was.
+	// The group's ack window or retry list is full. The state of the event is unchanged.
 	AckOutcome_ACK_OUTCOME_WINDOW_FULL AckOutcome = 4
-	// The delivery is of an earlier generation, as the group was reset since; or, in an ordered group, the event was delivered
-	// again since, or has another leader. It comes again.
+	// The delivery is obsolete, and the event will be redelivered. Either the group was reset after
+	// the delivery or, in an ordered group, the event has since been redelivered or the leader of its
+	// range has changed.
 	AckOutcome_ACK_OUTCOME_EXPIRED AckOutcome = 5
-	// The event was refused and will be delivered again.
+	// The event was nacked and will be redelivered.
 	AckOutcome_ACK_OUTCOME_RETRYING AckOutcome = 6
-	// The event is in the group's dead letters.
+	// The event is in the group's dead-letter queue.
 	AckOutcome_ACK_OUTCOME_DEAD AckOutcome = 7
 )
 
@@ -213,7 +215,7 @@ func (AckOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{2}
 }
 
-// EventState says whether an event is still to come.
+// EventState is the scheduling state of an event.
 type EventState int32
 
 const (
@@ -225,7 +227,7 @@ const (
 	EventState_EVENT_STATE_DUE EventState = 2
 	// Cancelled after it fell due.
 	EventState_EVENT_STATE_CANCELLED EventState = 3
-	// Its guard did not hold, so no group gets it.
+	// Its guard did not hold, so it is not delivered to any group.
 	EventState_EVENT_STATE_SKIPPED EventState = 4
 )
 
@@ -274,21 +276,21 @@ func (EventState) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{3}
 }
 
-// EventStanding is what became of an event in a group.
+// EventStanding is the delivery state of an event in a group.
 type EventStanding int32
 
 const (
 	// Not used.
 	EventStanding_EVENT_STANDING_UNSPECIFIED EventStanding = 0
-	// The group has not settled it: it is not due, or waits for a member.
+	// The group has not settled the event: it is not due yet, or is waiting for a member.
 	EventStanding_EVENT_STANDING_UNSETTLED EventStanding = 1
-	// The group is done with it.
+	// The group has finished with the event.
 	EventStanding_EVENT_STANDING_ACKED EventStanding = 2
-	// It failed. The group gets it again.
+	// A delivery failed, and the event will be redelivered.
 	EventStanding_EVENT_STANDING_RETRYING EventStanding = 3
-	// The group gave it up: it is among the dead letters.
+	// The event is in the group's dead-letter queue.
 	EventStanding_EVENT_STANDING_DEAD EventStanding = 4
-	// A member has it.
+	// The event was delivered to a member, which has not settled it yet.
 	EventStanding_EVENT_STANDING_IN_FLIGHT EventStanding = 5
 )
 
@@ -396,25 +398,27 @@ func (EventStates) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{5}
 }
 
-// EventAnswer says what a cancel or a move did.
+// EventAnswer is the outcome of cancelling or rescheduling an event.
 type EventAnswer int32
 
 const (
 	// Not used.
 	EventAnswer_EVENT_ANSWER_UNSPECIFIED EventAnswer = 0
-	// Cancelled: the event was pending. Nobody gets it.
+	// The event was cancelled while it was pending, and will not be delivered.
 	EventAnswer_EVENT_ANSWER_CANCELLED EventAnswer = 1
-	// Cancelled: the event was due, but nobody had got it yet, nor will.
+	// The event was cancelled after it fell due, but before any delivery. It will not be delivered.
 	EventAnswer_EVENT_ANSWER_WITHDRAWN EventAnswer = 2
-	// The event was due, and a subscriber may have got it. Groups that have not acknowledged it get it no more.
+	// The event was due, and may already have been delivered to a subscriber. It will not be
+	// delivered again to groups that have not acked it.
 	EventAnswer_EVENT_ANSWER_HANDED_OUT EventAnswer = 3
-	// The event was cancelled before.
+	// The event was already cancelled.
 	EventAnswer_EVENT_ANSWER_ALREADY_CANCELLED EventAnswer = 4
-	// There is no such event. One that was cancelled while it was pending is found by its message id only.
+	// There is no such event. An event that was cancelled while pending can be found only by its
+	// message ID.
 	EventAnswer_EVENT_ANSWER_NOT_FOUND EventAnswer = 5
-	// The event was moved.
+	// The event was rescheduled.
 	EventAnswer_EVENT_ANSWER_MOVED EventAnswer = 6
-	// The event is due, so it was not moved.
+	// The event is already due, so it was not rescheduled.
 	EventAnswer_EVENT_ANSWER_ALREADY_DUE EventAnswer = 7
 )
 
@@ -469,7 +473,7 @@ func (EventAnswer) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{6}
 }
 
-// EventStep is the length of the steps of a count.
+// EventStep is the width of the time buckets (steps) of a count.
 type EventStep int32
 
 const (
@@ -531,7 +535,7 @@ type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its id, never reused.
+	// Its ID, which is never reused.
 	TopicId uint64 `protobuf:"varint,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// Number of partitions. It never changes.
 	Partitions uint32 `protobuf:"varint,3,opt,name=partitions,proto3" json:"partitions,omitempty"`
@@ -543,32 +547,38 @@ type Topic struct {
 	Ranges uint32 `protobuf:"varint,6,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Approximate size of its events, in bytes.
 	Bytes uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Locality label, such as region=eu, of the nodes that have its replicas; empty means all nodes.
+	// Placement constraint: all replicas are on nodes with this locality label, such as region=eu.
+	// Empty means any node.
 	In string `protobuf:"bytes,8,opt,name=in,proto3" json:"in,omitempty"`
-	// Locality label of the nodes that should lead its ranges; empty means all nodes.
+	// Leader preference: the locality label of the nodes that should lead its ranges. Empty means any
+	// node.
 	LeadersIn string `protobuf:"bytes,9,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
-	// Largest event: payload, headers, message id and ordering key, in bytes; 0 means no limit of the topic.
+	// Maximum size of an event (payload, headers, message ID and ordering key), in bytes. 0 means
+	// that the topic sets no limit.
 	MaxEventBytes uint64 `protobuf:"varint,10,opt,name=max_event_bytes,json=maxEventBytes,proto3" json:"max_event_bytes,omitempty"`
-	// How far ahead an event may fall due, in milliseconds; 0 means no limit of the topic.
+	// Maximum scheduling delay: how far ahead a due time may be, in milliseconds. 0 means that the
+	// topic sets no limit.
 	MaxHorizonMs int64 `protobuf:"varint,11,opt,name=max_horizon_ms,json=maxHorizonMs,proto3" json:"max_horizon_ms,omitempty"`
-	// How long a message id is taken after its publish, in milliseconds. It is never free before its event
-	// falls due.
+	// Deduplication window: how long a message ID stays in use after its event is published, in
+	// milliseconds. The ID always stays in use at least until the event falls due.
 	DedupWindowMs int64 `protobuf:"varint,12,opt,name=dedup_window_ms,json=dedupWindowMs,proto3" json:"dedup_window_ms,omitempty"`
-	// Whether expect_last can be used.
+	// Whether the topic indexes ordering keys, which NewEvent.expect_last requires.
 	KeyIndex bool `protobuf:"varint,13,opt,name=key_index,json=keyIndex,proto3" json:"key_index,omitempty"`
-	// Most bytes of events and dead letters before the oldest events go; 0 means no limit.
+	// Size of events and dead letters above which the oldest events are deleted, in bytes; 0 means no
+	// limit.
 	RetentionBytes uint64 `protobuf:"varint,14,opt,name=retention_bytes,json=retentionBytes,proto3" json:"retention_bytes,omitempty"`
-	// Whether events go also if a group has not settled them.
+	// Whether retention also deletes events that a group has not settled.
 	RetentionHard bool `protobuf:"varint,15,opt,name=retention_hard,json=retentionHard,proto3" json:"retention_hard,omitempty"`
-	// Most bytes of events and dead letters before publishes are refused; 0 means no limit.
+	// Size of events and dead letters above which publishes are rejected, in bytes; 0 means no limit.
 	QuotaBytes uint64 `protobuf:"varint,16,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	// Most events published in a second; 0 means no limit.
+	// Maximum number of events published per second; 0 means no limit.
 	RateEvents uint64 `protobuf:"varint,17,opt,name=rate_events,json=rateEvents,proto3" json:"rate_events,omitempty"`
-	// Most bytes published in a second; 0 means no limit.
+	// Maximum number of bytes published per second; 0 means no limit.
 	RateBytes uint64 `protobuf:"varint,18,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
-	// "raft" or "chain".
+	// The replication protocol: "raft" or "chain".
 	Protocol string `protobuf:"bytes,19,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// Ranges that still replicate by the protocol before. They follow one after the other.
+	// Number of ranges that still use the previous protocol after a protocol change. They switch one
+	// at a time.
 	RangesLeft    uint32 `protobuf:"varint,20,opt,name=ranges_left,json=rangesLeft,proto3" json:"ranges_left,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -751,39 +761,45 @@ type CreateTopicRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Number of partitions; 0 means 8.
 	Partitions uint32 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// Number of replicas of each of its ranges. 0 means the cluster's default. The call fails
-	// if the number is above that of living nodes.
+	// Number of replicas of each of its ranges; 0 means the cluster's default. The call fails if it
+	// exceeds the number of live nodes.
 	Replicas uint32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// How long events are kept after they fell due, in milliseconds; 0 means forever.
 	RetentionMs int64 `protobuf:"varint,4,opt,name=retention_ms,json=retentionMs,proto3" json:"retention_ms,omitempty"`
 	// If the topic exists, return it unchanged.
 	IfNotExists bool `protobuf:"varint,5,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
-	// Keeps all replicas on nodes with this locality label, such as region=eu; empty means all nodes. The
-	// call fails if there are too few.
+	// Keeps all replicas on nodes with this locality label, such as region=eu; empty means any node.
+	// The call fails if too few nodes have the label.
 	In string `protobuf:"bytes,6,opt,name=in,proto3" json:"in,omitempty"`
 	// Prefers leaders on nodes with this locality label; empty means no preference.
 	LeadersIn string `protobuf:"bytes,7,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
-	// Largest event: payload, headers, message id and ordering key, in bytes; 0 means no limit of the topic.
+	// Maximum size of an event (payload, headers, message ID and ordering key), in bytes. 0 means
+	// that the topic sets no limit.
 	MaxEventBytes uint64 `protobuf:"varint,8,opt,name=max_event_bytes,json=maxEventBytes,proto3" json:"max_event_bytes,omitempty"`
-	// How far ahead an event may fall due, in milliseconds; 0 means no limit of the topic.
+	// Maximum scheduling delay: how far ahead a due time may be, in milliseconds. 0 means that the
+	// topic sets no limit.
 	MaxHorizonMs int64 `protobuf:"varint,9,opt,name=max_horizon_ms,json=maxHorizonMs,proto3" json:"max_horizon_ms,omitempty"`
-	// How long a message id is taken after its publish, in milliseconds, at most 365 days. 0: until its event
-	// falls due; absent: 7 days.
+	// Deduplication window: how long a message ID stays in use after its event is published, in
+	// milliseconds, up to 365 days. 0 means until the event falls due. If absent, it is 7 days.
 	DedupWindowMs *int64 `protobuf:"varint,10,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
-	// Keeps an index of ordering keys, which expect_last needs. It cannot be changed later.
+	// Keeps an index of ordering keys, which NewEvent.expect_last requires. It cannot be changed
+	// later.
 	KeyIndex bool `protobuf:"varint,11,opt,name=key_index,json=keyIndex,proto3" json:"key_index,omitempty"`
-	// The oldest events go if the topic has more bytes of events and dead letters; 0 means no limit. Pending events
-	// count, and stay. Each partition has an equal share of this limit and of those below.
+	// The oldest events are deleted when the topic's events and dead letters exceed this many bytes;
+	// 0 means no limit. Pending events count toward the limit, but are never deleted. Each partition
+	// gets an equal share of this limit, and of the quota and rate limits below.
 	RetentionBytes uint64 `protobuf:"varint,12,opt,name=retention_bytes,json=retentionBytes,proto3" json:"retention_bytes,omitempty"`
-	// Retention never waits for groups. Without this it keeps events that a group has not settled.
+	// Let retention delete events even if a group has not settled them. By default, such events are
+	// kept.
 	RetentionHard bool `protobuf:"varint,13,opt,name=retention_hard,json=retentionHard,proto3" json:"retention_hard,omitempty"`
-	// Publishes are refused while the topic has more bytes of events and dead letters; 0 means no limit.
+	// Publishes are rejected while the topic's events and dead letters exceed this many bytes; 0
+	// means no limit.
 	QuotaBytes uint64 `protobuf:"varint,14,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	// Most events published in a second; 0 means no limit.
+	// Maximum number of events published per second; 0 means no limit.
 	RateEvents uint64 `protobuf:"varint,15,opt,name=rate_events,json=rateEvents,proto3" json:"rate_events,omitempty"`
-	// Most bytes published in a second; 0 means no limit.
+	// Maximum number of bytes published per second; 0 means no limit.
 	RateBytes uint64 `protobuf:"varint,16,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
-	// How its ranges replicate: "raft", the default, or "chain".
+	// The replication protocol: "raft" (the default) or "chain".
 	Protocol      string `protobuf:"bytes,17,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -938,15 +954,16 @@ func (x *CreateTopicRequest) GetProtocol() string {
 	return ""
 }
 
-// CreateTopicResponse answers CreateTopicRequest.
+// CreateTopicResponse is the response to CreateTopicRequest.
 type CreateTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic.
 	Topic *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Whether this call created it. An earlier attempt may have done so if its answer was lost.
+	// Whether this call created the topic. It is false if an earlier attempt, whose response was
+	// lost, created it.
 	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
-	// The topic exists, but something is still to be done, which this sentence describes. Until
-	// then requests to the topic may wait. Empty if everything is done.
+	// If the topic exists but is not ready yet, a sentence that describes the pending work. Requests
+	// to the topic may block until that work is done. Empty if the topic is ready.
 	Pending       string `protobuf:"bytes,3,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1003,14 +1020,14 @@ func (x *CreateTopicResponse) GetPending() string {
 	return ""
 }
 
-// ListTopicsRequest asks for topics. Without fields it asks for all.
+// ListTopicsRequest asks for topics. An empty request asks for all of them.
 type ListTopicsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only topics whose names contain this; capitals and small letters are the same.
+	// Return only topics whose names contain this string, ignoring case.
 	Contains string `protobuf:"bytes,1,opt,name=contains,proto3" json:"contains,omitempty"`
-	// Only those behind this name: the last one of the page before.
+	// For pagination: return only names after this one. Pass the last name of the previous page.
 	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
-	// At most so many; 0 means all.
+	// Maximum number of topics to return; 0 means no limit.
 	Limit         uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1067,12 +1084,12 @@ func (x *ListTopicsRequest) GetLimit() uint32 {
 	return 0
 }
 
-// ListTopicsResponse answers ListTopicsRequest.
+// ListTopicsResponse is the response to ListTopicsRequest.
 type ListTopicsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topics, by name.
+	// The topics, sorted by name.
 	Topics []*Topic `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	// How many topics fit in all, on whichever page.
+	// Total number of matching topics, across all pages.
 	Total         uint32 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1168,7 +1185,7 @@ func (x *DescribeTopicRequest) GetName() string {
 	return ""
 }
 
-// DescribeTopicResponse answers DescribeTopicRequest.
+// DescribeTopicResponse is the response to DescribeTopicRequest.
 type DescribeTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic.
@@ -1214,36 +1231,39 @@ func (x *DescribeTopicResponse) GetTopic() *Topic {
 	return nil
 }
 
-// AlterTopicRequest changes what is set.
+// AlterTopicRequest changes the fields that are set, and leaves the others unchanged.
 type AlterTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Replicas of each range; 0 means the cluster's default; absent: no change.
 	Replicas *uint32 `protobuf:"varint,2,opt,name=replicas,proto3,oneof" json:"replicas,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	In *string `protobuf:"bytes,3,opt,name=in,proto3,oneof" json:"in,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	LeadersIn *string `protobuf:"bytes,4,opt,name=leaders_in,json=leadersIn,proto3,oneof" json:"leaders_in,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	MaxEventBytes *uint64 `protobuf:"varint,5,opt,name=max_event_bytes,json=maxEventBytes,proto3,oneof" json:"max_event_bytes,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	MaxHorizonMs *int64 `protobuf:"varint,6,opt,name=max_horizon_ms,json=maxHorizonMs,proto3,oneof" json:"max_horizon_ms,omitempty"`
-	// As in CreateTopicRequest; absent: no change. It holds for ids that are published from then on.
+	// As in CreateTopicRequest. If absent, it is unchanged. A change applies to message IDs that are
+	// published afterwards.
 	DedupWindowMs *int64 `protobuf:"varint,7,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	RetentionMs *int64 `protobuf:"varint,8,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	RetentionBytes *uint64 `protobuf:"varint,9,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	RetentionHard *bool `protobuf:"varint,10,opt,name=retention_hard,json=retentionHard,proto3,oneof" json:"retention_hard,omitempty"`
-	// As in CreateTopicRequest; absent: no change. If the topic has more already, publishes are refused until it fits.
+	// As in CreateTopicRequest. If absent, it is unchanged. If the topic already exceeds the new
+	// quota, publishes are rejected until it fits.
 	QuotaBytes *uint64 `protobuf:"varint,11,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	RateEvents *uint64 `protobuf:"varint,12,opt,name=rate_events,json=rateEvents,proto3,oneof" json:"rate_events,omitempty"`
-	// As in CreateTopicRequest; absent: no change.
+	// As in CreateTopicRequest. If absent, it is unchanged.
 	RateBytes *uint64 `protobuf:"varint,13,opt,name=rate_bytes,json=rateBytes,proto3,oneof" json:"rate_bytes,omitempty"`
-	// As in CreateTopicRequest; absent: no change. The ranges follow, one after the other: see Topic.ranges_left.
+	// As in CreateTopicRequest. If absent, it is unchanged. The ranges switch one at a time: see
+	// Topic.ranges_left.
 	Protocol      *string `protobuf:"bytes,14,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1377,10 +1397,10 @@ func (x *AlterTopicRequest) GetProtocol() string {
 	return ""
 }
 
-// AlterTopicResponse answers AlterTopicRequest.
+// AlterTopicResponse is the response to AlterTopicRequest.
 type AlterTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic as it is now.
+	// The topic after the change.
 	Topic         *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1469,7 +1489,7 @@ func (x *DeleteTopicRequest) GetName() string {
 	return ""
 }
 
-// DeleteTopicResponse answers DeleteTopicRequest.
+// DeleteTopicResponse is the response to DeleteTopicRequest.
 type DeleteTopicResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1512,7 +1532,7 @@ type Position struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Due time, in milliseconds since 1970.
 	DueMs int64 `protobuf:"varint,1,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
-	// Running number in the partition, starting at 0.
+	// Sequence number within the partition, starting at 0.
 	Sequence      uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1626,9 +1646,9 @@ type NewEvent struct {
 	Payload []byte `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
 	// Delivered with the event.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
-	// While the id is taken in the partition, publishing another event with it does nothing. It is taken for
-	// the topic's dedup window, and at least until its event falls due, whatever becomes of the event. Empty
-	// means none.
+	// The deduplication key; empty means none. While the ID is in use in the partition, publishing
+	// another event with it has no effect. It stays in use for the topic's deduplication window, and
+	// at least until its event falls due, even if the event is cancelled.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Events with the same ordering key go to the same partition; empty means none.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
@@ -1636,14 +1656,16 @@ type NewEvent struct {
 	DueMs int64 `protobuf:"varint,5,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	// Delay, in milliseconds; 0 means none.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// If the event with this message id is pending, it moves and becomes this one. Else this one is published,
-	// also if the id is taken.
+	// If a pending event has this message ID, replace it with this event, including its due time.
+	// Otherwise publish this event, even if the message ID is still in use.
 	Replace bool `protobuf:"varint,7,opt,name=replace,proto3" json:"replace,omitempty"`
-	// Publishes the event only if the last one of its ordering key has this sequence, or, with -1, if the key
-	// has none. The topic needs a key index. It cannot be used with replace.
+	// Optimistic concurrency control per ordering key: publish the event only if the last event with
+	// its ordering key has this sequence number. -1 means that the key must have no event. It
+	// requires a topic with a key index, and cannot be combined with replace.
 	ExpectLast *int64 `protobuf:"varint,8,opt,name=expect_last,json=expectLast,proto3,oneof" json:"expect_last,omitempty"`
-	// Groups get the event only if this holds when the event is due. Until that is decided, the event can be cancelled
-	// and moved. Publishing and rescheduling require permission to read these keys.
+	// The event guard: the event is delivered only if this condition holds when the event falls due.
+	// Until the guard is evaluated, the event can be cancelled and rescheduled. Publishing and
+	// rescheduling require permission to read the guard's keys.
 	OnlyIf        *Guard `protobuf:"bytes,9,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1745,18 +1767,21 @@ func (x *NewEvent) GetOnlyIf() *Guard {
 // PublishRequest adds events to a topic.
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The events.
 	Events []*NewEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
-	// Lets the client try again, always with the same events in the same order, and the same partition.
+	// Makes retries idempotent. A retry must have the same events in the same order, and the same
+	// partition.
 	RequestId *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// Where events without ordering key and message id go, modulo the topic's number of partitions. A
-	// client that publishes much should name another partition now and then, and ask the node that
-	// orders it (Cluster.Routes). If absent, it follows from request_id; without one, the node chooses.
+	// The partition for events that have neither an ordering key nor a message ID, modulo the topic's
+	// number of partitions. A high-volume publisher should change the partition periodically, and
+	// send each request to the leader of that partition (see Cluster.Routes). If absent, the
+	// partition is derived from request_id or, without a request ID, chosen by the node.
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
-	// Publishes all events or none. They go to one partition, and are at most 1,000 events of 1 MiB together.
-	// What they expect is compared with what stood before the first of them.
+	// Publish all events or none. They must belong to one partition, and are limited to 1,000 events
+	// and 1 MiB in total. Every expect_last is compared with the state before the first event of the
+	// request.
 	Atomic        bool `protobuf:"varint,5,opt,name=atomic,proto3" json:"atomic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1827,7 +1852,7 @@ func (x *PublishRequest) GetAtomic() bool {
 	return false
 }
 
-// PublishResponse answers PublishRequest.
+// PublishResponse is the response to PublishRequest.
 type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One for each event, in the request's order.
@@ -1878,17 +1903,20 @@ type Published struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Its position, which contains its due time. Of a duplicate: that of the event that has the id.
+	// Its position, which contains its due time. For a duplicate, it is the position of the existing
+	// event with that message ID.
 	Position *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
-	// Same as PUBLISH_OUTCOME_DUPLICATE.
+	// Set if outcome is PUBLISH_OUTCOME_DUPLICATE.
 	Duplicate bool `protobuf:"varint,3,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	// Set if the event was not published, or may not have been; then position and handle are not set.
 	Error *Error `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
-	// What became of it.
+	// The outcome of the publish.
 	Outcome PublishOutcome `protobuf:"varint,5,opt,name=outcome,proto3,enum=almanac.v1.PublishOutcome" json:"outcome,omitempty"`
-	// With PUBLISH_OUTCOME_CONFLICT, the sequence of the last event of the ordering key; -1 if it has none.
+	// With PUBLISH_OUTCOME_CONFLICT, the sequence of the last event of the ordering key; -1 if it has
+	// none.
 	LastSequence int64 `protobuf:"varint,6,opt,name=last_sequence,json=lastSequence,proto3" json:"last_sequence,omitempty"`
-	// Names the event for as long as it is kept, also once it has moved: its position when it was published.
+	// The event's original position. It identifies the event for as long as the event is kept, even
+	// after a reschedule.
 	Handle        *Position `protobuf:"bytes,7,opt,name=handle,proto3" json:"handle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2077,12 +2105,12 @@ type isSubscribeRequest_Request interface {
 }
 
 type SubscribeRequest_Open struct {
-	// First, once.
+	// Joins a group. It must be the first request, and is sent only once.
 	Open *SubscribeOpen `protobuf:"bytes,1,opt,name=open,proto3,oneof"`
 }
 
 type SubscribeRequest_Credit struct {
-	// More credits.
+	// Grants more credits.
 	Credit *SubscribeCredit `protobuf:"bytes,2,opt,name=credit,proto3,oneof"`
 }
 
@@ -2092,7 +2120,7 @@ type SubscribeRequest_Acks struct {
 }
 
 type SubscribeRequest_Nacks struct {
-	// Refuses events.
+	// Nacks events.
 	Nacks *SubscribeNacks `protobuf:"bytes,4,opt,name=nacks,proto3,oneof"`
 }
 
@@ -2114,21 +2142,21 @@ func (*SubscribeRequest_Extend) isSubscribeRequest_Request() {}
 // SubscribeOpen joins a group and creates it if it is new.
 type SubscribeOpen struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Where a new group starts. It has no effect on a group that exists.
 	Start StartRule `protobuf:"varint,3,opt,name=start,proto3,enum=almanac.v1.StartRule" json:"start,omitempty"`
-	// First credits.
+	// The initial number of credits, which is how many events the server may deliver.
 	Credits uint32 `protobuf:"varint,4,opt,name=credits,proto3" json:"credits,omitempty"`
-	// The client will report in SubscribeCredit how many deliveries its application has taken.
-	// Then the time to ack an event starts when the application takes it. Without such reports
+	// Set it if the client reports in SubscribeCredit.taken how many deliveries its application has
+	// taken. The ack deadline of an event then starts when the application takes the event. Otherwise
 	// it starts when the server sends the event.
 	TellsTaken bool `protobuf:"varint,5,opt,name=tells_taken,json=tellsTaken,proto3" json:"tells_taken,omitempty"`
-	// The policy of a new group. One that exists must have it in all fields that are set.
+	// The policy for a new group. If the group exists, its policy must match every field that is set.
 	Policy *GroupPolicy `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
-	// Same as the mode of the policy.
+	// Equivalent to policy.mode.
 	Mode          GroupMode `protobuf:"varint,7,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2217,10 +2245,10 @@ func (x *SubscribeOpen) GetMode() GroupMode {
 // credit.
 type SubscribeCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many more; may be 0.
+	// Number of additional credits; may be 0.
 	Credits uint32 `protobuf:"varint,1,opt,name=credits,proto3" json:"credits,omitempty"`
-	// How many of the stream's deliveries, counted from the first, the application has taken
-	// or will never take. Report it with credits, and once a second if it has risen.
+	// How many of the stream's deliveries, counted from the first, the application has taken or will
+	// never take. Report it with every grant of credits, and once a second if it has increased.
 	Taken         uint64 `protobuf:"varint,2,opt,name=taken,proto3" json:"taken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2316,8 +2344,8 @@ func (x *SubscribeAcks) GetAcks() []*Ack {
 	return nil
 }
 
-// Ack acknowledges events of one partition. Another stream may have delivered them: a client
-// that lost its stream repeats its unanswered acks on the next one.
+// Ack acknowledges events of one partition. They may have been delivered on another stream: a
+// client that loses its stream resends its unconfirmed acks on the next one.
 type Ack struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client, unique among the acks in flight on the stream.
@@ -2326,14 +2354,16 @@ type Ack struct {
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The events.
 	Positions []*Position `protobuf:"bytes,3,rep,name=positions,proto3" json:"positions,omitempty"`
-	// Generation of the deliveries.
+	// The group generation from the deliveries (Delivery.generation).
 	Generation uint64 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The attempt of each delivery, in the order of the positions. A single one stands for all. Groups in ordered mode need
-	// them: there, only an ack of the latest delivery counts.
+	// The attempt number of each delivery, in the order of the positions. A single value applies to
+	// all positions. Groups in ordered mode require it, because they accept only an ack of the latest
+	// delivery.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
-	// In place of positions: acknowledges this event, and what this stream delivered of the partition before it and the client has
-	// neither acknowledged nor refused. The server remembers the last 10,000 such deliveries; earlier ones come again. If another stream
-	// delivered the event, only this one is acknowledged.
+	// A cumulative ack, used instead of positions. It acks this event, and all events of the
+	// partition that this stream delivered before it and that the client has not settled. The server
+	// tracks the last 10,000 such deliveries; earlier ones are redelivered. If another stream
+	// delivered this event, only this event is acked.
 	UpTo          *Position `protobuf:"bytes,6,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2411,7 +2441,7 @@ func (x *Ack) GetUpTo() *Position {
 	return nil
 }
 
-// SubscribeNacks refuses events.
+// SubscribeNacks carries negative acknowledgements (nacks).
 type SubscribeNacks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One or more for each partition.
@@ -2457,25 +2487,29 @@ func (x *SubscribeNacks) GetNacks() []*Nack {
 	return nil
 }
 
-// Nack says that the client could not handle deliveries of one partition. The group gets the events again
-// after a pause. After as many failures as its policy allows, an event goes to the group's dead letters.
+// Nack reports that the client could not process deliveries of one partition. The events are
+// redelivered to the group after a delay. An event that has failed as often as the group's policy
+// allows moves to the dead-letter queue.
 type Nack struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the client, unique among the acks and nacks in flight on the stream. An AckResult answers.
+	// Chosen by the client, unique among the acks and nacks in flight on the stream. The server
+	// responds with an AckResult that has this ID.
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
 	// The partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Generation of the deliveries.
+	// The group generation from the deliveries (Delivery.generation).
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The events.
 	Positions []*Position `protobuf:"bytes,4,rep,name=positions,proto3" json:"positions,omitempty"`
-	// The attempt of each delivery, in the order of the positions. A single one stands for all.
+	// The attempt number of each delivery, in the order of the positions. A single value applies to
+	// all positions.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
-	// Pause before the next delivery, in milliseconds; 0 means as the group's policy says.
+	// Delay before the next delivery, in milliseconds; 0 means the backoff of the group's policy.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// The events can never be handled: they go to the dead letters at once.
+	// The failure is permanent: move the events to the dead-letter queue immediately.
 	GiveUp bool `protobuf:"varint,7,opt,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
-	// Why, for people who look at the dead letters. The first 1,024 bytes are kept.
+	// A description of the failure, which is shown with the dead letter. The first 1,024 bytes are
+	// kept.
 	Error         string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2567,8 +2601,9 @@ func (x *Nack) GetError() string {
 	return ""
 }
 
-// SubscribeExtend asks for more time to ack events that this stream delivered and that the application has taken. It has no
-// answer: an event whose deadline had passed already counts as failed, and comes again.
+// SubscribeExtend extends the ack deadline of events that this stream delivered and that the
+// application has taken. It has no response. An event whose deadline has already expired counts as
+// failed and is redelivered.
 type SubscribeExtend struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Their partition.
@@ -2632,15 +2667,16 @@ func (x *SubscribeExtend) GetByMs() int64 {
 	return 0
 }
 
-// AckResult answers one Ack or Nack, once it is committed or has failed.
+// AckResult is the response to one Ack or Nack. It is sent once the ack or nack has been committed
+// or has failed.
 type AckResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ack's id.
+	// The ack's ID.
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
-	// The outcome for each event, in the order of the ack's positions, or, with up_to, of the deliveries. A single outcome
-	// stands for all events.
+	// The outcome for each event, in the order of the ack's positions or, with up_to, of the
+	// deliveries. A single outcome applies to all events.
 	Outcomes []AckOutcome `protobuf:"varint,2,rep,packed,name=outcomes,proto3,enum=almanac.v1.AckOutcome" json:"outcomes,omitempty"`
-	// Set if the ack failed. Repeating an ack does no harm.
+	// Set if the ack failed. Acks are idempotent, so it is safe to retry.
 	Error         *Error `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2791,22 +2827,22 @@ type isSubscribeResponse_Response interface {
 }
 
 type SubscribeResponse_Opened struct {
-	// Comes first: the member has joined the group.
+	// The first response, which confirms that the member has joined the group.
 	Opened *SubscribeOpened `protobuf:"bytes,1,opt,name=opened,proto3,oneof"`
 }
 
 type SubscribeResponse_Deliveries struct {
-	// Events.
+	// Delivered events.
 	Deliveries *Deliveries `protobuf:"bytes,2,opt,name=deliveries,proto3,oneof"`
 }
 
 type SubscribeResponse_AckResults struct {
-	// Answers to acks.
+	// Results of acks and nacks.
 	AckResults *AckResults `protobuf:"bytes,3,opt,name=ack_results,json=ackResults,proto3,oneof"`
 }
 
 type SubscribeResponse_Notice struct {
-	// The server cannot deliver some events for now. The stream continues.
+	// A temporary reason why the server cannot deliver some events. The stream stays open.
 	Notice *Error `protobuf:"bytes,4,opt,name=notice,proto3,oneof"`
 }
 
@@ -2818,16 +2854,16 @@ func (*SubscribeResponse_AckResults) isSubscribeResponse_Response() {}
 
 func (*SubscribeResponse_Notice) isSubscribeResponse_Response() {}
 
-// SubscribeOpened says that the member has joined.
+// SubscribeOpened confirms that the member has joined the group.
 type SubscribeOpened struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of the topic's partitions.
 	Partitions uint32 `protobuf:"varint,1,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// Time to ack an event after the application took it, in milliseconds. After that the
-	// event is delivered again, to any member.
+	// Time allowed to ack an event after the application has taken it, in milliseconds. After that,
+	// the event is redelivered to any member.
 	AckTimeoutMs uint32 `protobuf:"varint,2,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3" json:"ack_timeout_ms,omitempty"`
-	// The group's ID. If it differs from that of the client's previous stream, the group was deleted and created again, and the
-	// client must not repeat its acks.
+	// The group's ID. If it differs from that of the client's previous stream, the group was deleted
+	// and recreated, and the client must not resend its acks.
 	GroupId       uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2937,7 +2973,7 @@ type Delivery struct {
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Its position, which contains its due time.
 	Position *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
-	// Its message id; may be empty.
+	// Its message ID; may be empty.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Its ordering key; may be empty.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
@@ -2945,18 +2981,18 @@ type Delivery struct {
 	Headers []*Header `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty"`
 	// Its payload.
 	Payload []byte `protobuf:"bytes,6,opt,name=payload,proto3" json:"payload,omitempty"`
-	// The number of this delivery of the event to the group, from 1, as far as the
-	// orderer knows. A nack repeats it.
+	// The number of this delivery of the event to the group, starting at 1, as far as the range's
+	// leader knows. A nack must echo it.
 	Attempt uint32 `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// The group's generation, which rises when the group is reset. Acks and nacks repeat it.
+	// The group's generation, which increases when the group is reset. Acks and nacks must echo it.
 	Generation uint64 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
-	// How often the event was refused, or not acked in time, before.
+	// Number of earlier deliveries of the event that were nacked or missed their ack deadline.
 	Failures uint32 `protobuf:"varint,9,opt,name=failures,proto3" json:"failures,omitempty"`
-	// Time to ack the event after the application took it, in milliseconds.
+	// Time allowed to ack the event after the application has taken it, in milliseconds.
 	DeadlineMs int64 `protobuf:"varint,10,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
-	// The group had settled the event before, and somebody wants it to handle the event again.
+	// Set if the group had already settled the event, and a replay or redrive is delivering it again.
 	Replayed bool `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
-	// Names this delivery to Settle. Only Receive sets it.
+	// Identifies this delivery in a call of Settle. Only Receive sets it.
 	Id            string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3079,13 +3115,13 @@ func (x *Delivery) GetId() string {
 // ReceiveRequest asks for events.
 type ReceiveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Most events, up to 1,000; 0 means 1.
+	// Maximum number of events to return, up to 1,000; 0 means 1.
 	Max uint32 `protobuf:"varint,3,opt,name=max,proto3" json:"max,omitempty"`
-	// How long to wait for the first one, in milliseconds, up to 60,000; absent: 20,000.
+	// How long to wait for the first event, in milliseconds, up to 60,000. If absent, it is 20,000.
 	WaitMs        *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3149,10 +3185,10 @@ func (x *ReceiveRequest) GetWaitMs() int64 {
 	return 0
 }
 
-// ReceiveResponse answers ReceiveRequest.
+// ReceiveResponse is the response to ReceiveRequest.
 type ReceiveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The events; none if none came in time.
+	// The events; empty if none arrived within wait_ms.
 	Events        []*Delivery `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3195,12 +3231,12 @@ func (x *ReceiveResponse) GetEvents() []*Delivery {
 	return nil
 }
 
-// SettleRequest settles deliveries.
+// SettleRequest acks or nacks deliveries.
 type SettleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The deliveries, up to 10,000.
 	Settlements   []*Settlement `protobuf:"bytes,3,rep,name=settlements,proto3" json:"settlements,omitempty"`
@@ -3259,14 +3295,15 @@ func (x *SettleRequest) GetSettlements() []*Settlement {
 	return nil
 }
 
-// Settlement acks a delivery, or refuses it if error or delay_ms is set.
+// Settlement acks a delivery, or nacks it if error or delay_ms is set.
 type Settlement struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The delivery's id.
+	// The delivery's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Why the member refuses the event.
+	// A description of the failure for which the member nacks the event.
 	Error *string `protobuf:"bytes,2,opt,name=error,proto3,oneof" json:"error,omitempty"`
-	// Pause before the group gets a refused event again, in milliseconds; 0 or absent: as the group's policy says.
+	// Delay before a nacked event is redelivered, in milliseconds. 0 or absent means the backoff of
+	// the group's policy.
 	DelayMs       *int64 `protobuf:"varint,3,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3323,7 +3360,7 @@ func (x *Settlement) GetDelayMs() int64 {
 	return 0
 }
 
-// SettleResponse answers SettleRequest.
+// SettleResponse is the response to SettleRequest.
 type SettleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One for each settlement, in the request's order.
@@ -3372,7 +3409,7 @@ func (x *SettleResponse) GetResults() []*Settled {
 // Settled is the result for one delivery.
 type Settled struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What became of it; not set with an error.
+	// The outcome of the settlement; not set if there is an error.
 	Outcome AckOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=almanac.v1.AckOutcome" json:"outcome,omitempty"`
 	// Set if it was not settled, or may not have been.
 	Error         *Error `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
@@ -3424,10 +3461,10 @@ func (x *Settled) GetError() *Error {
 	return nil
 }
 
-// AckResults carries answers to acks.
+// AckResults carries the results of acks and nacks.
 type AckResults struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The answers, in any order.
+	// The results, in any order.
 	Results       []*AckResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3470,17 +3507,17 @@ func (x *AckResults) GetResults() []*AckResult {
 	return nil
 }
 
-// EventRef names an event: by message_id, and by ordering_key if the event has one, or by partition and
-// handle.
+// EventRef identifies an event in one of two ways: by message_id (plus ordering_key, if the event
+// has one), or by partition and handle.
 type EventRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition; not used with message_id.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The position that the event has, or that it had when it was published.
+	// The event's current position, or its position when it was published.
 	Handle *Position `protobuf:"bytes,2,opt,name=handle,proto3" json:"handle,omitempty"`
-	// The message id. It names the event as long as the id is taken.
+	// The message ID. It identifies the event as long as the ID is in use for deduplication.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
-	// The event's ordering key, if it has one: it says which partition has the event.
+	// The event's ordering key, if it has one. It determines the event's partition.
 	OrderingKey   []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3544,18 +3581,18 @@ func (x *EventRef) GetOrderingKey() []byte {
 	return nil
 }
 
-// StoredEvent is an event as a topic holds it.
+// StoredEvent is an event as it is stored in a topic.
 type StoredEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Its position, which contains its due time.
 	Position *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
-	// Names the event as long as it exists, wherever it is moved.
+	// Identifies the event for as long as it exists, even after a reschedule.
 	Handle *Position `protobuf:"bytes,3,opt,name=handle,proto3" json:"handle,omitempty"`
-	// Whether it is still to come.
+	// Its scheduling state.
 	State EventState `protobuf:"varint,4,opt,name=state,proto3,enum=almanac.v1.EventState" json:"state,omitempty"`
-	// Its message id; may be empty.
+	// Its message ID; may be empty.
 	MessageId string `protobuf:"bytes,5,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Its ordering key; may be empty.
 	OrderingKey []byte `protobuf:"bytes,6,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
@@ -3563,10 +3600,10 @@ type StoredEvent struct {
 	Headers []*Header `protobuf:"bytes,7,rep,name=headers,proto3" json:"headers,omitempty"`
 	// Its payload.
 	Payload []byte `protobuf:"bytes,8,opt,name=payload,proto3" json:"payload,omitempty"`
-	// Bytes that it takes in its partition.
+	// Its stored size, in bytes.
 	Size uint64 `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
-	// Its guard, if it has one. That of a deleted keyspace is named by the keyspace's number.
-	// The guard is present but empty if the caller may not read all of its keys.
+	// Its guard, if it has one. If the guard's keyspace was deleted, the keyspace's ID replaces its
+	// name. The guard is present but empty if the caller may not read all of its keys.
 	OnlyIf *Guard `protobuf:"bytes,10,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
 	// The revision at which the guard was evaluated; 0 means not yet.
 	Decided       uint64 `protobuf:"varint,11,opt,name=decided,proto3" json:"decided,omitempty"`
@@ -3684,7 +3721,7 @@ func (x *StoredEvent) GetDecided() uint64 {
 // EventsGetRequest asks for one event.
 type EventsGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The event.
 	Event         *EventRef `protobuf:"bytes,2,opt,name=event,proto3" json:"event,omitempty"`
@@ -3736,12 +3773,12 @@ func (x *EventsGetRequest) GetEvent() *EventRef {
 	return nil
 }
 
-// EventsGetResponse answers EventsGetRequest.
+// EventsGetResponse is the response to EventsGetRequest.
 type EventsGetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event.
 	Event *StoredEvent `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
-	// One for each group of the topic, by name.
+	// One entry for each group of the topic, sorted by name.
 	Groups        []*EventGroup `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3791,20 +3828,23 @@ func (x *EventsGetResponse) GetGroups() []*EventGroup {
 	return nil
 }
 
-// EventGroup says what became of an event in a group.
+// EventGroup is the delivery state of an event in one group.
 type EventGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// What became of the event.
+	// The delivery state of the event.
 	Standing EventStanding `protobuf:"varint,2,opt,name=standing,proto3,enum=almanac.v1.EventStanding" json:"standing,omitempty"`
-	// Since when a member has it, in milliseconds since 1970; 0 if none has.
+	// When the event was delivered to the member that holds it, in milliseconds since 1970; 0 if no
+	// member holds it.
 	SinceMs int64 `protobuf:"varint,3,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
-	// Until when the member must acknowledge it; 0 if none has it, or its application has not taken it yet.
+	// The ack deadline, in milliseconds since 1970; 0 if no member holds the event, or if the
+	// member's application has not taken it yet.
 	UntilMs int64 `protobuf:"varint,4,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
-	// How often it was refused, or not acknowledged in time, if the group is to try it again.
+	// If the event is to be retried: how often it was nacked or missed its ack deadline.
 	Failures uint32 `protobuf:"varint,5,opt,name=failures,proto3" json:"failures,omitempty"`
-	// When the group may get it again; 0 if it does not wait for that.
+	// The earliest time of the next retry, in milliseconds since 1970; 0 if the event is not waiting
+	// for one.
 	NextMs        int64 `protobuf:"varint,6,opt,name=next_ms,json=nextMs,proto3" json:"next_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3882,20 +3922,20 @@ func (x *EventGroup) GetNextMs() int64 {
 	return 0
 }
 
-// EventFilter selects events that fit all that is set.
+// EventFilter selects the events that match every field that is set.
 type EventFilter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// By state.
+	// The states to select.
 	States EventStates `protobuf:"varint,1,opt,name=states,proto3,enum=almanac.v1.EventStates" json:"states,omitempty"`
 	// Due at this time or later, in milliseconds since 1970; 0 means no bound.
 	FromMs int64 `protobuf:"varint,2,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
 	// Due before this time, in milliseconds since 1970; 0 means no bound.
 	ToMs int64 `protobuf:"varint,3,opt,name=to_ms,json=toMs,proto3" json:"to_ms,omitempty"`
-	// The message id begins with this.
+	// A prefix that the message ID must have.
 	IdPrefix string `protobuf:"bytes,4,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
-	// The ordering key.
+	// The ordering key that the event must have.
 	OrderingKey []byte `protobuf:"bytes,5,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
-	// The event has all these headers.
+	// Headers that the event must all have.
 	Headers       []*Header `protobuf:"bytes,6,rep,name=headers,proto3" json:"headers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3976,13 +4016,14 @@ func (x *EventFilter) GetHeaders() []*Header {
 // EventsListRequest asks for events of a topic.
 type EventsListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Which events; absent means all that are pending.
+	// The events to list. If absent, all pending events are listed.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Most events; 0 means no limit.
+	// Maximum number of events to return; 0 means no limit.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// From an earlier answer, to go on behind it with the same filter; empty means from the beginning.
+	// A continuation token from an earlier response, to resume with the same filter; empty means from
+	// the beginning.
 	Token         []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4046,15 +4087,15 @@ func (x *EventsListRequest) GetToken() []byte {
 	return nil
 }
 
-// EventsListResponse is a piece of the answer to EventsListRequest.
+// EventsListResponse is one chunk of the list.
 type EventsListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Events; may be empty, if few of many fit the filter.
+	// The events. A chunk may be empty if few events match the filter.
 	Events []*StoredEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	// Goes on behind these events; empty if no more follow.
+	// A continuation token to resume after these events; empty if no more follow.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Above 0 if the list begins where the topic's retention has deleted events: the due time of the last of them, in
-	// milliseconds since 1970.
+	// Non-zero if the topic's retention has deleted events at the start of the list. It is the due
+	// time of the last deleted event, in milliseconds since 1970.
 	GoneMs        int64 `protobuf:"varint,3,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4111,15 +4152,16 @@ func (x *EventsListResponse) GetGoneMs() int64 {
 	return 0
 }
 
-// EventsCancelRequest takes back events.
+// EventsCancelRequest cancels events.
 type EventsCancelRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The events, at most 10,000 by default.
 	Events []*EventRef `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
-	// Lets the client retry with the same events in the same order. The cancel then takes effect once, so a delayed attempt does not
-	// affect an event that was published later. It must be unset in a transaction.
+	// Makes retries idempotent; a retry must have the same events in the same order. The cancel then
+	// takes effect once, so a delayed attempt does not affect an event that was published later. It
+	// must be unset in a transaction.
 	RequestId     *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4176,7 +4218,7 @@ func (x *EventsCancelRequest) GetRequestId() *RequestId {
 	return nil
 }
 
-// EventsCancelResponse answers EventsCancelRequest.
+// EventsCancelResponse is the response to EventsCancelRequest.
 type EventsCancelResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One for each event, in the request's order.
@@ -4222,14 +4264,15 @@ func (x *EventsCancelResponse) GetResults() []*EventChange {
 	return nil
 }
 
-// EventChange says what a cancel or a move did to an event.
+// EventChange is the result of cancelling or rescheduling one event.
 type EventChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What it did.
+	// The outcome of the operation.
 	Answer EventAnswer `protobuf:"varint,1,opt,name=answer,proto3,enum=almanac.v1.EventAnswer" json:"answer,omitempty"`
 	// The event's partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The event's position, after a move the new one; absent if there is no event.
+	// The event's position, which after a reschedule is the new one; absent if there is no such
+	// event.
 	Position      *Position `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4286,11 +4329,11 @@ func (x *EventChange) GetPosition() *Position {
 	return nil
 }
 
-// EventsRescheduleRequest moves a pending event. It is due at due_ms, or delay_ms after the request is accepted, or at
-// once if neither is set; at most one may be set.
+// EventsRescheduleRequest reschedules a pending event. It is due at due_ms, or delay_ms after the
+// request is accepted, or immediately if neither is set. At most one of them may be set.
 type EventsRescheduleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The event.
 	Event *EventRef `protobuf:"bytes,2,opt,name=event,proto3" json:"event,omitempty"`
@@ -4298,9 +4341,9 @@ type EventsRescheduleRequest struct {
 	DueMs int64 `protobuf:"varint,3,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	// Delay, in milliseconds; 0 means none.
 	DelayMs int64 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// The new payload; absent: the event keeps its own.
+	// The new payload. If absent, the event keeps its payload.
 	Payload []byte `protobuf:"bytes,5,opt,name=payload,proto3,oneof" json:"payload,omitempty"`
-	// Lets the client retry, as in EventsCancelRequest.
+	// Makes retries idempotent, as in EventsCancelRequest.
 	RequestId     *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4378,10 +4421,10 @@ func (x *EventsRescheduleRequest) GetRequestId() *RequestId {
 	return nil
 }
 
-// EventsRescheduleResponse answers EventsRescheduleRequest.
+// EventsRescheduleResponse is the response to EventsRescheduleRequest.
 type EventsRescheduleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What it did.
+	// The result of the reschedule.
 	Result        *EventChange `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4427,19 +4470,21 @@ func (x *EventsRescheduleResponse) GetResult() *EventChange {
 // EventsCountRequest counts events.
 type EventsCountRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Which events; absent means all that are pending.
+	// The events to count. If absent, all pending events are counted.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Counts by due time in steps of this length.
+	// Groups the count by due time into buckets of this width.
 	By EventStep `protobuf:"varint,3,opt,name=by,proto3,enum=almanac.v1.EventStep" json:"by,omitempty"`
-	// Time zone of the steps, such as Europe/Berlin; empty means UTC.
+	// Time zone for the bucket boundaries, such as Europe/Berlin; empty means UTC.
 	TimeZone string `protobuf:"bytes,4,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
-	// Looks at every event. Without it, a count estimates the steps that have many, after 200,000 events.
+	// Count every event exactly. By default, once 200,000 events have been read, the counts of large
+	// buckets are estimated.
 	Exact bool `protobuf:"varint,5,opt,name=exact,proto3" json:"exact,omitempty"`
-	// Also says what became of due events in the groups of the topic.
+	// Also report the delivery outcomes of due events in the topic's groups.
 	Outcomes bool `protobuf:"varint,6,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
-	// In place of by: counts in steps of so many milliseconds since 1970, at least 1,000. The longer they are, the fewer events a count looks at.
+	// An alternative to `by`: use buckets of this many milliseconds, aligned to 1970. The minimum is
+	// 1,000. Wider buckets let the count read fewer events.
 	StepMs        int64 `protobuf:"varint,7,opt,name=step_ms,json=stepMs,proto3" json:"step_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4524,10 +4569,10 @@ func (x *EventsCountRequest) GetStepMs() int64 {
 	return 0
 }
 
-// EventsCountResponse answers EventsCountRequest.
+// EventsCountResponse is the response to EventsCountRequest.
 type EventsCountResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each step that has events, by rising time; exactly one if by is not set.
+	// One entry for each non-empty bucket, in ascending time; exactly one entry if `by` is not set.
 	Counts        []*EventCount `protobuf:"bytes,1,rep,name=counts,proto3" json:"counts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4570,20 +4615,22 @@ func (x *EventsCountResponse) GetCounts() []*EventCount {
 	return nil
 }
 
-// EventCount is a number of events.
+// EventCount is the number of events in one time bucket.
 type EventCount struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// When the step begins, in milliseconds since 1970; 0 if the events are counted together.
+	// The start of the bucket, in milliseconds since 1970; 0 if all events are counted together.
 	StartMs int64 `protobuf:"varint,1,opt,name=start_ms,json=startMs,proto3" json:"start_ms,omitempty"`
-	// How many events.
+	// Number of events.
 	Count uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
-	// How many bytes they take in their partitions.
+	// Their stored size, in bytes.
 	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// The numbers are estimates.
+	// Set if the numbers are estimates.
 	Estimated bool `protobuf:"varint,4,opt,name=estimated,proto3" json:"estimated,omitempty"`
-	// With outcomes: due events that some group has not settled. 0 while nodes run versions that cannot say it.
+	// With outcomes: the number of due events that at least one group has not settled. It is 0 while
+	// some nodes run a version that cannot report it.
 	Waiting uint64 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	// With outcomes: other due events, of which some group has dead letters.
+	// With outcomes: the number of other due events that are in the dead-letter queue of at least one
+	// group.
 	Dead          uint64 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4661,18 +4708,18 @@ func (x *EventCount) GetDead() uint64 {
 	return 0
 }
 
-// EventsCancelWhereRequest takes back pending events.
+// EventsCancelWhereRequest cancels the pending events that match a filter.
 type EventsCancelWhereRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Which events; its states must be those of pending events.
+	// The events to cancel. The filter's states must select pending events only.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Must be set if the filter selects all pending events.
 	All bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
-	// Only says how many there are.
+	// Only count the matching events, and cancel none.
 	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// From an earlier answer, to go on behind it; empty means from the beginning.
+	// A continuation token from an earlier response; empty means from the beginning.
 	Token         []byte `protobuf:"bytes,5,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4743,16 +4790,16 @@ func (x *EventsCancelWhereRequest) GetToken() []byte {
 	return nil
 }
 
-// EventsCancelWhereResponse says how many events were taken back since the last answer.
+// EventsCancelWhereResponse reports how many events were cancelled since the previous response.
 type EventsCancelWhereResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// They were pending.
+	// Events that were still pending.
 	Cancelled uint64 `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
-	// They fell due meanwhile, and nobody had got them.
+	// Events that fell due during the call, but had not been delivered.
 	Withdrawn uint64 `protobuf:"varint,2,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
-	// They fell due meanwhile, and a subscriber may have got them.
+	// Events that fell due during the call, and may have been delivered to a subscriber.
 	HandedOut uint64 `protobuf:"varint,3,opt,name=handed_out,json=handedOut,proto3" json:"handed_out,omitempty"`
-	// Goes on behind these events; empty if no more follow.
+	// A continuation token to resume after these events; empty if no more follow.
 	Token         []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4819,27 +4866,32 @@ func (x *EventsCancelWhereResponse) GetToken() []byte {
 // EventsReplayRequest asks for events that are due.
 type EventsReplayRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Which events; its states are not set. Absent means all that are due.
+	// The events to replay. The filter's states must not be set. If absent, all due events are
+	// replayed.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Only this partition; absent: all.
+	// Replay only this partition. If absent, all partitions are replayed.
 	Partition *uint32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
-	// Begins with this position of the partition; absent: with the first event.
+	// Start at this position of the partition. If absent, start at the first event.
 	Position *Position `protobuf:"bytes,4,opt,name=position,proto3" json:"position,omitempty"`
-	// Most events; 0 means no limit.
+	// Maximum number of events to replay; 0 means no limit.
 	Count uint32 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`
-	// Times as fast as the events fell due; 0 means as fast as possible.
+	// Playback speed, as a multiple of the pace at which the events fell due; 0 means as fast as
+	// possible.
 	Speed float64 `protobuf:"fixed64,6,opt,name=speed,proto3" json:"speed,omitempty"`
-	// From an earlier answer, to go on behind it with the same request; empty means from the beginning.
+	// A continuation token from an earlier response, to resume the same request; empty means from the
+	// beginning.
 	Token []byte `protobuf:"bytes,7,opt,name=token,proto3" json:"token,omitempty"`
-	// The group that gets the events again, whatever became of them there; empty: the caller gets them.
+	// The group to which the events are redelivered, regardless of their state in that group. If
+	// empty, the events are returned to the caller.
 	Group string `protobuf:"bytes,8,opt,name=group,proto3" json:"group,omitempty"`
-	// With a group: most events in a second; 0 means no limit.
+	// With a group: the maximum number of events per second; 0 means no limit.
 	Rate uint32 `protobuf:"varint,9,opt,name=rate,proto3" json:"rate,omitempty"`
-	// Goes on with what falls due, for everybody who asks, until the caller ends the call. Without token, position and from_ms it
-	// begins with the present. Each piece has one event at most, and its token goes on behind that, without a gap and without a repeat. It
-	// cannot be used with speed, group and to_ms.
+	// Keep streaming events as they fall due, until the caller ends the call. Every caller that
+	// follows the topic receives all events. Without token, position or from_ms, the stream starts at
+	// the current time. Each response has at most one event, and its token resumes after that event
+	// without gaps or duplicates. It cannot be combined with speed, group or to_ms.
 	Follow        bool `protobuf:"varint,10,opt,name=follow,proto3" json:"follow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4945,17 +4997,17 @@ func (x *EventsReplayRequest) GetFollow() bool {
 	return false
 }
 
-// EventsReplayResponse is a piece of the answer to EventsReplayRequest.
+// EventsReplayResponse is one chunk of a replay.
 type EventsReplayResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Events; may be empty, if few of many fit the filter.
+	// The events. A chunk may be empty if few events match the filter.
 	Events []*StoredEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	// Goes on behind these events; empty if no more follow.
+	// A continuation token to resume after these events; empty if no more follow.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Events that the group gets again, so far.
+	// With a group: the number of events scheduled for redelivery so far.
 	Done uint64 `protobuf:"varint,3,opt,name=done,proto3" json:"done,omitempty"`
-	// Above 0 if the replay begins where the topic's retention has deleted events: the due time of the last of them, in
-	// milliseconds since 1970.
+	// Non-zero if the topic's retention has deleted events at the start of the replay. It is the due
+	// time of the last deleted event, in milliseconds since 1970.
 	GoneMs        int64 `protobuf:"varint,4,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -41,60 +41,66 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Events publishes events that fall due now or later, and delivers those that are due
-// to groups of subscribers. Every group gets each event at least once.
+// Events publishes events that fall due immediately or at a scheduled time, and delivers due events
+// to consumer groups. Delivery is at least once: every group receives each event one or more times.
+// To settle a delivery means to ack or nack it.
 //
-// All times are milliseconds since 1970 by the cluster's oracle. Default limits: a
-// payload has at most 4 MiB, and so have an event's headers together; one publish request
-// at most 16 MiB or 10,000 events; a due time lies at most 100 years ahead.
+// All times are milliseconds since 1970, as measured by the cluster's timestamp oracle. By default,
+// a payload is limited to 4 MiB, and so is the total of an event's headers. One publish request is
+// limited to 16 MiB and 10,000 events, and a due time may be at most 100 years ahead.
 //
-// An event can be larger than the 4 MiB that gRPC's clients take by default. See KV for what to set.
-// A subscriber does not get an event that its client does not take: the delivery counts as failed, and
-// a notice says so.
+// An event can exceed the default 4 MiB receive limit of gRPC clients; see KV for how to raise the
+// limit. An event above a subscriber's limit is not sent: the delivery counts as failed, and the
+// subscriber receives a notice.
 type EventsClient interface {
 	// CreateTopic creates a topic. If it exists, the call fails with "already_exists", unless
 	// if_not_exists is set.
 	CreateTopic(ctx context.Context, in *CreateTopicRequest, opts ...grpc.CallOption) (*CreateTopicResponse, error)
-	// ListTopics returns topics, by name.
+	// ListTopics returns topics, sorted by name.
 	ListTopics(ctx context.Context, in *ListTopicsRequest, opts ...grpc.CallOption) (*ListTopicsResponse, error)
 	// DescribeTopic returns one topic.
 	DescribeTopic(ctx context.Context, in *DescribeTopicRequest, opts ...grpc.CallOption) (*DescribeTopicResponse, error)
-	// AlterTopic changes the policy of a topic. Replicas follow afterwards, one by one.
+	// AlterTopic changes the policy of a topic. The replicas are adjusted afterwards, one at a time.
 	AlterTopic(ctx context.Context, in *AlterTopicRequest, opts ...grpc.CallOption) (*AlterTopicResponse, error)
 	// DeleteTopic deletes a topic with all its events and groups.
 	DeleteTopic(ctx context.Context, in *DeleteTopicRequest, opts ...grpc.CallOption) (*DeleteTopicResponse, error)
-	// Publish adds events to a topic. Each succeeds or fails alone, and those of one partition keep their
-	// order. The result has an entry for each event.
+	// Publish adds events to a topic. Each event succeeds or fails independently, and events of the
+	// same partition keep their order. The response has one result for each event.
 	Publish(ctx context.Context, in *PublishRequest, opts ...grpc.CallOption) (*PublishResponse, error)
-	// Get returns one event, and what became of it in each group. It fails with "not_found" if there is none.
+	// Get returns one event and its delivery state in each group. It fails with "not_found" if the
+	// event does not exist.
 	Get(ctx context.Context, in *EventsGetRequest, opts ...grpc.CallOption) (*EventsGetResponse, error)
-	// List returns events of a topic in the order of their due times, piece by piece. A piece shows one
-	// moment; events that are published, moved or cancelled meanwhile may be in a later one or not.
+	// List streams the events of a topic in chunks, ordered by due time. Each chunk is read from one
+	// consistent state. Events that are published, rescheduled or cancelled during the call may or
+	// may not appear in later chunks.
 	List(ctx context.Context, in *EventsListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[EventsListResponse], error)
-	// Count counts events of a topic. If there are very many, it estimates.
+	// Count counts the events of a topic. Very large counts are estimated.
 	Count(ctx context.Context, in *EventsCountRequest, opts ...grpc.CallOption) (*EventsCountResponse, error)
-	// Cancel takes back events, and answers for each. Repeating it does no harm.
+	// Cancel cancels events and returns a result for each. It is safe to retry.
 	Cancel(ctx context.Context, in *EventsCancelRequest, opts ...grpc.CallOption) (*EventsCancelResponse, error)
-	// CancelWhere takes back all pending events that a filter selects, in the order of their due times, and tells its
-	// progress. Repeating it does no harm.
+	// CancelWhere cancels all pending events that match a filter, in order of due time, and streams
+	// its progress. It is safe to retry.
 	CancelWhere(ctx context.Context, in *EventsCancelWhereRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[EventsCancelWhereResponse], error)
-	// Reschedule gives a pending event another due time, and another payload if one is set.
+	// Reschedule changes the due time of a pending event and, optionally, its payload.
 	Reschedule(ctx context.Context, in *EventsRescheduleRequest, opts ...grpc.CallOption) (*EventsRescheduleResponse, error)
-	// Replay returns events that are due once more, in the order of their due times, as fast as it can or in the rhythm in
-	// which they fell due. It ends with what was due when it began, or goes on with what falls due, if follow is set. Cancelled events
-	// do not come again. With a group, the group gets the events again in place of the caller, as fast as its members make room.
+	// Replay streams events that are already due, ordered by due time, either as fast as possible or
+	// paced like their original due times. It ends after the events that were due when it started,
+	// unless follow is set. Cancelled events are omitted. If a group is given, the events are
+	// redelivered to that group instead of the caller, as fast as its members process them.
 	Replay(ctx context.Context, in *EventsReplayRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[EventsReplayResponse], error)
-	// Subscribe delivers the due events of a topic to a member of a group. The first request
-	// is open; credits and acks follow. When the client half-closes the stream, the server
-	// delivers nothing more, answers every ack that it has received, returns all unacked
-	// events to the group at once, and ends the stream with OK. When the stream breaks, its
-	// unacked events return to the group too.
+	// Subscribe delivers the due events of a topic to a member of a consumer group, with credit-based
+	// flow control. The first request must be `open`; credits and acks follow. When the client
+	// half-closes the stream, the server stops delivering, responds to every ack that it has
+	// received, immediately returns all unacked events to the group, and ends the stream with OK. If
+	// the stream breaks, its unacked events also return to the group.
 	Subscribe(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubscribeRequest, SubscribeResponse], error)
-	// Receive delivers due events to a member of a group that keeps no stream open. It waits for the first one. The member acks or refuses
-	// each with Settle, in the time that its delivery names; else the group gets the event again. A group that does not exist begins
-	// at the earliest event.
+	// Receive is a long poll for group members that do not keep a stream open. It waits until at
+	// least one event is due. The member must ack or nack each event with Settle before the deadline
+	// of its delivery; otherwise the event is redelivered. If the group does not exist, it is created
+	// and starts at the earliest event.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
-	// Settle acks or refuses events that Receive delivered, at any node. Each succeeds or fails alone.
+	// Settle acks or nacks events that Receive delivered. It may be sent to any node. Each settlement
+	// succeeds or fails independently.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 }
 
@@ -300,60 +306,66 @@ func (c *eventsClient) Settle(ctx context.Context, in *SettleRequest, opts ...gr
 // All implementations must embed UnimplementedEventsServer
 // for forward compatibility.
 //
-// Events publishes events that fall due now or later, and delivers those that are due
-// to groups of subscribers. Every group gets each event at least once.
+// Events publishes events that fall due immediately or at a scheduled time, and delivers due events
+// to consumer groups. Delivery is at least once: every group receives each event one or more times.
+// To settle a delivery means to ack or nack it.
 //
-// All times are milliseconds since 1970 by the cluster's oracle. Default limits: a
-// payload has at most 4 MiB, and so have an event's headers together; one publish request
-// at most 16 MiB or 10,000 events; a due time lies at most 100 years ahead.
+// All times are milliseconds since 1970, as measured by the cluster's timestamp oracle. By default,
+// a payload is limited to 4 MiB, and so is the total of an event's headers. One publish request is
+// limited to 16 MiB and 10,000 events, and a due time may be at most 100 years ahead.
 //
-// An event can be larger than the 4 MiB that gRPC's clients take by default. See KV for what to set.
-// A subscriber does not get an event that its client does not take: the delivery counts as failed, and
-// a notice says so.
+// An event can exceed the default 4 MiB receive limit of gRPC clients; see KV for how to raise the
+// limit. An event above a subscriber's limit is not sent: the delivery counts as failed, and the
+// subscriber receives a notice.
 type EventsServer interface {
 	// CreateTopic creates a topic. If it exists, the call fails with "already_exists", unless
 	// if_not_exists is set.
 	CreateTopic(context.Context, *CreateTopicRequest) (*CreateTopicResponse, error)
-	// ListTopics returns topics, by name.
+	// ListTopics returns topics, sorted by name.
 	ListTopics(context.Context, *ListTopicsRequest) (*ListTopicsResponse, error)
 	// DescribeTopic returns one topic.
 	DescribeTopic(context.Context, *DescribeTopicRequest) (*DescribeTopicResponse, error)
-	// AlterTopic changes the policy of a topic. Replicas follow afterwards, one by one.
+	// AlterTopic changes the policy of a topic. The replicas are adjusted afterwards, one at a time.
 	AlterTopic(context.Context, *AlterTopicRequest) (*AlterTopicResponse, error)
 	// DeleteTopic deletes a topic with all its events and groups.
 	DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error)
-	// Publish adds events to a topic. Each succeeds or fails alone, and those of one partition keep their
-	// order. The result has an entry for each event.
+	// Publish adds events to a topic. Each event succeeds or fails independently, and events of the
+	// same partition keep their order. The response has one result for each event.
 	Publish(context.Context, *PublishRequest) (*PublishResponse, error)
-	// Get returns one event, and what became of it in each group. It fails with "not_found" if there is none.
+	// Get returns one event and its delivery state in each group. It fails with "not_found" if the
+	// event does not exist.
 	Get(context.Context, *EventsGetRequest) (*EventsGetResponse, error)
-	// List returns events of a topic in the order of their due times, piece by piece. A piece shows one
-	// moment; events that are published, moved or cancelled meanwhile may be in a later one or not.
+	// List streams the events of a topic in chunks, ordered by due time. Each chunk is read from one
+	// consistent state. Events that are published, rescheduled or cancelled during the call may or
+	// may not appear in later chunks.
 	List(*EventsListRequest, grpc.ServerStreamingServer[EventsListResponse]) error
-	// Count counts events of a topic. If there are very many, it estimates.
+	// Count counts the events of a topic. Very large counts are estimated.
 	Count(context.Context, *EventsCountRequest) (*EventsCountResponse, error)
-	// Cancel takes back events, and answers for each. Repeating it does no harm.
+	// Cancel cancels events and returns a result for each. It is safe to retry.
 	Cancel(context.Context, *EventsCancelRequest) (*EventsCancelResponse, error)
-	// CancelWhere takes back all pending events that a filter selects, in the order of their due times, and tells its
-	// progress. Repeating it does no harm.
+	// CancelWhere cancels all pending events that match a filter, in order of due time, and streams
+	// its progress. It is safe to retry.
 	CancelWhere(*EventsCancelWhereRequest, grpc.ServerStreamingServer[EventsCancelWhereResponse]) error
-	// Reschedule gives a pending event another due time, and another payload if one is set.
+	// Reschedule changes the due time of a pending event and, optionally, its payload.
 	Reschedule(context.Context, *EventsRescheduleRequest) (*EventsRescheduleResponse, error)
-	// Replay returns events that are due once more, in the order of their due times, as fast as it can or in the rhythm in
-	// which they fell due. It ends with what was due when it began, or goes on with what falls due, if follow is set. Cancelled events
-	// do not come again. With a group, the group gets the events again in place of the caller, as fast as its members make room.
+	// Replay streams events that are already due, ordered by due time, either as fast as possible or
+	// paced like their original due times. It ends after the events that were due when it started,
+	// unless follow is set. Cancelled events are omitted. If a group is given, the events are
+	// redelivered to that group instead of the caller, as fast as its members process them.
 	Replay(*EventsReplayRequest, grpc.ServerStreamingServer[EventsReplayResponse]) error
-	// Subscribe delivers the due events of a topic to a member of a group. The first request
-	// is open; credits and acks follow. When the client half-closes the stream, the server
-	// delivers nothing more, answers every ack that it has received, returns all unacked
-	// events to the group at once, and ends the stream with OK. When the stream breaks, its
-	// unacked events return to the group too.
+	// Subscribe delivers the due events of a topic to a member of a consumer group, with credit-based
+	// flow control. The first request must be `open`; credits and acks follow. When the client
+	// half-closes the stream, the server stops delivering, responds to every ack that it has
+	// received, immediately returns all unacked events to the group, and ends the stream with OK. If
+	// the stream breaks, its unacked events also return to the group.
 	Subscribe(grpc.BidiStreamingServer[SubscribeRequest, SubscribeResponse]) error
-	// Receive delivers due events to a member of a group that keeps no stream open. It waits for the first one. The member acks or refuses
-	// each with Settle, in the time that its delivery names; else the group gets the event again. A group that does not exist begins
-	// at the earliest event.
+	// Receive is a long poll for group members that do not keep a stream open. It waits until at
+	// least one event is due. The member must ack or nack each event with Settle before the deadline
+	// of its delivery; otherwise the event is redelivered. If the group does not exist, it is created
+	// and starts at the earliest event.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
-	// Settle acks or refuses events that Receive delivered, at any node. Each succeeds or fails alone.
+	// Settle acks or nacks events that Receive delivered. It may be sent to any node. Each settlement
+	// succeeds or fails independently.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	mustEmbedUnimplementedEventsServer()
 }

@@ -21,23 +21,23 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// GroupState says whether a group can get events.
+// GroupState reports whether a group can receive events and, if not, why.
 type GroupState int32
 
 const (
 	// Not used.
 	GroupState_GROUP_STATE_UNSPECIFIED GroupState = 0
-	// Nothing stands in the way.
+	// Events are delivered normally.
 	GroupState_GROUP_STATE_RUNNING GroupState = 1
 	// The group was paused.
 	GroupState_GROUP_STATE_PAUSED GroupState = 2
-	// Too many events are acknowledged above one that is not.
+	// The ack window is full: too many events were acked after an event that is still unacked.
 	GroupState_GROUP_STATE_WINDOW_FULL GroupState = 3
-	// Too many events wait to be tried again.
+	// The retry list is full.
 	GroupState_GROUP_STATE_RETRY_FULL GroupState = 4
-	// Nobody subscribes.
+	// No member is subscribed.
 	GroupState_GROUP_STATE_NO_MEMBERS GroupState = 5
-	// The node that hands out the events remembers too many that are not acknowledged.
+	// The dispatching node has reached its memory limit for tracking unacked events.
 	GroupState_GROUP_STATE_MEMORY GroupState = 6
 )
 
@@ -95,9 +95,9 @@ type Group struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its id, never reused.
+	// Its ID, which is never reused.
 	GroupId uint64 `protobuf:"varint,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// Its policy, with all fields.
+	// Its policy, with every field set.
 	Policy        *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -154,14 +154,16 @@ func (x *Group) GetPolicy() *GroupPolicy {
 	return nil
 }
 
-// GroupStart is a place in a topic. One field is set; none means the earliest event.
+// GroupStart is the position in a topic at which a group starts. At most one field may be set. If
+// none is set, the group starts at the earliest event.
 type GroupStart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The earliest event, or behind all events that are due now.
+	// Start at the earliest event, or after all events that are currently due.
 	Rule StartRule `protobuf:"varint,1,opt,name=rule,proto3,enum=almanac.v1.StartRule" json:"rule,omitempty"`
-	// The first event that is due then or later, in milliseconds since 1970.
+	// Start at the first event that is due at or after this time, in milliseconds since 1970.
 	AtMs int64 `protobuf:"varint,2,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
-	// The event at this position. For a reset of one partition, or a new group of a topic that has only one.
+	// Start at the event at this position. It is valid when resetting one partition, or when creating
+	// a group on a topic with a single partition.
 	Position      *Position `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -221,9 +223,9 @@ func (x *GroupStart) GetPosition() *Position {
 // GroupsCreateRequest names a new group.
 type GroupsCreateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Where it starts.
 	Start *GroupStart `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
@@ -291,7 +293,7 @@ func (x *GroupsCreateRequest) GetPolicy() *GroupPolicy {
 	return nil
 }
 
-// GroupsCreateResponse answers GroupsCreateRequest.
+// GroupsCreateResponse is the response to GroupsCreateRequest.
 type GroupsCreateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The group.
@@ -337,14 +339,14 @@ func (x *GroupsCreateResponse) GetGroup() *Group {
 	return nil
 }
 
-// GroupsAlterRequest changes what is set.
+// GroupsAlterRequest changes the policy of a group.
 type GroupsAlterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// What changes.
+	// The policy fields to change. Fields that are not set keep their values.
 	Policy        *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -401,10 +403,10 @@ func (x *GroupsAlterRequest) GetPolicy() *GroupPolicy {
 	return nil
 }
 
-// GroupsAlterResponse answers GroupsAlterRequest.
+// GroupsAlterResponse is the response to GroupsAlterRequest.
 type GroupsAlterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The group as it is now.
+	// The group after the change.
 	Group         *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -450,13 +452,13 @@ func (x *GroupsAlterResponse) GetGroup() *Group {
 // GroupsListRequest asks for the groups of a topic.
 type GroupsListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Only groups whose names contain this; capitals and small letters are the same.
+	// Return only groups whose names contain this string, ignoring case.
 	Contains string `protobuf:"bytes,2,opt,name=contains,proto3" json:"contains,omitempty"`
-	// Only those behind this name: the last one of the page before.
+	// For pagination: return only names after this one. Pass the last name of the previous page.
 	After string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
-	// At most so many; 0 means all.
+	// Maximum number of groups to return; 0 means no limit.
 	Limit         uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -520,12 +522,12 @@ func (x *GroupsListRequest) GetLimit() uint32 {
 	return 0
 }
 
-// GroupsListResponse answers GroupsListRequest.
+// GroupsListResponse is the response to GroupsListRequest.
 type GroupsListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The groups, by name.
+	// The groups, sorted by name.
 	Groups []*Group `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
-	// How many groups fit in all, on whichever page.
+	// Total number of matching groups, across all pages.
 	Total         uint32 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -578,9 +580,9 @@ func (x *GroupsListResponse) GetTotal() uint32 {
 // GroupsDescribeRequest names a group.
 type GroupsDescribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -630,7 +632,7 @@ func (x *GroupsDescribeRequest) GetGroup() string {
 	return ""
 }
 
-// GroupsDescribeResponse answers GroupsDescribeRequest.
+// GroupsDescribeResponse is the response to GroupsDescribeRequest.
 type GroupsDescribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The group.
@@ -685,28 +687,30 @@ func (x *GroupsDescribeResponse) GetPartitions() []*GroupPartition {
 	return nil
 }
 
-// GroupPartition says how far a group is in a partition. The numbers of a range are of one moment.
+// GroupPartition describes the progress of a group in one partition. All partitions in the same
+// range are read from one consistent state.
 type GroupPartition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Every event up to here is settled, or waits to be tried again.
+	// The group's cursor. Every event up to this position is settled or is in the retry list.
 	Cursor *Position `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Due events that are not settled.
+	// Number of due events that are not settled.
 	Lag uint64 `protobuf:"varint,3,opt,name=lag,proto3" json:"lag,omitempty"`
-	// There are more than lag says.
+	// Set if lag is only a lower bound.
 	LagMore bool `protobuf:"varint,4,opt,name=lag_more,json=lagMore,proto3" json:"lag_more,omitempty"`
-	// Due time of the oldest of them, in milliseconds since 1970; 0 if there is none.
+	// Due time of the oldest unsettled event, in milliseconds since 1970; 0 if there is none.
 	OldestMs int64 `protobuf:"varint,5,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	// Events that are to be tried again, or that a slow member still has.
+	// Number of events in the retry list: they are waiting for a retry, or a slow member still holds
+	// them.
 	Retrying uint32 `protobuf:"varint,6,opt,name=retrying,proto3" json:"retrying,omitempty"`
-	// Dead letters.
+	// Number of dead letters.
 	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
-	// Whether the group can get more events now.
+	// Whether the group can currently receive more events.
 	State GroupState `protobuf:"varint,8,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
-	// Events that members have and have not acknowledged.
+	// Number of events that were delivered to members and are not acked yet.
 	InFlight uint32 `protobuf:"varint,9,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
-	// Events that the topic's retention deleted before the group had settled them.
+	// Number of events that the topic's retention deleted before the group had settled them.
 	Dropped       uint64 `protobuf:"varint,10,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -815,9 +819,9 @@ func (x *GroupPartition) GetDropped() uint64 {
 // GroupsLastHourRequest names a group.
 type GroupsLastHourRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name; empty means all groups of the topic together.
+	// Name of the group; empty means the total of all groups of the topic.
 	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -867,11 +871,11 @@ func (x *GroupsLastHourRequest) GetGroup() string {
 	return ""
 }
 
-// GroupsLastHourResponse answers GroupsLastHourRequest.
+// GroupsLastHourResponse is the response to GroupsLastHourRequest.
 type GroupsLastHourResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The minutes, the oldest first; none if nothing happened, or if the nodes have too many busy groups to remember this one. What a silent
-	// node did is missing.
+	// One entry per minute, oldest first. The list is empty if there was no activity, or if the nodes
+	// have too many busy groups to track this one. Activity on unresponsive nodes is missing.
 	Minutes       []*GroupMinute `protobuf:"bytes,1,rep,name=minutes,proto3" json:"minutes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -914,18 +918,18 @@ func (x *GroupsLastHourResponse) GetMinutes() []*GroupMinute {
 	return nil
 }
 
-// GroupMinute is what a group did in a minute.
+// GroupMinute holds the statistics of a group for one minute.
 type GroupMinute struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// When the minute begins, in milliseconds since 1970.
 	StartMs int64 `protobuf:"varint,1,opt,name=start_ms,json=startMs,proto3" json:"start_ms,omitempty"`
-	// Deliveries, repeated ones included.
+	// Number of deliveries, including redeliveries.
 	Delivered uint64 `protobuf:"varint,2,opt,name=delivered,proto3" json:"delivered,omitempty"`
-	// Events that were acked.
+	// Number of events that were acked.
 	Acked uint64 `protobuf:"varint,3,opt,name=acked,proto3" json:"acked,omitempty"`
-	// Due events that were not settled at the end.
+	// Number of due events that were not settled at the end of the minute.
 	Lag uint64 `protobuf:"varint,4,opt,name=lag,proto3" json:"lag,omitempty"`
-	// How late the latest first delivery was, in milliseconds.
+	// The longest delay between an event's due time and its first delivery, in milliseconds.
 	LatenessMs    int64 `protobuf:"varint,5,opt,name=lateness_ms,json=latenessMs,proto3" json:"lateness_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -996,18 +1000,18 @@ func (x *GroupMinute) GetLatenessMs() int64 {
 	return 0
 }
 
-// GroupsResetRequest has a group begin anew.
+// GroupsResetRequest moves the cursors of a group.
 type GroupsResetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// From where.
+	// The position at which the group restarts.
 	To *GroupStart `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
-	// Only this partition; absent: all.
+	// Reset only this partition. If absent, all partitions are reset.
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
-	// Only says what the reset would do.
+	// Change nothing, and only report the effect that the reset would have.
 	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1078,7 +1082,7 @@ func (x *GroupsResetRequest) GetDryRun() bool {
 	return false
 }
 
-// GroupsResetResponse says what the reset does, as of a moment before it.
+// GroupsResetResponse describes the effect of a reset, as computed just before it.
 type GroupsResetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partitions.
@@ -1124,19 +1128,21 @@ func (x *GroupsResetResponse) GetPartitions() []*GroupReset {
 	return nil
 }
 
-// GroupReset is what a reset does in a partition. It counts events that are due, cancelled ones included.
+// GroupReset is the effect of a reset on one partition. Its counts cover due events, including
+// cancelled ones.
 type GroupReset struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Where the group begins anew.
+	// The new cursor of the group.
 	Cursor *Position `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Events that the group had settled and gets again.
+	// Number of events that the group had settled and will receive again.
 	Again uint64 `protobuf:"varint,3,opt,name=again,proto3" json:"again,omitempty"`
-	// Events that the group had not settled and does not get any more.
+	// Number of events that the group had not settled and will no longer receive.
 	Skipped uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// Above 0 if the group was to begin where the topic's retention has deleted events: the due time of the last of them, in
-	// milliseconds since 1970. The group begins behind them.
+	// Non-zero if the topic's retention has deleted events at the requested position. It is the due
+	// time of the last deleted event, in milliseconds since 1970. The group restarts after that
+	// event.
 	GoneMs        int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1210,9 +1216,9 @@ func (x *GroupReset) GetGoneMs() int64 {
 // GroupsDeleteRequest deletes a group.
 type GroupsDeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1262,7 +1268,7 @@ func (x *GroupsDeleteRequest) GetGroup() string {
 	return ""
 }
 
-// GroupsDeleteResponse answers GroupsDeleteRequest.
+// GroupsDeleteResponse is the response to GroupsDeleteRequest.
 type GroupsDeleteResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields

@@ -32,22 +32,23 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Groups makes, changes and describes the consumer groups of a topic. A group also begins when its first
-// member subscribes.
+// Groups creates, changes and describes the consumer groups of a topic. A group is also created
+// implicitly when its first member subscribes.
 type GroupsClient interface {
-	// Create makes a group.
+	// Create creates a consumer group.
 	Create(ctx context.Context, in *GroupsCreateRequest, opts ...grpc.CallOption) (*GroupsCreateResponse, error)
-	// Alter changes the policy of a group. It holds for all that is delivered afterwards.
+	// Alter changes the policy of a group. The new policy applies to all later deliveries.
 	Alter(ctx context.Context, in *GroupsAlterRequest, opts ...grpc.CallOption) (*GroupsAlterResponse, error)
-	// List returns the groups of a topic, by name.
+	// List returns the groups of a topic, sorted by name.
 	List(ctx context.Context, in *GroupsListRequest, opts ...grpc.CallOption) (*GroupsListResponse, error)
-	// Describe says how far a group is in each partition.
+	// Describe returns the cursor and the lag of a group in each partition.
 	Describe(ctx context.Context, in *GroupsDescribeRequest, opts ...grpc.CallOption) (*GroupsDescribeResponse, error)
-	// LastHour says what a group did in the last hour, minute by minute.
+	// LastHour returns per-minute statistics of a group for the last hour.
 	LastHour(ctx context.Context, in *GroupsLastHourRequest, opts ...grpc.CallOption) (*GroupsLastHourResponse, error)
-	// Reset has a group begin anew from another place. Events under way count no more.
+	// Reset moves the cursors of a group to another position. It invalidates the deliveries that are
+	// in flight.
 	Reset(ctx context.Context, in *GroupsResetRequest, opts ...grpc.CallOption) (*GroupsResetResponse, error)
-	// Delete deletes a group with its dead letters. Its members hear that it is gone.
+	// Delete deletes a group and its dead letters, and notifies its members.
 	Delete(ctx context.Context, in *GroupsDeleteRequest, opts ...grpc.CallOption) (*GroupsDeleteResponse, error)
 }
 
@@ -133,22 +134,23 @@ func (c *groupsClient) Delete(ctx context.Context, in *GroupsDeleteRequest, opts
 // All implementations must embed UnimplementedGroupsServer
 // for forward compatibility.
 //
-// Groups makes, changes and describes the consumer groups of a topic. A group also begins when its first
-// member subscribes.
+// Groups creates, changes and describes the consumer groups of a topic. A group is also created
+// implicitly when its first member subscribes.
 type GroupsServer interface {
-	// Create makes a group.
+	// Create creates a consumer group.
 	Create(context.Context, *GroupsCreateRequest) (*GroupsCreateResponse, error)
-	// Alter changes the policy of a group. It holds for all that is delivered afterwards.
+	// Alter changes the policy of a group. The new policy applies to all later deliveries.
 	Alter(context.Context, *GroupsAlterRequest) (*GroupsAlterResponse, error)
-	// List returns the groups of a topic, by name.
+	// List returns the groups of a topic, sorted by name.
 	List(context.Context, *GroupsListRequest) (*GroupsListResponse, error)
-	// Describe says how far a group is in each partition.
+	// Describe returns the cursor and the lag of a group in each partition.
 	Describe(context.Context, *GroupsDescribeRequest) (*GroupsDescribeResponse, error)
-	// LastHour says what a group did in the last hour, minute by minute.
+	// LastHour returns per-minute statistics of a group for the last hour.
 	LastHour(context.Context, *GroupsLastHourRequest) (*GroupsLastHourResponse, error)
-	// Reset has a group begin anew from another place. Events under way count no more.
+	// Reset moves the cursors of a group to another position. It invalidates the deliveries that are
+	// in flight.
 	Reset(context.Context, *GroupsResetRequest) (*GroupsResetResponse, error)
-	// Delete deletes a group with its dead letters. Its members hear that it is gone.
+	// Delete deletes a group and its dead letters, and notifies its members.
 	Delete(context.Context, *GroupsDeleteRequest) (*GroupsDeleteResponse, error)
 	mustEmbedUnimplementedGroupsServer()
 }

@@ -26,32 +26,37 @@ type Keyspace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its id, never reused.
+	// Its ID, which is never reused.
 	KeyspaceId uint64 `protobuf:"varint,2,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
-	// "raft" or "chain".
+	// The replication protocol: "raft" or "chain".
 	Protocol string `protobuf:"bytes,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// Replicas that each range should have.
+	// Target number of replicas of each range.
 	Replicas uint32 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	// Size above which a range splits by itself, in bytes; 0 means never.
+	// Size above which a range splits automatically, in bytes; 0 means never.
 	SplitBytes uint64 `protobuf:"varint,5,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
 	// Number of its ranges.
 	Ranges uint32 `protobuf:"varint,6,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Approximate size of its data, in bytes.
 	Bytes uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Locality label, such as region=eu, of the nodes that have its replicas; empty means all nodes.
+	// Placement constraint: all replicas are on nodes with this locality label, such as region=eu.
+	// Empty means any node.
 	In string `protobuf:"bytes,8,opt,name=in,proto3" json:"in,omitempty"`
-	// Locality label of the nodes that should lead its ranges; empty means all nodes.
+	// Leader preference: the locality label of the nodes that should lead its ranges. Empty means any
+	// node.
 	LeadersIn string `protobuf:"bytes,9,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
-	// Ranges that still replicate by the protocol before. They follow one after the other.
+	// Number of ranges that still use the previous protocol after a protocol change. They switch one
+	// at a time.
 	RangesLeft uint32 `protobuf:"varint,10,opt,name=ranges_left,json=rangesLeft,proto3" json:"ranges_left,omitempty"`
-	// For how long versions of keys are kept after newer ones have replaced them, in milliseconds. 0 means until somebody compacts the
-	// keyspace. -1 means a day, or less if they take much space: more than 64 MiB in a range and ten times what is live, or the last
-	// space of a disk. They are kept for 10 minutes at least.
+	// How long superseded versions of keys are kept, in milliseconds. 0 keeps them until the keyspace
+	// is compacted. -1 keeps them for a day, but for less if they use much space: more than 64 MiB in
+	// a range and more than ten times the live data, or the last free space of a disk. Versions are
+	// always kept for at least 10 minutes.
 	HistoryMs int64 `protobuf:"varint,11,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
-	// Approximate size of the versions that newer ones have replaced, in bytes.
+	// Approximate size of superseded versions, in bytes.
 	OldBytes uint64 `protobuf:"varint,12,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
-	// From when on the history is complete, in milliseconds since 1970, if it was shorter before; 0 means it always was. Versions that
-	// were replaced earlier may yet go, as the policy before allowed.
+	// If history_ms was increased: the time since which the history is complete, in milliseconds
+	// since 1970. Versions that were superseded before then may still be garbage-collected under the
+	// previous policy. 0 means that the history has always been complete.
 	HistorySinceMs int64 `protobuf:"varint,13,opt,name=history_since_ms,json=historySinceMs,proto3" json:"history_since_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -183,25 +188,28 @@ type KeyspacesCreateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name: 1 to 255 bytes of printable characters without slashes.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Replicas of each range: 1, 3 or 5, of a chain 1 to 9; 0 means the cluster's default.
+	// Number of replicas of each range: 1, 3 or 5 with Raft, or 1 to 9 with a chain. 0 means the
+	// cluster's default.
 	Replicas uint32 `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	// Size above which a range splits by itself: 8 MiB to 1 GiB, or 0 for never. Default 96 MiB.
+	// Size above which a range splits automatically: 8 MiB to 1 GiB, or 0 for never. The default is
+	// 96 MiB.
 	SplitBytes *uint64 `protobuf:"varint,3,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
-	// Number of ranges to begin with, which share all possible keys evenly; 0 means 1. That suits keys
-	// whose first bytes are random.
+	// Initial number of ranges, which divide the space of possible keys evenly; 0 means 1. Such
+	// pre-splitting suits keys whose first bytes are random.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// Keys at which further ranges start, in any order; not together with ranges.
+	// Keys at which to pre-split the keyspace, in any order. It cannot be combined with ranges.
 	SplitAt [][]byte `protobuf:"bytes,5,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
-	// An existing keyspace is no error and stays as it is.
+	// If the keyspace already exists, return it unchanged instead of failing.
 	IfNotExists bool `protobuf:"varint,6,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
-	// Keeps all replicas on nodes with this locality label, such as region=eu; empty means all nodes. The
-	// call fails if there are too few.
+	// Keeps all replicas on nodes with this locality label, such as region=eu; empty means any node.
+	// The call fails if too few nodes have the label.
 	In string `protobuf:"bytes,7,opt,name=in,proto3" json:"in,omitempty"`
 	// Prefers leaders on nodes with this locality label; empty means no preference.
 	LeadersIn string `protobuf:"bytes,8,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
-	// How its ranges replicate: "raft", the default, or "chain".
+	// The replication protocol: "raft" (the default) or "chain".
 	Protocol string `protobuf:"bytes,9,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// As in Keyspace: -1, the default, 0, or 10 minutes and more.
+	// See Keyspace.history_ms. Valid values are -1 (the default), 0, and durations of at least 10
+	// minutes.
 	HistoryMs     *int64 `protobuf:"varint,10,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -307,14 +315,15 @@ func (x *KeyspacesCreateRequest) GetHistoryMs() int64 {
 	return 0
 }
 
-// KeyspacesCreateResponse answers KeyspacesCreateRequest.
+// KeyspacesCreateResponse is the response to KeyspacesCreateRequest.
 type KeyspacesCreateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The keyspace.
 	Keyspace *Keyspace `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Whether it is new.
+	// Whether this call created the keyspace.
 	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
-	// What the nodes have yet to do, in words; empty if all ranges serve.
+	// A human-readable description of the work that is still pending; empty if all ranges serve
+	// requests.
 	Pending       string `protobuf:"bytes,3,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -371,26 +380,28 @@ func (x *KeyspacesCreateResponse) GetPending() string {
 	return ""
 }
 
-// KeyspacesAlterRequest changes what is set.
+// KeyspacesAlterRequest changes the fields that are set, and leaves the others unchanged.
 type KeyspacesAlterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// As in KeyspacesCreateRequest; absent: no change.
+	// As in KeyspacesCreateRequest. If absent, it is unchanged.
 	Replicas *uint32 `protobuf:"varint,2,opt,name=replicas,proto3,oneof" json:"replicas,omitempty"`
-	// As in KeyspacesCreateRequest; absent: no change.
+	// As in KeyspacesCreateRequest. If absent, it is unchanged.
 	SplitBytes *uint64 `protobuf:"varint,3,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
-	// As in KeyspacesCreateRequest: ranges are split where another one should start.
+	// As in KeyspacesCreateRequest. Existing ranges are split at the boundaries that this number of
+	// ranges would have.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// As in KeyspacesCreateRequest.
 	SplitAt [][]byte `protobuf:"bytes,5,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
-	// As in KeyspacesCreateRequest; absent: no change.
+	// As in KeyspacesCreateRequest. If absent, it is unchanged.
 	In *string `protobuf:"bytes,6,opt,name=in,proto3,oneof" json:"in,omitempty"`
-	// As in KeyspacesCreateRequest; absent: no change.
+	// As in KeyspacesCreateRequest. If absent, it is unchanged.
 	LeadersIn *string `protobuf:"bytes,7,opt,name=leaders_in,json=leadersIn,proto3,oneof" json:"leaders_in,omitempty"`
-	// As in KeyspacesCreateRequest; absent: no change. The ranges follow, one after the other: see Keyspace.ranges_left.
+	// As in KeyspacesCreateRequest. If absent, it is unchanged. The ranges switch one at a time: see
+	// Keyspace.ranges_left.
 	Protocol *string `protobuf:"bytes,8,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
-	// As in KeyspacesCreateRequest; absent: no change.
+	// As in KeyspacesCreateRequest. If absent, it is unchanged.
 	HistoryMs     *int64 `protobuf:"varint,9,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -489,10 +500,10 @@ func (x *KeyspacesAlterRequest) GetHistoryMs() int64 {
 	return 0
 }
 
-// KeyspacesAlterResponse answers KeyspacesAlterRequest.
+// KeyspacesAlterResponse is the response to KeyspacesAlterRequest.
 type KeyspacesAlterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The keyspace as it is now.
+	// The keyspace after the change.
 	Keyspace      *Keyspace `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -581,7 +592,7 @@ func (x *KeyspacesDescribeRequest) GetName() string {
 	return ""
 }
 
-// KeyspacesDescribeResponse answers KeyspacesDescribeRequest.
+// KeyspacesDescribeResponse is the response to KeyspacesDescribeRequest.
 type KeyspacesDescribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The keyspace.
@@ -627,14 +638,14 @@ func (x *KeyspacesDescribeResponse) GetKeyspace() *Keyspace {
 	return nil
 }
 
-// KeyspacesListRequest asks for keyspaces. Without fields it asks for all.
+// KeyspacesListRequest asks for keyspaces. An empty request asks for all of them.
 type KeyspacesListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keyspaces whose names contain this; capitals and small letters are the same.
+	// Return only keyspaces whose names contain this string, ignoring case.
 	Contains string `protobuf:"bytes,1,opt,name=contains,proto3" json:"contains,omitempty"`
-	// Only those behind this name: the last one of the page before.
+	// For pagination: return only names after this one. Pass the last name of the previous page.
 	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
-	// At most so many; 0 means all.
+	// Maximum number of keyspaces to return; 0 means no limit.
 	Limit         uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -691,12 +702,12 @@ func (x *KeyspacesListRequest) GetLimit() uint32 {
 	return 0
 }
 
-// KeyspacesListResponse answers KeyspacesListRequest.
+// KeyspacesListResponse is the response to KeyspacesListRequest.
 type KeyspacesListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The keyspaces, by name.
+	// The keyspaces, sorted by name.
 	Keyspaces []*Keyspace `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
-	// How many keyspaces fit in all, on whichever page.
+	// Total number of matching keyspaces, across all pages.
 	Total         uint32 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -792,7 +803,7 @@ func (x *KeyspacesDeleteRequest) GetName() string {
 	return ""
 }
 
-// KeyspacesDeleteResponse answers KeyspacesDeleteRequest.
+// KeyspacesDeleteResponse is the response to KeyspacesDeleteRequest.
 type KeyspacesDeleteResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -834,8 +845,8 @@ type KeyspacesCompactRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The oldest revision at which reads still work: the time in milliseconds since 1970, times 2^18, or what a read or write
-	// returned. 0 means now.
+	// The oldest revision that remains readable. Pass a revision that a read or write returned, or a
+	// time in milliseconds since 1970 multiplied by 2^18. 0 means the current time.
 	Revision      uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -885,10 +896,10 @@ func (x *KeyspacesCompactRequest) GetRevision() uint64 {
 	return 0
 }
 
-// KeyspacesCompactResponse answers KeyspacesCompactRequest.
+// KeyspacesCompactResponse is the response to KeyspacesCompactRequest.
 type KeyspacesCompactResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The oldest revision at which reads still work.
+	// The oldest revision that is still readable.
 	Revision      uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -31,22 +31,23 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Keyspaces makes, changes and deletes keyspaces. Each has keys of its own, and a policy that says
-// how they are replicated and cut into ranges.
+// Keyspaces creates, changes and deletes keyspaces. A keyspace is a separate namespace of keys,
+// with a policy that controls how they are replicated and sharded into ranges.
 type KeyspacesClient interface {
-	// Create makes a keyspace. It answers when the ranges serve, or says what is still pending.
+	// Create creates a keyspace. It returns when the ranges serve requests, or else reports the work
+	// that is still pending.
 	Create(ctx context.Context, in *KeyspacesCreateRequest, opts ...grpc.CallOption) (*KeyspacesCreateResponse, error)
-	// Alter changes the policy of a keyspace, and splits its ranges at more keys. Replicas follow
-	// afterwards, one by one.
+	// Alter changes the policy of a keyspace, and can split its ranges at additional keys. The
+	// replicas are adjusted afterwards, one at a time.
 	Alter(ctx context.Context, in *KeyspacesAlterRequest, opts ...grpc.CallOption) (*KeyspacesAlterResponse, error)
 	// Describe returns a keyspace by name.
 	Describe(ctx context.Context, in *KeyspacesDescribeRequest, opts ...grpc.CallOption) (*KeyspacesDescribeResponse, error)
-	// List returns keyspaces, by name.
+	// List returns keyspaces, sorted by name.
 	List(ctx context.Context, in *KeyspacesListRequest, opts ...grpc.CallOption) (*KeyspacesListResponse, error)
 	// Delete destroys a keyspace with all its keys.
 	Delete(ctx context.Context, in *KeyspacesDeleteRequest, opts ...grpc.CallOption) (*KeyspacesDeleteResponse, error)
-	// Compact gives up the history of a keyspace up to a revision. Reads below it fail from then on, and the space comes back
-	// within minutes.
+	// Compact discards the MVCC history of a keyspace below a revision. Reads below that revision
+	// then fail, and garbage collection reclaims the space within minutes.
 	Compact(ctx context.Context, in *KeyspacesCompactRequest, opts ...grpc.CallOption) (*KeyspacesCompactResponse, error)
 }
 
@@ -122,22 +123,23 @@ func (c *keyspacesClient) Compact(ctx context.Context, in *KeyspacesCompactReque
 // All implementations must embed UnimplementedKeyspacesServer
 // for forward compatibility.
 //
-// Keyspaces makes, changes and deletes keyspaces. Each has keys of its own, and a policy that says
-// how they are replicated and cut into ranges.
+// Keyspaces creates, changes and deletes keyspaces. A keyspace is a separate namespace of keys,
+// with a policy that controls how they are replicated and sharded into ranges.
 type KeyspacesServer interface {
-	// Create makes a keyspace. It answers when the ranges serve, or says what is still pending.
+	// Create creates a keyspace. It returns when the ranges serve requests, or else reports the work
+	// that is still pending.
 	Create(context.Context, *KeyspacesCreateRequest) (*KeyspacesCreateResponse, error)
-	// Alter changes the policy of a keyspace, and splits its ranges at more keys. Replicas follow
-	// afterwards, one by one.
+	// Alter changes the policy of a keyspace, and can split its ranges at additional keys. The
+	// replicas are adjusted afterwards, one at a time.
 	Alter(context.Context, *KeyspacesAlterRequest) (*KeyspacesAlterResponse, error)
 	// Describe returns a keyspace by name.
 	Describe(context.Context, *KeyspacesDescribeRequest) (*KeyspacesDescribeResponse, error)
-	// List returns keyspaces, by name.
+	// List returns keyspaces, sorted by name.
 	List(context.Context, *KeyspacesListRequest) (*KeyspacesListResponse, error)
 	// Delete destroys a keyspace with all its keys.
 	Delete(context.Context, *KeyspacesDeleteRequest) (*KeyspacesDeleteResponse, error)
-	// Compact gives up the history of a keyspace up to a revision. Reads below it fail from then on, and the space comes back
-	// within minutes.
+	// Compact discards the MVCC history of a keyspace below a revision. Reads below that revision
+	// then fail, and garbage collection reclaims the space within minutes.
 	Compact(context.Context, *KeyspacesCompactRequest) (*KeyspacesCompactResponse, error)
 	mustEmbedUnimplementedKeyspacesServer()
 }

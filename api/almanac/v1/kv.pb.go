@@ -21,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Consistency says what a read may return.
+// Consistency is the consistency level of a read.
 type Consistency int32
 
 const (
@@ -29,15 +29,16 @@ const (
 	Consistency_CONSISTENCY_UNSPECIFIED Consistency = 0
 	// Sees every write acknowledged before the read began.
 	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 1
-	// Exactly the state at the given revision. The read fails with "compacted" if the revision
-	// is below the horizon of history, and with "future_revision" if it lies in the future.
+	// Exactly the state at the given revision. The read fails with "compacted" if the revision is
+	// below the GC threshold, and with "future_revision" if it lies in the future.
 	Consistency_CONSISTENCY_AT Consistency = 2
-	// A state that was the newest at most max_staleness_ms before the read came. Many such reads need no word from another node.
+	// Bounded staleness: a state that was current at most max_staleness_ms before the read arrived. A
+	// replica can often serve such a read without contacting another node.
 	Consistency_CONSISTENCY_BOUNDED Consistency = 3
-	// The state that the nearest replica has applied, which may be old.
+	// The state that the nearest replica has applied, which may be stale.
 	Consistency_CONSISTENCY_LOCAL Consistency = 4
-	// The newest state but for at most max_versions_behind writes of the keys, which are still under way. Only replicas of chains
-	// know of those; elsewhere the read is linearizable.
+	// The newest state, except that it may miss up to max_versions_behind in-flight writes of the
+	// keys. This applies only to chain replication; in a Raft range, the read is linearizable.
 	Consistency_CONSISTENCY_VERSIONS Consistency = 5
 )
 
@@ -88,19 +89,19 @@ func (Consistency) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{0}
 }
 
-// ReadPath says whom a replica asked before it served a read.
+// ReadPath identifies the replica, if any, that the serving replica consulted for a read.
 type ReadPath int32
 
 const (
 	// Unknown.
 	ReadPath_READ_PATH_UNSPECIFIED ReadPath = 0
-	// Nobody: it knew of every write that might be committed.
+	// None: the replica knew of every write that might have been committed.
 	ReadPath_READ_PATH_CLEAN ReadPath = 1
 	// The tail of its chain.
 	ReadPath_READ_PATH_TAIL ReadPath = 2
 	// The leader of the range, or the head of its chain.
 	ReadPath_READ_PATH_ORDERER ReadPath = 3
-	// Nobody: the read allowed an old state.
+	// None: the read allowed a stale state.
 	ReadPath_READ_PATH_LOCAL ReadPath = 4
 )
 
@@ -243,25 +244,26 @@ func (x *KeyValue) GetLease() int64 {
 // GetRequest reads one key.
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keyspace by name; empty means the default keyspace.
+	// Name of the keyspace; empty means the default keyspace.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The key; must not be empty.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// What the read may return.
+	// The consistency level of the read.
 	Consistency Consistency `protobuf:"varint,3,opt,name=consistency,proto3,enum=almanac.v1.Consistency" json:"consistency,omitempty"`
 	// With CONSISTENCY_AT: the revision to read at. If it is set and consistency is
 	// unspecified, the read uses CONSISTENCY_AT.
 	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
-	// With CONSISTENCY_BOUNDED: the greatest staleness, in milliseconds, from 1 to 3,600,000.
+	// With CONSISTENCY_BOUNDED: the maximum staleness, in milliseconds, from 1 to 3,600,000.
 	MaxStalenessMs int64 `protobuf:"varint,5,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
-	// With CONSISTENCY_VERSIONS: how many writes the answer may lack, from 1 to 1,000.
+	// With CONSISTENCY_VERSIONS: how many writes the result may miss, from 1 to 1,000.
 	MaxVersionsBehind uint32 `protobuf:"varint,6,opt,name=max_versions_behind,json=maxVersionsBehind,proto3" json:"max_versions_behind,omitempty"`
-	// The node whose replica must serve the read. It fails if the node has none that serves reads. 0 means any.
+	// The node whose replica must serve the read; 0 means any node. The read fails if that node has
+	// no replica that serves reads.
 	FromNodeId uint64 `protobuf:"varint,7,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`
-	// The answer says how the read was served.
+	// Return a ReadInfo that describes how the read was served.
 	Explain bool `protobuf:"varint,8,opt,name=explain,proto3" json:"explain,omitempty"`
-	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it in
-	// the reads of a transaction, so that they notice a keyspace that was deleted and recreated.
+	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it
+	// in the reads of a transaction, so that they notice a keyspace that was deleted and recreated.
 	SameKeyspace  bool `protobuf:"varint,9,opt,name=same_keyspace,json=sameKeyspace,proto3" json:"same_keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -360,20 +362,21 @@ func (x *GetRequest) GetSameKeyspace() bool {
 	return false
 }
 
-// ReadInfo says how a read was served.
+// ReadInfo describes how a read was served.
 type ReadInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node whose replica served it; 0: several, because several ranges hold the keys.
+	// The node whose replica served the read; 0 if the keys span several ranges.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Whom that replica asked.
+	// The other replica, if any, that the serving replica consulted.
 	Path ReadPath `protobuf:"varint,2,opt,name=path,proto3,enum=almanac.v1.ReadPath" json:"path,omitempty"`
-	// What the answer is, which may be more than the request asked for.
+	// The consistency level of the result, which may be stronger than requested.
 	Consistency Consistency `protobuf:"varint,3,opt,name=consistency,proto3,enum=almanac.v1.Consistency" json:"consistency,omitempty"`
-	// The state was the newest at most so many milliseconds before; -1: the node can't tell.
+	// Upper bound on the staleness of the result, in milliseconds; -1 if the node cannot determine
+	// it.
 	StalenessMs int64 `protobuf:"varint,4,opt,name=staleness_ms,json=stalenessMs,proto3" json:"staleness_ms,omitempty"`
-	// How many writes of the keys the node knew of that the answer lacks.
+	// Number of writes of the keys that the node knew of, but that the result does not include.
 	VersionsBehind uint32 `protobuf:"varint,5,opt,name=versions_behind,json=versionsBehind,proto3" json:"versions_behind,omitempty"`
-	// Epoch of the range's replicas, as in RangeInfo; 0: of several ranges.
+	// The configuration epoch of the range, as in RangeInfo; 0 if the keys span several ranges.
 	ConfigEpoch   uint64 `protobuf:"varint,6,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -451,12 +454,12 @@ func (x *ReadInfo) GetConfigEpoch() uint64 {
 	return 0
 }
 
-// GetResponse answers GetRequest.
+// GetResponse is the response to GetRequest.
 type GetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key's version; absent if the key does not exist at that revision.
 	Kv *KeyValue `protobuf:"bytes,1,opt,name=kv,proto3" json:"kv,omitempty"`
-	// The revision that was read at.
+	// The revision at which the key was read.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// How the read was served, if the request asked for it.
 	Info          *ReadInfo `protobuf:"bytes,3,opt,name=info,proto3" json:"info,omitempty"`
@@ -518,13 +521,14 @@ func (x *GetResponse) GetInfo() *ReadInfo {
 // HistoryRequest reads the versions of one key.
 type HistoryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keyspace by name; empty means the default keyspace.
+	// Name of the keyspace; empty means the default keyspace.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The key; must not be empty.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The most versions to return, up to 1,000. 0 means 100.
+	// Maximum number of versions to return, up to 1,000. 0 means 100.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Return only versions below this revision. So the last revision of one answer continues it. 0 means from the newest one on.
+	// Return only versions below this revision. For the next page, pass the last revision of the
+	// previous response. 0 starts at the newest version.
 	BeforeRevision uint64 `protobuf:"varint,4,opt,name=before_revision,json=beforeRevision,proto3" json:"before_revision,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -588,14 +592,14 @@ func (x *HistoryRequest) GetBeforeRevision() uint64 {
 	return 0
 }
 
-// HistoryResponse answers HistoryRequest.
+// HistoryResponse is the response to HistoryRequest.
 type HistoryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The newest first. Large versions may leave room for fewer than the limit.
+	// The versions, newest first. If they are large, there may be fewer than the limit.
 	Versions []*KeyVersion `protobuf:"bytes,1,rep,name=versions,proto3" json:"versions,omitempty"`
-	// There are older versions.
+	// Set if older versions exist.
 	More bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
-	// Versions below this revision may be gone.
+	// Versions below this revision may have been garbage-collected.
 	CompleteSince uint64 `protobuf:"varint,3,opt,name=complete_since,json=completeSince,proto3" json:"complete_since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -652,7 +656,7 @@ func (x *HistoryResponse) GetCompleteSince() uint64 {
 	return 0
 }
 
-// KeyVersion is what one write made of a key.
+// KeyVersion is the version of a key that one write created.
 type KeyVersion struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The revision of the write.
@@ -661,7 +665,7 @@ type KeyVersion struct {
 	WrittenMs int64 `protobuf:"varint,2,opt,name=written_ms,json=writtenMs,proto3" json:"written_ms,omitempty"`
 	// The write deleted the key.
 	Deleted bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The key as it was from then on; absent if it was deleted.
+	// The key after the write; absent if the write deleted it.
 	Kv            *KeyValue `protobuf:"bytes,4,opt,name=kv,proto3" json:"kv,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -728,25 +732,25 @@ func (x *KeyVersion) GetKv() *KeyValue {
 // RangeRequest reads the keys of a span, in key order.
 type RangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keyspace by name; empty means the default keyspace. In a transaction: empty.
+	// Name of the keyspace; empty means the default keyspace. It must be empty inside a Txn.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// First key of the span. With prefix: the prefix, which may be empty.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// First key after the span. Empty means key alone, unless prefix or to_end is set.
+	// The exclusive end of the span. Empty means the single key, unless prefix or to_end is set.
 	End []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
 	// All keys that start with key; end must be empty.
 	Prefix bool `protobuf:"varint,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// All keys from key on; end must be empty.
+	// All keys at or after key; end must be empty.
 	ToEnd bool `protobuf:"varint,5,opt,name=to_end,json=toEnd,proto3" json:"to_end,omitempty"`
-	// The most keys to return; 0 means all.
+	// Maximum number of keys to return; 0 means no limit.
 	Limit int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Return keys and their revisions, but no values.
 	KeysOnly bool `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Return only the count.
 	CountOnly bool `protobuf:"varint,8,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
-	// What the read may return. In a transaction: unspecified.
+	// The consistency level of the read. It must be unspecified inside a Txn.
 	Consistency Consistency `protobuf:"varint,9,opt,name=consistency,proto3,enum=almanac.v1.Consistency" json:"consistency,omitempty"`
-	// As in GetRequest. In a transaction: 0.
+	// As in GetRequest. It must be 0 inside a Txn.
 	Revision uint64 `protobuf:"varint,10,opt,name=revision,proto3" json:"revision,omitempty"`
 	// As in GetRequest.
 	MaxStalenessMs int64 `protobuf:"varint,11,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
@@ -888,17 +892,18 @@ func (x *RangeRequest) GetExplain() bool {
 	return false
 }
 
-// RangeResponse answers RangeRequest.
+// RangeResponse is the response to RangeRequest.
 type RangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The keys found, in key order.
 	Kvs []*KeyValue `protobuf:"bytes,1,rep,name=kvs,proto3" json:"kvs,omitempty"`
-	// Number of keys in the span at that revision, without the limit.
+	// Number of keys in the span at that revision, ignoring the limit.
 	Count int64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	// Whether the limit left out some keys.
 	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
-	// The revision that was read at. Reads at this revision, here or of other keys, belong to the same state. A read of the newest
-	// versions that one range holds is at the last write to that range.
+	// The revision at which the keys were read. Further reads at this revision, of any keys, see the
+	// same snapshot. For a read of the newest versions within one range, it is the revision of the
+	// last write to that range.
 	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
 	// How the read was served, if the request asked for it.
 	Info          *ReadInfo `protobuf:"bytes,5,opt,name=info,proto3" json:"info,omitempty"`
@@ -974,22 +979,22 @@ func (x *RangeResponse) GetInfo() *ReadInfo {
 // ScanRequest reads all keys of a span.
 type ScanRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keyspace by name; empty means the default keyspace.
+	// Name of the keyspace; empty means the default keyspace.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// First key of the span; empty means the first of all.
+	// First key of the span; empty means the start of the keyspace.
 	Start []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
-	// First key after the span; empty means no end.
+	// The exclusive end of the span; empty means no end.
 	End []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
 	// The revision to read at; 0 means now.
 	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
 	// Return keys and their revisions, but no values.
 	KeysOnly bool `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Begin with the last key.
+	// Scan in descending key order.
 	Reverse bool `protobuf:"varint,6,opt,name=reverse,proto3" json:"reverse,omitempty"`
-	// About how many bytes a response has: 0 means 256 KiB, and the most is 4 MiB.
+	// Approximate size of each response, in bytes. 0 means 256 KiB, and the maximum is 4 MiB.
 	ChunkBytes uint32 `protobuf:"varint,7,opt,name=chunk_bytes,json=chunkBytes,proto3" json:"chunk_bytes,omitempty"`
-	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it in
-	// the scans of a transaction, and when resuming a scan.
+	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it
+	// in the scans of a transaction, and when resuming a scan.
 	SameKeyspace  bool `protobuf:"varint,8,opt,name=same_keyspace,json=sameKeyspace,proto3" json:"same_keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1084,7 +1089,8 @@ func (x *ScanRequest) GetSameKeyspace() bool {
 // ScanResponse is a chunk of the keys of a span.
 type ScanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The revision of the whole scan. The first response comes at once, without keys, to tell it.
+	// The revision of the whole scan. The server sends the first response immediately, without keys,
+	// to report it.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The next keys, in the order of the scan.
 	Kvs           []*KeyValue `protobuf:"bytes,2,rep,name=kvs,proto3" json:"kvs,omitempty"`
@@ -1139,22 +1145,22 @@ func (x *ScanResponse) GetKvs() []*KeyValue {
 // PutRequest writes one key. At most one condition may be set.
 type PutRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keyspace by name; empty means the default keyspace. In a transaction: empty.
+	// Name of the keyspace; empty means the default keyspace. It must be empty inside a Txn.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The key; must not be empty.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The value; may be empty.
 	Value []byte `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	// Condition: the key must not exist. Not in a transaction.
+	// Condition: the key must not exist. Not allowed in a transaction.
 	IfAbsent bool `protobuf:"varint,4,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
-	// Condition: the key's mod_revision must be this; 0 means no condition. Not in a
+	// Condition: the key's mod_revision must equal this value; 0 means no condition. Not allowed in a
 	// transaction.
 	IfRevision uint64 `protobuf:"varint,5,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
 	// Lease to attach the key to; 0 means none.
 	Lease int64 `protobuf:"varint,6,opt,name=lease,proto3" json:"lease,omitempty"`
 	// Return the previous version.
 	PrevKv bool `protobuf:"varint,7,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
-	// Lets the client try the write again. In a transaction: unset.
+	// Makes retries of the write idempotent. It must be unset in a transaction.
 	RequestId     *RequestId `protobuf:"bytes,8,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1246,7 +1252,7 @@ func (x *PutRequest) GetRequestId() *RequestId {
 	return nil
 }
 
-// PutResponse answers PutRequest.
+// PutResponse is the response to PutRequest.
 type PutResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Revision of the write.
@@ -1304,19 +1310,19 @@ func (x *PutResponse) GetPrevKv() *KeyValue {
 // DeleteRequest deletes the keys of a span. Its span is given as in RangeRequest.
 type DeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keyspace by name; empty means the default keyspace. In a transaction: empty.
+	// Name of the keyspace; empty means the default keyspace. It must be empty inside a Txn.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// First key of the span. With prefix: the prefix, which may be empty.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// First key after the span. Empty means key alone, unless prefix or to_end is set.
+	// The exclusive end of the span. Empty means the single key, unless prefix or to_end is set.
 	End []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
 	// All keys that start with key; end must be empty.
 	Prefix bool `protobuf:"varint,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// All keys from key on; end must be empty.
+	// All keys at or after key; end must be empty.
 	ToEnd bool `protobuf:"varint,5,opt,name=to_end,json=toEnd,proto3" json:"to_end,omitempty"`
 	// Return the deleted versions.
 	PrevKv bool `protobuf:"varint,6,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
-	// Lets the client try the write again. In a transaction: unset.
+	// Makes retries of the write idempotent. It must be unset in a transaction.
 	RequestId     *RequestId `protobuf:"bytes,7,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1401,7 +1407,7 @@ func (x *DeleteRequest) GetRequestId() *RequestId {
 	return nil
 }
 
-// DeleteResponse answers DeleteRequest.
+// DeleteResponse is the response to DeleteRequest.
 type DeleteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Revision of the write.
@@ -1587,11 +1593,11 @@ func (*Op_Delete) isOp_Op() {}
 
 func (*Op_Txn) isOp_Op() {}
 
-// OpResult is the result of an Op, with the same case. Its revisions are those of the
-// transaction.
+// OpResult is the result of an Op, in the oneof field of the same name. Its revisions are those of
+// the transaction.
 type OpResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The answer.
+	// The result of the operation.
 	//
 	// Types that are valid to be assigned to Result:
 	//
@@ -1682,22 +1688,22 @@ type isOpResult_Result interface {
 }
 
 type OpResult_Range struct {
-	// Answers range.
+	// The result of a range read.
 	Range *RangeResponse `protobuf:"bytes,1,opt,name=range,proto3,oneof"`
 }
 
 type OpResult_Put struct {
-	// Answers put.
+	// The result of a put.
 	Put *PutResponse `protobuf:"bytes,2,opt,name=put,proto3,oneof"`
 }
 
 type OpResult_Delete struct {
-	// Answers delete.
+	// The result of a delete.
 	Delete *DeleteResponse `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
 }
 
 type OpResult_Txn struct {
-	// Answers txn.
+	// The result of a nested transaction.
 	Txn *TxnResponse `protobuf:"bytes,4,opt,name=txn,proto3,oneof"`
 }
 
@@ -1713,15 +1719,16 @@ func (*OpResult_Txn) isOpResult_Result() {}
 // effects of those before it.
 type TxnRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keyspace by name; empty means the default keyspace. In a transaction: empty.
+	// Name of the keyspace; empty means the default keyspace. It must be empty in a nested
+	// transaction.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// If there are none, `then` runs.
+	// The conditions. If there are none, `then` runs.
 	Compares []*Compare `protobuf:"bytes,2,rep,name=compares,proto3" json:"compares,omitempty"`
 	// Runs if all compares hold.
 	Then []*Op `protobuf:"bytes,3,rep,name=then,proto3" json:"then,omitempty"`
 	// Runs otherwise.
 	Else []*Op `protobuf:"bytes,4,rep,name=else,proto3" json:"else,omitempty"`
-	// Lets the client try the transaction again. In a transaction: unset.
+	// Makes retries of the transaction idempotent. It must be unset in a nested transaction.
 	RequestId     *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1792,7 +1799,7 @@ func (x *TxnRequest) GetRequestId() *RequestId {
 	return nil
 }
 
-// TxnResponse answers TxnRequest.
+// TxnResponse is the response to TxnRequest.
 type TxnResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Revision of the transaction's writes, or of its reads if it wrote nothing.
@@ -1893,10 +1900,11 @@ func (*BeginRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
-// BeginResponse answers BeginRequest.
+// BeginResponse is the response to BeginRequest.
 type BeginResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A revision that includes every write acknowledged before the call. Read at it with CONSISTENCY_AT.
+	// A revision that includes every write acknowledged before the call. Read at it with
+	// CONSISTENCY_AT.
 	Snapshot      uint64 `protobuf:"varint,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1939,16 +1947,17 @@ func (x *BeginResponse) GetSnapshot() uint64 {
 	return 0
 }
 
-// CommitRequest does all items, or none. It needs at least one.
+// CommitRequest applies all of its items atomically. It must have at least one item.
 type CommitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Lets the client try the transaction again.
+	// Makes retries of the commit idempotent.
 	RequestId *RequestId `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The revision at which the client read; 0 if it read nothing.
 	Snapshot uint64 `protobuf:"varint,2,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	// What the client read, keys that it did not find included; at most 8,192 spans. Only their keyspaces and spans count.
+	// The read set, including keys that were not found; at most 8,192 spans. Only the keyspace and
+	// the span of each entry are used.
 	Reads []*RangeRequest `protobuf:"bytes,3,rep,name=reads,proto3" json:"reads,omitempty"`
-	// What is to be done, to each key and each event once; at most 8,192 keys and events.
+	// The write set: at most 8,192 keys and events, each of which may appear only once.
 	Items         []*TxnItem `protobuf:"bytes,4,rep,name=items,proto3" json:"items,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2015,8 +2024,9 @@ func (x *CommitRequest) GetItems() []*TxnItem {
 // TxnItem is a part of a transaction.
 type TxnItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The request of the plain call, without conditions, request id and previous version. If an event can't be published, cancelled, moved or
-	// acknowledged, the transaction fails with the reason "item_refused" and changes nothing.
+	// The same request as outside a transaction, but without conditions, request_id or prev_kv. If an
+	// event cannot be published, cancelled, rescheduled or acked, the transaction fails with the
+	// reason "item_refused" and changes nothing.
 	//
 	// Types that are valid to be assigned to Item:
 	//
@@ -2027,8 +2037,8 @@ type TxnItem struct {
 	//	*TxnItem_Reschedule
 	//	*TxnItem_Ack
 	Item isTxnItem_Item `protobuf_oneof:"item"`
-	// With cancel: events that are due, were cancelled or do not exist stay as they are, and the
-	// transaction commits. It has no effect until all nodes of the cluster support it.
+	// With cancel: skip events that are due, already cancelled or missing, and still commit the
+	// transaction. It has no effect until all nodes of the cluster support it.
 	IfPending     bool `protobuf:"varint,7,opt,name=if_pending,json=ifPending,proto3" json:"if_pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2147,17 +2157,17 @@ type TxnItem_Delete struct {
 }
 
 type TxnItem_Publish struct {
-	// Publishes events. One whose message id is taken counts as done.
+	// Publishes events. An event whose message ID is a duplicate counts as published.
 	Publish *PublishRequest `protobuf:"bytes,3,opt,name=publish,proto3,oneof"`
 }
 
 type TxnItem_Cancel struct {
-	// Takes back pending events.
+	// Cancels pending events.
 	Cancel *EventsCancelRequest `protobuf:"bytes,4,opt,name=cancel,proto3,oneof"`
 }
 
 type TxnItem_Reschedule struct {
-	// Moves a pending event.
+	// Reschedules a pending event.
 	Reschedule *EventsRescheduleRequest `protobuf:"bytes,5,opt,name=reschedule,proto3,oneof"`
 }
 
@@ -2181,14 +2191,14 @@ func (*TxnItem_Ack) isTxnItem_Item() {}
 // TxnAck acknowledges deliveries to one group.
 type TxnAck struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, by name.
+	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The group, by name.
+	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// The deliveries, as a subscriber acknowledges them, by positions. ack_id does not matter.
+	// The deliveries, identified by their positions as in Events.Subscribe. ack_id is ignored.
 	Acks []*Ack `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
-	// The ID of the group that got the deliveries, from SubscribeOpened. If it is set and the name now belongs to another group,
-	// the commit fails with not_found.
+	// The ID of the group that got the deliveries, from SubscribeOpened. If it is set and the name
+	// now belongs to another group, the commit fails with not_found.
 	GroupId       uint64 `protobuf:"varint,4,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2252,10 +2262,10 @@ func (x *TxnAck) GetGroupId() uint64 {
 	return 0
 }
 
-// CommitResponse answers CommitRequest.
+// CommitResponse is the response to CommitRequest.
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Revision of all that the transaction did.
+	// The commit revision, shared by all effects of the transaction.
 	Revision      uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2298,20 +2308,23 @@ func (x *CommitResponse) GetRevision() uint64 {
 	return 0
 }
 
-// TurnRequest asks that a transaction may write some keys before all others.
+// TurnRequest reserves keys for a transaction, which blocks other writers of those keys.
 type TurnRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The request id with which the transaction will commit. Once it has the turn, only this request may write the keys.
+	// The request ID with which the transaction will commit. While the reservation lasts, only this
+	// request may write the keys.
 	RequestId *RequestId `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// The request id of the transaction's first attempt, if this is a later one. Of two transactions, the older one goes first.
+	// In a retry: the request ID of the transaction's first attempt, which determines its age. When
+	// two transactions compete for a key, the older one has priority.
 	First *RequestId `protobuf:"bytes,2,opt,name=first,proto3" json:"first,omitempty"`
-	// The keys: at most 8,192 spans. Only their keyspaces and spans count.
+	// The keys to reserve; at most 8,192 spans. Only the keyspace and the span of each entry are
+	// used.
 	Spans []*RangeRequest `protobuf:"bytes,3,rep,name=spans,proto3" json:"spans,omitempty"`
-	// The revision at which the transaction has read, and what: as in CommitRequest.
+	// The revision at which the transaction has read so far, as in CommitRequest.
 	Snapshot uint64 `protobuf:"varint,4,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	// What it has read.
+	// The read set so far, as in CommitRequest.
 	Reads []*RangeRequest `protobuf:"bytes,5,rep,name=reads,proto3" json:"reads,omitempty"`
-	// Gives back what the transaction has the turn on, instead.
+	// Release the transaction's reservation instead of acquiring one.
 	End           bool `protobuf:"varint,6,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2389,10 +2402,10 @@ func (x *TurnRequest) GetEnd() bool {
 	return false
 }
 
-// TurnResponse answers TurnRequest, once the transaction has the turn.
+// TurnResponse is sent once the reservation is granted.
 type TurnResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A newer revision, at which all that was read is still the same. Go on reading there.
+	// A newer revision at which the read set is still unchanged. Use it for further reads.
 	Snapshot      uint64 `protobuf:"varint,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2481,7 +2494,7 @@ func (x *StreamRequest) GetCalls() []*StreamCall {
 	return nil
 }
 
-// StreamCall is a call.
+// StreamCall is one call on the multiplexed stream.
 type StreamCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client, unique among the calls in flight on the stream.
@@ -2668,7 +2681,8 @@ type StreamCall_Txn struct {
 }
 
 type StreamCall_Publish struct {
-	// As Events.Publish. Use that for large batches, because a large frame delays all later ones.
+	// As Events.Publish. Call Events.Publish directly for large batches, because a large frame
+	// delays all later ones.
 	Publish *PublishRequest `protobuf:"bytes,8,opt,name=publish,proto3,oneof"`
 }
 
@@ -2710,8 +2724,8 @@ type StreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The replies, in any order.
 	Replies []*StreamReply `protobuf:"bytes,1,rep,name=replies,proto3" json:"replies,omitempty"`
-	// If not 0: the cluster's time, in milliseconds since 1970, or a little less. The first frame has
-	// it, and then one every 10 seconds. It is the time for the numbers of request ids.
+	// If not 0: the cluster's time, or slightly earlier, in milliseconds since 1970. It is set in the
+	// first frame, and then in one frame every 10 seconds. Clients use it to build RequestId.number.
 	OracleMs      int64 `protobuf:"varint,2,opt,name=oracle_ms,json=oracleMs,proto3" json:"oracle_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2764,9 +2778,9 @@ func (x *StreamResponse) GetOracleMs() int64 {
 // StreamReply is the reply to a call.
 type StreamReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The call's id.
+	// The call's ID.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The answer, with the same case as the request, or an error.
+	// The response, in the oneof field with the same name as the request, or an error.
 	//
 	// Types that are valid to be assigned to Response:
 	//
@@ -2924,27 +2938,27 @@ type isStreamReply_Response interface {
 }
 
 type StreamReply_Get struct {
-	// Answers get.
+	// The response to get.
 	Get *GetResponse `protobuf:"bytes,2,opt,name=get,proto3,oneof"`
 }
 
 type StreamReply_Range struct {
-	// Answers range.
+	// The response to range.
 	Range *RangeResponse `protobuf:"bytes,3,opt,name=range,proto3,oneof"`
 }
 
 type StreamReply_Put struct {
-	// Answers put.
+	// The response to put.
 	Put *PutResponse `protobuf:"bytes,4,opt,name=put,proto3,oneof"`
 }
 
 type StreamReply_Delete struct {
-	// Answers delete.
+	// The response to delete.
 	Delete *DeleteResponse `protobuf:"bytes,5,opt,name=delete,proto3,oneof"`
 }
 
 type StreamReply_Txn struct {
-	// Answers txn.
+	// The response to txn.
 	Txn *TxnResponse `protobuf:"bytes,6,opt,name=txn,proto3,oneof"`
 }
 
@@ -2954,22 +2968,22 @@ type StreamReply_Error struct {
 }
 
 type StreamReply_Publish struct {
-	// Answers publish.
+	// The response to publish.
 	Publish *PublishResponse `protobuf:"bytes,8,opt,name=publish,proto3,oneof"`
 }
 
 type StreamReply_Begin struct {
-	// Answers begin.
+	// The response to begin.
 	Begin *BeginResponse `protobuf:"bytes,9,opt,name=begin,proto3,oneof"`
 }
 
 type StreamReply_Commit struct {
-	// Answers commit.
+	// The response to commit.
 	Commit *CommitResponse `protobuf:"bytes,10,opt,name=commit,proto3,oneof"`
 }
 
 type StreamReply_Turn struct {
-	// Answers turn.
+	// The response to `turn`.
 	Turn *TurnResponse `protobuf:"bytes,15,opt,name=turn,proto3,oneof"`
 }
 

@@ -33,43 +33,45 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// KV reads and writes keys, with their past versions.
+// KV reads and writes keys. It keeps past versions of each key (multi-version concurrency control,
+// MVCC).
 //
-// A revision is the commit timestamp of a write: milliseconds since 1970 shifted left
-// by 18 bits, plus a counter. Revisions rise, with gaps.
+// A revision is the commit timestamp of a write: milliseconds since 1970 shifted left by 18 bits,
+// plus a counter. Revisions increase, but are not consecutive.
 //
-// Default limits: a key has at most 4 KiB, and a request at most 16 MiB. If nobody knows
-// whether a write was done, it fails with reason "unknown_outcome". A client can try it again if
-// the write has a request id. A write that fails with "not_leader", "busy" or "uninitialized" was
-// certainly not done.
+// By default, a key is limited to 4 KiB and a request to 16 MiB. If the server cannot determine
+// whether a write took effect, the write fails with the reason "unknown_outcome". It is safe to
+// retry such a write if it has a request ID. A write that fails with "not_leader", "busy" or
+// "uninitialized" has definitely not taken effect.
 //
-// An answer is larger than the 4 MiB that gRPC's clients take by default only if it cannot be cut.
-// If yours needs such answers, raise its maximum size of a received message (in Go:
-// grpc.MaxCallRecvMsgSize), and tell it to the server in bytes, in the metadata
-// "almanac-max-receive-bytes". A larger answer then fails with reason "too_large", and other calls
-// on its stream go on.
+// A response exceeds the default 4 MiB receive limit of gRPC clients only if it cannot be split
+// into chunks. To receive such responses, raise the client's maximum receive size (in Go:
+// grpc.MaxCallRecvMsgSize), and send that limit, in bytes, in the metadata
+// "almanac-max-receive-bytes". A response above the limit then fails with the reason "too_large",
+// and the other calls on its stream continue.
 type KVClient interface {
 	// Get reads one key.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
 	// Range reads a span of keys at one revision.
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (*RangeResponse, error)
-	// Put writes one key, perhaps under a condition. If the condition does not hold, the call
-	// fails with reason "compare_failed" and changes nothing.
+	// Put writes one key, optionally under a condition. If the condition does not hold, the call
+	// fails with the reason "compare_failed" and changes nothing.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	// Delete deletes one key or a span of keys.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
-	// Txn evaluates compares and then runs one of two lists of operations, all or nothing.
+	// Txn evaluates compares and then atomically runs one of two lists of operations.
 	Txn(ctx context.Context, in *TxnRequest, opts ...grpc.CallOption) (*TxnResponse, error)
-	// History reads the versions of one key, the newest first. Deletes are versions too. How long a keyspace keeps them is a setting of it.
+	// History reads the versions of one key, newest first. A delete is also a version. The keyspace's
+	// policy determines how long versions are kept.
 	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
-	// Scan reads a span of keys at one revision, however many they are, in chunks. It goes on while
-	// ranges split, move or change their leaders.
+	// Scan streams a span of any size in chunks, all read at one revision. It continues across range
+	// splits, replica moves and leader changes.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanResponse], error)
-	// Stream carries many calls at once, including small publishes. The server works on them
-	// concurrently, as on calls of different connections, and answers them in any order. If
-	// the client half-closes the stream, the calls in flight still finish. If the stream
-	// breaks, the outcome of unanswered writes is unknown. The status of the stream is never
-	// about a single call.
+	// Stream multiplexes many calls, including small publishes, over one stream. The server runs them
+	// concurrently, as if they came from different connections, and replies in any order. If the
+	// client half-closes the stream, the calls in flight still finish. If the stream breaks, the
+	// outcome of each write without a reply is unknown. The status of the stream never refers to a
+	// single call.
 	Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamRequest, StreamResponse], error)
 }
 
@@ -177,43 +179,45 @@ type KV_StreamClient = grpc.BidiStreamingClient[StreamRequest, StreamResponse]
 // All implementations must embed UnimplementedKVServer
 // for forward compatibility.
 //
-// KV reads and writes keys, with their past versions.
+// KV reads and writes keys. It keeps past versions of each key (multi-version concurrency control,
+// MVCC).
 //
-// A revision is the commit timestamp of a write: milliseconds since 1970 shifted left
-// by 18 bits, plus a counter. Revisions rise, with gaps.
+// A revision is the commit timestamp of a write: milliseconds since 1970 shifted left by 18 bits,
+// plus a counter. Revisions increase, but are not consecutive.
 //
-// Default limits: a key has at most 4 KiB, and a request at most 16 MiB. If nobody knows
-// whether a write was done, it fails with reason "unknown_outcome". A client can try it again if
-// the write has a request id. A write that fails with "not_leader", "busy" or "uninitialized" was
-// certainly not done.
+// By default, a key is limited to 4 KiB and a request to 16 MiB. If the server cannot determine
+// whether a write took effect, the write fails with the reason "unknown_outcome". It is safe to
+// retry such a write if it has a request ID. A write that fails with "not_leader", "busy" or
+// "uninitialized" has definitely not taken effect.
 //
-// An answer is larger than the 4 MiB that gRPC's clients take by default only if it cannot be cut.
-// If yours needs such answers, raise its maximum size of a received message (in Go:
-// grpc.MaxCallRecvMsgSize), and tell it to the server in bytes, in the metadata
-// "almanac-max-receive-bytes". A larger answer then fails with reason "too_large", and other calls
-// on its stream go on.
+// A response exceeds the default 4 MiB receive limit of gRPC clients only if it cannot be split
+// into chunks. To receive such responses, raise the client's maximum receive size (in Go:
+// grpc.MaxCallRecvMsgSize), and send that limit, in bytes, in the metadata
+// "almanac-max-receive-bytes". A response above the limit then fails with the reason "too_large",
+// and the other calls on its stream continue.
 type KVServer interface {
 	// Get reads one key.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
 	// Range reads a span of keys at one revision.
 	Range(context.Context, *RangeRequest) (*RangeResponse, error)
-	// Put writes one key, perhaps under a condition. If the condition does not hold, the call
-	// fails with reason "compare_failed" and changes nothing.
+	// Put writes one key, optionally under a condition. If the condition does not hold, the call
+	// fails with the reason "compare_failed" and changes nothing.
 	Put(context.Context, *PutRequest) (*PutResponse, error)
 	// Delete deletes one key or a span of keys.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
-	// Txn evaluates compares and then runs one of two lists of operations, all or nothing.
+	// Txn evaluates compares and then atomically runs one of two lists of operations.
 	Txn(context.Context, *TxnRequest) (*TxnResponse, error)
-	// History reads the versions of one key, the newest first. Deletes are versions too. How long a keyspace keeps them is a setting of it.
+	// History reads the versions of one key, newest first. A delete is also a version. The keyspace's
+	// policy determines how long versions are kept.
 	History(context.Context, *HistoryRequest) (*HistoryResponse, error)
-	// Scan reads a span of keys at one revision, however many they are, in chunks. It goes on while
-	// ranges split, move or change their leaders.
+	// Scan streams a span of any size in chunks, all read at one revision. It continues across range
+	// splits, replica moves and leader changes.
 	Scan(*ScanRequest, grpc.ServerStreamingServer[ScanResponse]) error
-	// Stream carries many calls at once, including small publishes. The server works on them
-	// concurrently, as on calls of different connections, and answers them in any order. If
-	// the client half-closes the stream, the calls in flight still finish. If the stream
-	// breaks, the outcome of unanswered writes is unknown. The status of the stream is never
-	// about a single call.
+	// Stream multiplexes many calls, including small publishes, over one stream. The server runs them
+	// concurrently, as if they came from different connections, and replies in any order. If the
+	// client half-closes the stream, the calls in flight still finish. If the stream breaks, the
+	// outcome of each write without a reply is unknown. The status of the stream never refers to a
+	// single call.
 	Stream(grpc.BidiStreamingServer[StreamRequest, StreamResponse]) error
 	mustEmbedUnimplementedKVServer()
 }

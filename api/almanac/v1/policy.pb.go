@@ -21,16 +21,17 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// GroupMode says which events of a partition the members of a group may have at the same time.
+// GroupMode determines which events of a partition the members of a group may process concurrently.
 type GroupMode int32
 
 const (
-	// In a request: same as GROUP_MODE_SHARED for a new group, and no change for one that exists.
+	// In a request: GROUP_MODE_SHARED for a new group, and no change for an existing one.
 	GroupMode_GROUP_MODE_UNSPECIFIED GroupMode = 0
-	// Any. They get new events in order and work on them side by side.
+	// No restriction. New events are delivered in order, and members process them concurrently.
 	GroupMode_GROUP_MODE_SHARED GroupMode = 1
-	// One event of each ordering key. The next one of the key goes out, to any member, when the group is done with all
-	// earlier ones, those that failed included. Events without an ordering key are not ordered.
+	// At most one event per ordering key is in flight. The next event of a key is delivered, to any
+	// member, once the group has finished all earlier events of that key, including their retries.
+	// Events without an ordering key are not ordered.
 	GroupMode_GROUP_MODE_ORDERED GroupMode = 2
 )
 
@@ -75,28 +76,33 @@ func (GroupMode) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_policy_proto_rawDescGZIP(), []int{0}
 }
 
-// GroupPolicy says how a group gets events, and how it treats those that are not acknowledged. In a request, a field that is not set
-// means the default for a new group, and no change for one that exists.
+// GroupPolicy controls how a group receives events, and how it retries those that are not acked. In
+// a request, an unset field means the default for a new group, and no change for an existing one.
 type GroupPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether the events of an ordering key come one after the other. A change holds for all that is delivered afterwards:
-	// members get what they have once more, and acks of the earlier deliveries are expired.
+	// Whether events with the same ordering key are delivered one at a time. A change applies to all
+	// later deliveries: the events that members currently hold are redelivered, and acks of the
+	// earlier deliveries get ACK_OUTCOME_EXPIRED.
 	Mode GroupMode `protobuf:"varint,1,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`
-	// Time to ack an event after the application took it, in milliseconds; 30,000 by default.
+	// Time allowed to ack an event after the application has taken it, in milliseconds; 30,000 by
+	// default.
 	AckDeadlineMs *int64 `protobuf:"varint,2,opt,name=ack_deadline_ms,json=ackDeadlineMs,proto3,oneof" json:"ack_deadline_ms,omitempty"`
-	// Failures, which are nacks and missed deadlines, after which an event goes to the dead letters; 5 by default.
+	// Number of failures (nacks and missed deadlines) after which an event moves to the dead-letter
+	// queue; 5 by default.
 	MaxAttempts *uint32 `protobuf:"varint,3,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
-	// Deliveries after which it does so whatever became of them; 20 by default.
+	// Number of deliveries after which an event moves to the dead-letter queue, whether or not they
+	// counted as failures; 20 by default.
 	MaxDeliveries *uint32 `protobuf:"varint,4,opt,name=max_deliveries,json=maxDeliveries,proto3,oneof" json:"max_deliveries,omitempty"`
-	// Pause after the first failure, in milliseconds; 1,000 by default. Each further failure doubles it.
+	// Retry delay after the first failure, in milliseconds; 1,000 by default. Each further failure
+	// doubles it (exponential backoff).
 	BackoffMs *int64 `protobuf:"varint,5,opt,name=backoff_ms,json=backoffMs,proto3,oneof" json:"backoff_ms,omitempty"`
-	// The longest such pause, in milliseconds; 300,000 by default.
+	// Maximum retry delay, in milliseconds; 300,000 by default.
 	BackoffMaxMs *int64 `protobuf:"varint,6,opt,name=backoff_max_ms,json=backoffMaxMs,proto3,oneof" json:"backoff_max_ms,omitempty"`
-	// Most events of a partition that are acknowledged out of order; 10,000 by default.
+	// Maximum number of events per partition that may be acked out of order; 10,000 by default.
 	Window *uint32 `protobuf:"varint,7,opt,name=window,proto3,oneof" json:"window,omitempty"`
-	// Most events of a partition that wait to be tried again; 10,000 by default.
+	// Maximum number of events per partition in the retry list; 10,000 by default.
 	RetryLimit *uint32 `protobuf:"varint,8,opt,name=retry_limit,json=retryLimit,proto3,oneof" json:"retry_limit,omitempty"`
-	// The group gets nothing.
+	// If set, no events are delivered to the group.
 	Paused *bool `protobuf:"varint,9,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	// How long dead letters are kept, in milliseconds; 0, the default, means until they are purged.
 	DeadRetentionMs *int64 `protobuf:"varint,10,opt,name=dead_retention_ms,json=deadRetentionMs,proto3,oneof" json:"dead_retention_ms,omitempty"`

@@ -21,20 +21,21 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// RequestId names a write, so that a client that lost its answer can try it again, through any
-// node. All tries have one effect, and a later one gets the first one's answer.
+// RequestId makes retries of a write idempotent. A client that did not receive a response can retry
+// the write with the same request ID through any node. The write takes effect at most once, and a
+// retry returns the result of the attempt that took effect.
 //
-// A try that comes more than 5 minutes after the first fails with "unknown_outcome". A number
-// above the cluster's time is refused.
+// A retry more than 5 minutes after the first attempt fails with "unknown_outcome". A request ID
+// whose number lies ahead of the cluster's time is rejected.
 type RequestId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names the client; random, not 0.
+	// Identifies the client. It is random and must not be 0.
 	ClientId uint64 `protobuf:"fixed64,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
-	// Unique for the client. The upper 44 bits are the cluster's time at the first try, in
-	// milliseconds since 1970, or a little less: KV.Stream tells the time. The lower 20 bits are
-	// a counter.
+	// Unique among the requests of this client. The upper 44 bits are the cluster's time at the first
+	// attempt, or slightly earlier, in milliseconds since 1970. KV.Stream reports that time. The
+	// lower 20 bits are a counter.
 	Number uint64 `protobuf:"fixed64,2,opt,name=number,proto3" json:"number,omitempty"`
-	// Set it if the outcome of an earlier try is unknown.
+	// Set it in a retry if the outcome of an earlier attempt is unknown.
 	Again         bool `protobuf:"varint,3,opt,name=again,proto3" json:"again,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

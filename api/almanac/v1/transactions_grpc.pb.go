@@ -28,18 +28,22 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Transactions lets a client read keys at one revision, decide, and then write keys and publish, cancel, move and acknowledge events: all or
-// nothing, and only if nothing that it read has changed meanwhile. The server keeps nothing between Begin and Commit.
+// Transactions provides serializable transactions with optimistic concurrency control. A client
+// reads keys at one revision, and then commits writes to keys together with publishes, cancels,
+// reschedules and acks of events. The commit is atomic, and succeeds only if nothing in the read
+// set has changed since that revision. The server keeps no state between Begin and Commit.
 //
 // The keys may be in any keyspaces, and the events in any topics.
 type TransactionsClient interface {
 	// Begin returns the revision at which to read.
 	Begin(ctx context.Context, in *BeginRequest, opts ...grpc.CallOption) (*BeginResponse, error)
-	// Commit does what the client has decided. If somebody wrote what the client had read, it fails with the reason "conflict" and
-	// changes nothing. Then begin anew.
+	// Commit validates the read set and atomically applies the transaction's items. If another writer
+	// has changed the read set, it fails with the reason "conflict" and changes nothing. The client
+	// should then retry the transaction from Begin.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
-	// Turn waits until a transaction may go first: then nobody else may write the keys that it names, until it has committed, for 3
-	// seconds at most. Ask for it when others have changed again and again what the transaction had read.
+	// Turn reserves keys for a transaction, and waits until the reservation is granted. Other writers
+	// of those keys then block until the transaction commits, for at most 3 seconds. Use it to
+	// prevent starvation after repeated conflicts.
 	Turn(ctx context.Context, in *TurnRequest, opts ...grpc.CallOption) (*TurnResponse, error)
 }
 
@@ -85,18 +89,22 @@ func (c *transactionsClient) Turn(ctx context.Context, in *TurnRequest, opts ...
 // All implementations must embed UnimplementedTransactionsServer
 // for forward compatibility.
 //
-// Transactions lets a client read keys at one revision, decide, and then write keys and publish, cancel, move and acknowledge events: all or
-// nothing, and only if nothing that it read has changed meanwhile. The server keeps nothing between Begin and Commit.
+// Transactions provides serializable transactions with optimistic concurrency control. A client
+// reads keys at one revision, and then commits writes to keys together with publishes, cancels,
+// reschedules and acks of events. The commit is atomic, and succeeds only if nothing in the read
+// set has changed since that revision. The server keeps no state between Begin and Commit.
 //
 // The keys may be in any keyspaces, and the events in any topics.
 type TransactionsServer interface {
 	// Begin returns the revision at which to read.
 	Begin(context.Context, *BeginRequest) (*BeginResponse, error)
-	// Commit does what the client has decided. If somebody wrote what the client had read, it fails with the reason "conflict" and
-	// changes nothing. Then begin anew.
+	// Commit validates the read set and atomically applies the transaction's items. If another writer
+	// has changed the read set, it fails with the reason "conflict" and changes nothing. The client
+	// should then retry the transaction from Begin.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
-	// Turn waits until a transaction may go first: then nobody else may write the keys that it names, until it has committed, for 3
-	// seconds at most. Ask for it when others have changed again and again what the transaction had read.
+	// Turn reserves keys for a transaction, and waits until the reservation is granted. Other writers
+	// of those keys then block until the transaction commits, for at most 3 seconds. Use it to
+	// prevent starvation after repeated conflicts.
 	Turn(context.Context, *TurnRequest) (*TurnResponse, error)
 	mustEmbedUnimplementedTransactionsServer()
 }
