@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // rangeSubscription is the part of a Subscription that covers one range. It maintains a session
@@ -97,7 +97,7 @@ func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 // treated as lost and returned to the group. The caller holds sub.mu.
 func (l *rangeSubscription) missed(next uint64) {
 	if next > l.received {
-		if !plant.On(plant.LossUnseen) {
+		if !mutation.On(mutation.LossUnseen) {
 			l.giveBack(l.received, next)
 		}
 		l.received = next
@@ -174,7 +174,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	l.memory = memoryAvailable
 	if n < len(deliveries) {
 		l.memory = memoryExhausted
-		l.over = plant.On(plant.LaneSpins)
+		l.over = mutation.On(mutation.LaneSpins)
 		l.missed(first + uint64(len(deliveries)))
 	}
 	if s.credit == 0 {

@@ -5,10 +5,10 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // partitionDispatcher delivers the events of one partition to one group. Each due event is in
@@ -41,7 +41,7 @@ type partitionDispatcher struct {
 
 // begin resets l to the replicated state of the group g, and discards all in-memory delivery state.
 func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
-	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0 && !plant.On(plant.AcksForgotten)
+	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0 && !mutation.On(mutation.AcksForgotten)
 	l.nextMS = 0
 	l.markDue()
 	l.saveDeliveredBound()
@@ -51,8 +51,8 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	if g.Policy.Mode == timeline.Ordered {
 		l.keyQueues = make(map[uint64]keyQueue)
 	}
-	l.retriesUnread = g.Retrying > 0 && !plant.On(plant.RetriesForgotten)
-	if plant.On(plant.EventsForgotten) {
+	l.retriesUnread = g.Retrying > 0 && !mutation.On(mutation.RetriesForgotten)
+	if mutation.On(mutation.EventsForgotten) {
 		last := base.Position{DueMS: math.MaxInt64}
 		if err := timeline.AckedAbove(r, l.partition, g.Group, g.Cursor, last, func(pos base.Position) bool {
 			l.scan = pos
@@ -397,7 +397,7 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 		l.blocked = append(l.blocked, it)
 		return true, nil
 	}
-	if !l.parent.Marked || plant.On(plant.MarkedHandedOut) {
+	if !l.parent.Marked || mutation.On(mutation.MarkedHandedOut) {
 		return false, nil
 	}
 	held, err := timeline.Held(r, l.partition, l.group.Group, it.pos)

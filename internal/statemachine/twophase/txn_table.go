@@ -6,10 +6,10 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // TxnTable is a replica's in-memory index of the transaction attempts in its range: those that hold
@@ -128,7 +128,7 @@ func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 // last is the highest timestamp that the range has applied. The result is lower if the range has
 // locks, because their transactions may still commit at the timestamp of the lock.
 func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
-	if plant.On(plant.SettledIsLast) {
+	if mutation.On(mutation.SettledIsLast) {
 		return last
 	}
 	if b.lowest == 0 {
