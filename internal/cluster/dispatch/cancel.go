@@ -4,10 +4,10 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // MayHaveDelivered reports whether this Dispatcher may have delivered a due event to any group.
@@ -52,5 +52,5 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 
 // withdrawn reports whether the event is cancelled or skipped, and so must not be delivered.
 func withdrawn(ev *timeline.Event) bool {
-	return ev.Flags.Withdrawn() && !plant.On(plant.CancelledHandedOut)
+	return ev.Flags.Withdrawn() && !mutation.On(mutation.CancelledHandedOut)
 }

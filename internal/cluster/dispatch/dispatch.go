@@ -17,12 +17,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // SessionID identifies a session by the gateway's node and a number on that node.
@@ -349,7 +349,7 @@ func (d *Dispatcher) drop(s *session, taken uint64) {
 // application may still take those events later. The failures are therefore recorded in the log,
 // which gives the redeliveries new attempt numbers, as in ordered groups.
 func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
-	if plant.On(plant.HungKeeps) {
+	if mutation.On(mutation.HungKeeps) {
 		return
 	}
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
@@ -480,7 +480,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 // partition. It makes the blocked events deliverable again. It also rereads the groups, because
 // their cursors may have moved past those events and past settled events that follow them.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
-	if plant.On(plant.MarkHoldsUp) {
+	if mutation.On(mutation.MarkHoldsUp) {
 		return nil
 	}
 	for _, l := range slices.Clone(d.partitions[p]) {
@@ -636,7 +636,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		}
 		s.sent += uint64(share)
 		picked = picked[share:]
-		if plant.On(plant.ClaimsIgnored) {
+		if mutation.On(mutation.ClaimsIgnored) {
 			d.take(now, s, s.sent)
 		}
 		emit(out)

@@ -3,8 +3,8 @@ package dispatch
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // In ordered mode, at most one event per ordering key is in flight, and the events of a key are
@@ -81,7 +81,7 @@ func (l *partitionDispatcher) isKeyHead(it *item) bool {
 		return true
 	}
 	first := l.keyQueues[it.key].head
-	return first == it || plant.On(plant.KeysOvertake) && first != nil && first.failures > 0
+	return first == it || mutation.On(mutation.KeysOvertake) && first != nil && first.failures > 0
 }
 
 // catchUp moves the items that scan has reached from l.ahead into their key queues.

@@ -11,11 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A topic or keyspace is deleted in four steps:
@@ -155,7 +155,7 @@ func (d *deletion) poll() {
 		open = d.openRange()
 	}
 	old := supported(d.view.Catalogue.Nodes.All(), command.Level) < command.EndLevel
-	if open == nil || old || plant.On(plant.DeleteUnsealed) || plant.On(plant.DeleteByRecords) {
+	if open == nil || old || mutation.On(mutation.DeleteUnsealed) || mutation.On(mutation.DeleteByRecords) {
 		d.finish()
 		return
 	}
@@ -289,7 +289,7 @@ func (d *deletion) finish() {
 				switch {
 				case err != nil:
 					r.respond(nil, err)
-				case plant.On(plant.DeleteUnsealed):
+				case mutation.On(mutation.DeleteUnsealed):
 					d.respond(nil)
 				default:
 					d.clear(ranges, asOf)

@@ -6,10 +6,10 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // owners handles requests about topics and keyspaces. These are called owners because ranges are
@@ -37,7 +37,7 @@ func (t *owners) addOwner(
 			return
 		}
 		until := r.waitDeadline(t.now)
-		if plant.On(plant.CatalogueHeld) {
+		if mutation.On(mutation.CatalogueHeld) {
 			t.writing, until = true, t.now.Add(3*nodeWaitTimeout)
 		}
 		t.createRanges(ranges, asOf, until, func(led int) {
@@ -45,7 +45,7 @@ func (t *owners) addOwner(
 				reply.Pending = fmt.Sprintf("%d of its %d ranges have no leader yet", len(ranges)-led, len(ranges))
 			}
 			r.respond(reply, nil)
-			if plant.On(plant.CatalogueHeld) {
+			if mutation.On(mutation.CatalogueHeld) {
 				t.writing = false
 				t.next()
 			}

@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Options configure placement.
@@ -125,7 +125,7 @@ func (p *Placement) lead() (*term, error) {
 	case !v.Serving:
 		err = fault.NotLeaderOf(base.SystemRange, v.Leader)
 	case p.term != nil && p.term.number == v.Term:
-		if p.term.ready || plant.On(plant.CatalogueUnwritten) {
+		if p.term.ready || mutation.On(mutation.CatalogueUnwritten) {
 			return p.term, nil
 		}
 		return nil, notReady()

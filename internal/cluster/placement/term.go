@@ -8,13 +8,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // term is placement's state during one term in which this node leads the system range. It reads the
@@ -167,7 +167,7 @@ func (t *term) next() {
 func (t *term) write(ops []mvcc.Op, done func(asOf base.Timestamp, err error)) {
 	t.writing = true
 	txn := &mvcc.Txn{Compares: []mvcc.Compare{unchanged(catalogue.ClusterKey(), t.fence)}, Then: ops}
-	if plant.On(plant.StalePlacement) {
+	if mutation.On(mutation.StalePlacement) {
 		txn.Compares = nil
 	}
 	t.propose(txn, func(res command.Result, err error) {

@@ -4,8 +4,8 @@ import (
 	"fmt"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // refineCancelResults corrects the results of cancelling events that were already due (E8). The
@@ -17,7 +17,7 @@ func (l *leaderState) refineCancelResults() {
 		for i := range c.Changes {
 			e := &c.Changes[i]
 			maybeDelivered := e.Position.DueMS <= l.beganMS ||
-				l.events.MayHaveDelivered(c.Partition, e.Position) && !plant.On(plant.WithdrawnBlindly)
+				l.events.MayHaveDelivered(c.Partition, e.Position) && !mutation.On(mutation.WithdrawnBlindly)
 			if e.Result == timeline.ResultDelivered && !maybeDelivered {
 				e.Result = timeline.ResultWithdrawn
 			}

@@ -7,10 +7,10 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Clean tracks which keys are clean, in the sense of CRAQ (chain replication with apportioned
@@ -60,7 +60,7 @@ type dirty struct {
 // that the read tolerates missing up to behind writes. now reads the node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.MissingWrites(now, read)
-	return known && (writes <= behind || plant.On(plant.TailUnasked)) || behind > 0 && plant.On(plant.MissingUncounted)
+	return known && (writes <= behind || mutation.On(mutation.TailUnasked)) || behind > 0 && mutation.On(mutation.MissingUncounted)
 }
 
 // MissingWrites returns the number of writes to a span that might be committed but have not been applied
@@ -215,7 +215,7 @@ func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.Rea
 	case v.Clean.Allows(now, m.Reads[0].Span, m.Behind):
 		return wire.PathClean
 	case m.Age > 0:
-		if age, known := v.Clean.Age(now()); known && (age <= m.Age || plant.On(plant.AgeUnchecked)) {
+		if age, known := v.Clean.Age(now()); known && (age <= m.Age || mutation.On(mutation.AgeUnchecked)) {
 			return wire.PathLocal
 		}
 	}

@@ -6,9 +6,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // firing is the leader's single timer for all pending events of a range (E2, E11). An event becomes
@@ -118,7 +118,7 @@ func (f *firing) checkTimer(now clock.Mono) {
 // makes an event due.
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
-	if plant.On(plant.FiresEarly) {
+	if mutation.On(mutation.FiresEarly) {
 		t += base.TimestampAt(2000)
 	}
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {

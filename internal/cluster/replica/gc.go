@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Collect is one step of MVCC garbage collection (K8): it deletes versions that can no longer be
@@ -35,7 +35,7 @@ func (c *Collect) Reject(cause error) { c.Done(cause) }
 func (c *Collect) Deadline() clock.Mono { return 0 }
 
 func (c *Collect) deliver(r *Replica, _ clock.Mono) {
-	if c.Descriptor != &r.state.Descriptor && !plant.On(plant.PassOutlivesSnapshot) || r.state.Next != 0 {
+	if c.Descriptor != &r.state.Descriptor && !mutation.On(mutation.PassOutlivesSnapshot) || r.state.Next != 0 {
 		c.Reject(fault.New(fault.Unavailable, "range %d has changed since this garbage collection pass began",
 			r.id).OnRange(r.id))
 		return

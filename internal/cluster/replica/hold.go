@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A backup is a consistent snapshot of all ranges at one timestamp (S7). It is taken in three
@@ -66,8 +66,8 @@ type backupHold struct {
 func (l *leaderState) respondToHold() {
 	h, r := l.hold, l.r
 	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex &&
-		!plant.On(plant.SavedBeforeStill) ||
-		r.state.Locks > 0 && !plant.On(plant.LockSaved) {
+		!mutation.On(mutation.SavedBeforeStill) ||
+		r.state.Locks > 0 && !mutation.On(mutation.LockSaved) {
 		return
 	}
 	h.drained = true
@@ -106,7 +106,7 @@ type Release struct {
 func (q *Release) deliver(r *Replica, now clock.Mono) {
 	l := r.leader
 	held := l != nil && l.hold != nil && l.hold.Backup == q.Backup && l.hold.drained
-	if l == nil || !held && !plant.On(plant.HoldOutlived) {
+	if l == nil || !held && !mutation.On(mutation.HoldOutlived) {
 		q.Reject(fault.New(fault.Busy, "the backup's hold on range %d ended before the snapshot was taken",
 			r.id).OnRange(r.id))
 		return
@@ -114,7 +114,7 @@ func (q *Release) deliver(r *Replica, now clock.Mono) {
 	if held {
 		q.HeldFor = now.Sub(l.hold.since)
 	}
-	if q.At == 0 || plant.On(plant.HolderUnconfirmed) {
+	if q.At == 0 || mutation.On(mutation.HolderUnconfirmed) {
 		q.Done(wire.ReadIndexReply{}, nil)
 	} else {
 		l.admitRead(now, &q.ReadIndex)
@@ -130,7 +130,7 @@ func (r *Replica) bypassesHold(k command.Kind) bool {
 	if r.state.Restoring() {
 		return r.status.Successor == 0 && k.Loads()
 	}
-	return r.status.Successor == 0 && (k.Unlocks() || k == command.KindSettle && plant.On(plant.SettleNotHeld))
+	return r.status.Successor == 0 && (k.Unlocks() || k == command.KindSettle && mutation.On(mutation.SettleNotHeld))
 }
 
 // rejectPrewrite rejects p and returns true if p is a prewrite and the range is held for a backup.

@@ -6,9 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ReadIndex requests the log index up to which a replica must apply before it serves a linearizable
@@ -123,7 +123,7 @@ func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
 	}
 	l.readWatermark = max(l.readWatermark, b.At)
 	last := l.inFlight.readIndex(l.r.state.Applied.Index, l.r.machine.Status().LastIndex, b.Spans)
-	if plant.On(plant.ReadsAtCommit) {
+	if mutation.On(mutation.ReadsAtCommit) {
 		last = l.r.machine.Status().Commit
 	}
 	b.reply = wire.ReadIndexReply{At: b.At, Mark: base.LogMark{Index: last, Term: l.r.status.Term}}

@@ -21,7 +21,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
@@ -29,6 +28,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Machine is a replication protocol, such as Raft, that keeps the logs of a range's replicas
@@ -345,7 +345,7 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 		r.trunc.truncate(r, t)
 	}
 	rd, ok := r.machine.Ready(now)
-	if !plant.On(plant.SuffixFromSaved) {
+	if !mutation.On(mutation.SuffixFromSaved) {
 		r.clean.accept(&r.status, r.state.Applied.Index, rd.Entries)
 	}
 	r.unsaved.begin(rd.Save)
@@ -359,7 +359,7 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 		}
 	}
 	r.applier.add(rd.Committed)
-	if n := len(rd.Committed); n > 0 && plant.On(plant.SuffixPrunedEarly) {
+	if n := len(rd.Committed); n > 0 && mutation.On(mutation.SuffixPrunedEarly) {
 		r.clean.prune(rd.Committed[n-1].Index)
 	}
 	r.snap.drop() // discard a received snapshot that the replication protocol did not accept
@@ -408,7 +408,7 @@ func (r *Replica) Saved(now clock.Mono) {
 	default:
 		r.machine.Saved(now)
 	}
-	if plant.On(plant.SuffixFromSaved) {
+	if mutation.On(mutation.SuffixFromSaved) {
 		st, applied := r.machine.Status(), r.state.Applied.Index
 		entries, _ := r.opts.Log.Entries(applied+1, st.Saved+1, 1<<20)
 		r.clean.accept(&st, applied, entries)

@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // SnapshotArrived delivers a received snapshot to its replica. It contains the replication message
@@ -104,7 +104,7 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.state = &st
 	r.applier.drop() // the snapshot supersedes all queued entries
 	r.applier.requestLog = r.opts.RequestLog.Above(st.LastTimestamp)
-	if !plant.On(plant.BookOfBefore) {
+	if !mutation.On(mutation.BookOfBefore) {
 		r.rebuildTxnTable()
 	}
 	t.Batch.Reset(r.opts.Log, meta.Mark)

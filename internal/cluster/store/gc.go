@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Collect configures MVCC garbage collection. The zero value selects the defaults; the simulator
@@ -110,7 +110,7 @@ func (c *collector) beginNextPass() {
 }
 
 func (c *collector) limit(now clock.Mono, v *replica.Visible) base.Timestamp {
-	if plant.On(plant.LeadersLimit) {
+	if mutation.On(mutation.LeadersLimit) {
 		return command.Collectable(v.GCThreshold, base.TimestampAt(c.oracleMS(now)))
 	}
 	limit := command.Collectable(v.GCThreshold, v.Clock)

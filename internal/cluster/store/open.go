@@ -10,11 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // add creates a replica from a state that is already durable, and assigns it to its worker.
@@ -81,7 +81,7 @@ func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	if !ok {
 		return r, fault.New(fault.Invalid, "range %d has no replica on node %d", d.Range, s.opts.Node).OnRange(d.Range)
 	}
-	if r.Instance != s.opts.Instance && !plant.On(plant.InstanceIgnored) {
+	if r.Instance != s.opts.Instance && !mutation.On(mutation.InstanceIgnored) {
 		return r, fault.New(fault.Invalid, "replica %d of range %d was lost with the stores of node %d",
 			r.Replica, d.Range, s.opts.Node).OnRange(d.Range)
 	}
@@ -125,7 +125,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	if err != nil {
 		return err
 	}
-	if asOf < forgotten && !plant.On(plant.OrderOutdated) {
+	if asOf < forgotten && !mutation.On(mutation.OrderOutdated) {
 		return fault.New(fault.Invalid,
 			"the request to create a replica of range %d is stale: it predates this node's record of removed replicas",
 			d.Range).OnRange(d.Range)

@@ -10,11 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // maxLagWait is the longest time that a read waits for a lagging replica to catch up. A healthy
@@ -179,7 +179,7 @@ func (s *Store) evaluate(
 		return wire.ReadReply{}, scheduler.NotHosted(r)
 	}
 	if (v.Replica != before.Replica || v.Descriptor.SpanEpoch != before.Descriptor.SpanEpoch) &&
-		!plant.On(plant.ReadOvertaken) {
+		!mutation.On(mutation.ReadOvertaken) {
 		return wire.ReadReply{}, fault.New(fault.WrongRange, "the span of range %d changed during the read",
 			r).OnRange(r)
 	}
@@ -222,11 +222,11 @@ func (s *Store) checkLocks(
 		if err == nil {
 			st, err = command.DecodeState(record)
 		}
-		if err == nil && !plant.On(plant.NewestInSteps) {
+		if err == nil && !mutation.On(mutation.NewestInSteps) {
 			reply.At = st.LastTimestamp
 		}
 	}
-	for i := 0; i < len(reads) && err == nil && !(at == 0 && plant.On(plant.LocksPassed)); i++ {
+	for i := 0; i < len(reads) && err == nil && !(at == 0 && mutation.On(mutation.LocksPassed)); i++ {
 		err = mvcc.Locked(*from, []base.Span{reads[i].Span}, cmp.Or(reads[i].Options.At, reply.At))
 	}
 	if err != nil {

@@ -10,11 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/scheduler"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // recover reopens the replicas found in the log store and the state store, and finishes any
@@ -134,7 +134,7 @@ func (l *leftovers) addFirstStates() error {
 			l.states[id] = first
 			continue
 		}
-		if plant.On(plant.LogOutlivesState) {
+		if mutation.On(mutation.LogOutlivesState) {
 			err = erase(l.engine, &first.Descriptor)
 		}
 		if err := errors.Join(err, l.deleteLog(id)); err != nil {
@@ -172,7 +172,7 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	if err := b.Commit(false); err != nil {
 		return nil, err
 	}
-	return s.newReplica(st, rec.HardState, !plant.On(plant.SplitForgetsPromise) || st.Applied != command.FirstMark)
+	return s.newReplica(st, rec.HardState, !mutation.On(mutation.SplitForgetsPromise) || st.Applied != command.FirstMark)
 }
 
 // checkBothStores returns a Corrupt error if a replica is in only one of the two stores. New

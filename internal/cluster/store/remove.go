@@ -10,11 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Removing a replica (S3) has a single commit point: one fsynced batch in the log store deletes the
@@ -44,7 +44,7 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 			"the replica of range %d is still replaying its log after a restart of this node", r).
 			OnRange(r).WithRemedy("retry shortly")
 	}
-	if !plant.On(plant.TombstoneEarly) {
+	if !mutation.On(mutation.TombstoneEarly) {
 		if err := s.opts.Engine.Flush(); err != nil {
 			s.spans.release(r)
 			return err
@@ -96,7 +96,7 @@ func (s *Store) destroy(v *replica.Visible) error {
 	d := *v.Descriptor
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(logstore.Tombstone{Range: d.Range, Replica: v.Replica})
-	if plant.On(plant.LogOutlivesState) {
+	if mutation.On(mutation.LogOutlivesState) {
 		if err := errors.Join(b.Commit(true), erase(s.opts.Engine, &d), s.opts.Engine.Flush()); err != nil {
 			return err
 		}
@@ -104,7 +104,7 @@ func (s *Store) destroy(v *replica.Visible) error {
 	}
 	b.DeleteRange(d.Range)
 	err := b.Commit(true)
-	if plant.On(plant.RemovalTooWide) {
+	if mutation.On(mutation.RemovalTooWide) {
 		for _, right := range s.Replicas() {
 			if bytes.Equal(right.Descriptor.Span.Start, d.Span.End) && right.Descriptor.SpanEpoch == d.SpanEpoch {
 				d.Span.End = right.Descriptor.Span.End

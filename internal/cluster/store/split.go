@@ -5,10 +5,10 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/scheduler"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ClaimSplit implements replica.Env.
@@ -47,7 +47,7 @@ func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {
 		defer s.spans.release(r)
-		if plant.On(plant.SplitForgetsVote) {
+		if mutation.On(mutation.SplitForgetsVote) {
 			b := s.opts.Log.NewBatch()
 			b.DeleteRange(r)
 			_ = b.Commit(false)

@@ -27,7 +27,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
@@ -35,6 +34,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Options configure a Store. Tick and ElectionTicks must be the same on every node of a
@@ -134,7 +134,7 @@ func (o *Options) setDefaults() {
 		o.IdleCPUs = func() float64 { return 1 }
 	}
 	o.Collect.setDefaults()
-	if plant.On(plant.PauseIgnored) {
+	if mutation.On(mutation.PauseIgnored) {
 		o.Steady = nil
 	}
 	if o.Recover == nil {

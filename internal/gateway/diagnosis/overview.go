@@ -13,12 +13,12 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 const (
@@ -78,7 +78,7 @@ func (s *Inspector) Overview(ctx context.Context) *almanacv1.OverviewResponse {
 	o := &s.overviews
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if !s.Now().Before(o.until) || plant.On(plant.OverviewForEach) {
+	if !s.Now().Before(o.until) || mutation.On(mutation.OverviewForEach) {
 		// Other callers share the result, so this caller's cancellation must not abort the work.
 		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()

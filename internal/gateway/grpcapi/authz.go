@@ -9,11 +9,11 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // topicRequest is a request that has a topic field.
@@ -348,7 +348,7 @@ func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Rout
 	if err != nil {
 		return nil
 	}
-	if c == nil || plant.On(plant.RoutesShowKeys) {
+	if c == nil || mutation.On(mutation.RoutesShowKeys) {
 		return all
 	}
 	for _, r := range all {

@@ -14,9 +14,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/audit"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Options configures an Authorizer.
@@ -241,7 +241,7 @@ func (g *Authorizer) checkCaller(r *accessState, c *rbac.Caller) error {
 
 // checkStale returns an error if the records may have changed without this node's knowledge.
 func (g *Authorizer) checkStale(r *accessState) error {
-	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !plant.On(plant.RightsStale) {
+	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !mutation.On(mutation.RightsStale) {
 		return fault.New(fault.Unavailable,
 			"this node cannot confirm that its cached permissions are current, so it serves only root").
 			WithRemedy("check that a majority of the nodes is running: almanac cluster status")

@@ -10,8 +10,8 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // loginClaims is the payload of a login token, which is a JWT. The registered claims hold the user
@@ -69,7 +69,7 @@ func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, 
 		jwt.WithTimeFunc(func() time.Time { return time.UnixMilli(g.opts.OracleMS()) }))
 	if err == nil {
 		if u := b.Users[claims.Subject]; u == nil || claims.Password != passwordFingerprint(u.Password) ||
-			claims.Made < u.Since && !plant.On(plant.TokenOutlivesUser) {
+			claims.Made < u.Since && !mutation.On(mutation.TokenOutlivesUser) {
 			err = jwt.ErrTokenInvalidClaims
 		}
 	}

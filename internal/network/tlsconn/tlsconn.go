@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ClientAuth specifies which client certificates a port accepts.
@@ -108,7 +108,7 @@ func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*
 // check rejects a user certificate where a node certificate is required, and vice versa.
 func (a ClientAuth) check(chain []*x509.Certificate) error {
 	// crypto/tls has already rejected a missing certificate if one is required
-	if plant.On(plant.HandshakeBelieved) || a == AnyClient || len(chain) == 0 {
+	if mutation.On(mutation.HandshakeBelieved) || a == AnyClient || len(chain) == 0 {
 		return nil
 	}
 	name := chain[0].Subject.CommonName

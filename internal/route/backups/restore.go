@@ -16,13 +16,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Owner is a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
@@ -473,7 +473,7 @@ func (t *Target) restored() wire.Restored {
 		r.Topic = base.TopicID(t.ID)
 	}
 	for _, g := range t.Owner.Groups {
-		g.Policy.Paused = !plant.On(plant.GroupsRun)
+		g.Policy.Paused = !mutation.On(mutation.GroupsRun)
 		// With a new version, the next request for the group sends its policy to all partitions.
 		g.Policy.Version++
 		g.Ready = false

@@ -24,7 +24,6 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
@@ -40,6 +39,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/memengine"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // The flow suite runs what hands out events from end to end in one process: dispatchers,
@@ -473,25 +473,25 @@ func TestFlow(t *testing.T) {
 
 // Each injected bug is detected within a few seeds, by the check that is meant for it.
 func TestPlantedFlow(t *testing.T) {
-	if !plant.Built {
+	if !mutation.Built {
 		t.Skip("needs the build tag plant")
 	}
-	defer plant.Set()
+	defer mutation.Set()
 	for _, p := range []struct {
 		name, caught string
-		bug          plant.Bug
+		bug          mutation.Bug
 	}{
-		{"claims ignored", "handed out again", plant.ClaimsIgnored},
-		{"a session ends for one event", "sessions were opened", plant.SessionOfOneEvent},
-		{"a lane without memory spins", "sessions were opened", plant.LaneSpins},
-		{"loss unseen", "events are acked", plant.LossUnseen},
-		{"a hung member keeps what waits for it", "events are acked", plant.HungKeeps},
+		{"claims ignored", "handed out again", mutation.ClaimsIgnored},
+		{"a session ends for one event", "sessions were opened", mutation.SessionOfOneEvent},
+		{"a lane without memory spins", "sessions were opened", mutation.LaneSpins},
+		{"loss unseen", "events are acked", mutation.LossUnseen},
+		{"a hung member keeps what waits for it", "events are acked", mutation.HungKeeps},
 	} {
 		t.Run(p.name, func(t *testing.T) {
 			for seed := uint64(1); seed <= 20; seed++ {
-				plant.Set(p.bug)
+				mutation.Set(p.bug)
 				wrong := flow(t, seed)
-				plant.Set()
+				mutation.Set()
 				if strings.Contains(strings.Join(wrong, "\n"), p.caught) {
 					t.Logf("found by seed %d: %s", seed, wrong[0])
 					return

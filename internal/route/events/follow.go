@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // errNotYet stops a listing at an event that is due by the oracle time but cannot be returned yet,
@@ -44,7 +44,7 @@ func (g *Gateway) Follow(
 		end = from.Place
 	}
 	settled := now
-	if plant.On(plant.FollowsUnsettled) {
+	if mutation.On(mutation.FollowsUnsettled) {
 		settled = 0
 	}
 	l := timeline.List{Filter: r.Filter, Events: r.Count}

@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A client follows a topic through changing nodes, while events are published with little or no
@@ -29,14 +29,14 @@ func TestFollowUnderFaults(t *testing.T) {
 // The injected bug, in which Follow skips events that are still being published, is detected within
 // a few seeds.
 func TestPlantedFollow(t *testing.T) {
-	if !plant.Built {
+	if !mutation.Built {
 		t.Skip("needs the build tag plant")
 	}
-	defer plant.Set()
+	defer mutation.Set()
 	for seed := uint64(1); seed <= 40; seed++ {
-		plant.Set(plant.FollowsUnsettled)
+		mutation.Set(mutation.FollowsUnsettled)
 		wrong := follow(t, seed)
-		plant.Set()
+		mutation.Set()
 		if strings.Contains(strings.Join(wrong, "\n"), "did not come") {
 			t.Logf("found by seed %d: %s", seed, wrong[0])
 			return

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Subscription receives a topic's due events as one member of a consumer group. It holds a delivery
@@ -343,7 +343,7 @@ func (s *Subscription) giveBack() {
 			s.owed[s.starved] = q.from
 			s.starved++
 		}
-		if plant.On(plant.SessionOfOneEvent) {
+		if mutation.On(mutation.SessionOfOneEvent) {
 			q.from.over = true
 		}
 	}

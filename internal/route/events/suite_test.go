@@ -17,12 +17,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 var (
@@ -633,25 +633,25 @@ func longest(info porcupine.LinearizationInfo, ops []porcupine.Operation) string
 
 // The suite detects injected bugs that the product has had or could have.
 func TestPlantedInTheCatalogue(t *testing.T) {
-	if !plant.Built {
+	if !mutation.Built {
 		t.Skip(`needs a build with -tags plant`)
 	}
-	defer plant.Set()
+	defer mutation.Set()
 	for _, x := range []struct {
-		bug    plant.Bug
+		bug    mutation.Bug
 		name   string
 		caught string
 	}{
-		{plant.TopicsFromMemory, "topics from memory", "not linearizable"},
-		{plant.TopicsUncorrected, "topics uncorrected", "not linearizable"},
-		{plant.CatalogueHeld, "catalogue held", "a request took"},
-		{plant.DeleteUnsealed, "delete unsealed", "not linearizable"},
-		{plant.DeleteByRecords, "delete by records", "not linearizable"},
-		{plant.CatalogueUnwritten, "catalogue unwritten", "is told of 0 nodes"},
-		{plant.CatalogueHole, "catalogue hole", "do not cover every key once"},
+		{mutation.TopicsFromMemory, "topics from memory", "not linearizable"},
+		{mutation.TopicsUncorrected, "topics uncorrected", "not linearizable"},
+		{mutation.CatalogueHeld, "catalogue held", "a request took"},
+		{mutation.DeleteUnsealed, "delete unsealed", "not linearizable"},
+		{mutation.DeleteByRecords, "delete by records", "not linearizable"},
+		{mutation.CatalogueUnwritten, "catalogue unwritten", "is told of 0 nodes"},
+		{mutation.CatalogueHole, "catalogue hole", "do not cover every key once"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
-			plant.Set(x.bug)
+			mutation.Set(x.bug)
 			for seed := uint64(1); seed <= 20; seed++ {
 				for _, p := range runSuite(t, seed) {
 					if strings.Contains(p, x.caught) {

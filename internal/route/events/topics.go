@@ -9,11 +9,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // topicCache caches topics by name for topicCacheTTL. This is safe because a topic's partitions
@@ -80,7 +80,7 @@ func (g *Gateway) KnownTopic(id base.TopicID) catalogue.Topic { return g.topics.
 // Topic reads the named topic from the catalogue. It fails with fault.NotFound if there is none.
 func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, error) {
 	known, cached := g.topics.get(name, g.store.Clock().Mono())
-	if cached && plant.On(plant.TopicsFromMemory) {
+	if cached && mutation.On(mutation.TopicsFromMemory) {
 		return known, nil
 	}
 	t, ok, err := router.Record(ctx, g.router, &catalogue.TopicTable, catalogue.TopicKey(name))
@@ -128,7 +128,7 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (c
 		return *t, cause
 	}
 	now, err := g.Topic(ctx, t.Name)
-	if plant.On(plant.TopicsUncorrected) && err == nil && now.ID != t.ID {
+	if mutation.On(mutation.TopicsUncorrected) && err == nil && now.ID != t.ID {
 		return now, catalogue.UnknownTopic(t.Name)
 	}
 	switch {
@@ -172,7 +172,7 @@ func (g *Gateway) Topics(ctx context.Context) ([]catalogue.Topic, error) {
 // CreateTopic creates a topic. The reply reports whether the topic is new, and describes any work
 // that is still pending.
 func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error) {
-	if plant.On(plant.TopicsFromMemory) && req.IfNotExists {
+	if mutation.On(mutation.TopicsFromMemory) && req.IfNotExists {
 		if t, err := g.topic(ctx, req.Name); err == nil {
 			return &wire.PlacementReply{Topic: &t}, nil
 		}

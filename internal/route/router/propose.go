@@ -7,10 +7,10 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // MinAsyncTimeout is the minimum timeout of an asynchronous request (see Begin). Such a request
@@ -137,7 +137,7 @@ func (r *Router) ProposeEach(
 		if err := r.do(ctx, each); err != nil {
 			return err
 		}
-		if len(end) == 0 || h.Kind == command.KindSetGCThreshold && plant.On(plant.CompactionHalf) {
+		if len(end) == 0 || h.Kind == command.KindSetGCThreshold && mutation.On(mutation.CompactionHalf) {
 			return nil
 		}
 		span.Start = end

@@ -8,11 +8,11 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Txn executes a compare/then/else transaction and returns its result and commit timestamp. If all
@@ -126,7 +126,7 @@ type oneShot struct {
 // that contend expects of an attempt.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx}
-	if !plant.On(plant.TriesAnew) {
+	if !mutation.On(mutation.TriesAnew) {
 		s.search = searches(x.txn, x.by.Request)
 	}
 	if x.by.IsRetry { // search in a separate read, because the transaction's own reads may fail
@@ -146,7 +146,7 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	case s.failed || err != nil && (x.legacy || !x.by.IsRetry):
 		return nil, s.compacted, err
 	case err == nil && len(u.Writes) > 0:
-	case x.by.IsRetry && !plant.On(plant.TraceOmitted):
+	case x.by.IsRetry && !mutation.On(mutation.TraceOmitted):
 		// The client will be told that nothing was written, so a delayed attempt must not write
 		// either. Commit a trace: an unchanged version with the request ID, which that attempt will
 		// find.

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Chain is the input for decisions about one replication chain: its current configuration record in
@@ -155,7 +155,7 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	slices.SortStableFunc(to, func(a, b base.ReplicaDescriptor) int { return rank(a) - rank(b) })
 	next := c.nextRecord(to, c.Orphans)
 	was := c.head()
-	if head.Replica == was.Replica && was.Report.Active && was.Report.ConfigEpoch >= c.Term || plant.On(plant.HeadKeepsTerm) {
+	if head.Replica == was.Replica && was.Report.Active && was.Report.ConfigEpoch >= c.Term || mutation.On(mutation.HeadKeepsTerm) {
 		next.Term = c.Term
 	}
 	return c.afterRelease(next, cause)
@@ -371,7 +371,7 @@ func (c *Chain) inBackoff(m *Member) bool {
 			copies++
 		}
 	}
-	return m.RejoinDelayed && (copies > 1 || plant.On(plant.RestsAsSecond))
+	return m.RejoinDelayed && (copies > 1 || mutation.On(mutation.RestsAsSecond))
 }
 
 // replaced removes a replica that is lost or no longer needed. If there is none and the chain is

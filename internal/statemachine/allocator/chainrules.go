@@ -5,8 +5,8 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Allows returns nil if next may safely follow the chain's current record, and otherwise an error
@@ -50,7 +50,7 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 	}
 	head := path[0]
 	if was := c.member(head.Replica); (was == nil || was.Role != base.RoleServing || head.Role != base.RoleServing) &&
-		!plant.On(plant.JoinAsHead) {
+		!mutation.On(mutation.JoinAsHead) {
 		return fault.New(fault.Invalid, "the replica on node %d may lack data, so it cannot be the head", head.Node).
 			WithRemedy("wait until the replica is serving")
 	}
@@ -85,7 +85,7 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 		was.Role == base.RoleSyncing:
 		return nil
 	case r.Role == base.RoleServing &&
-		(was.Role == base.RoleJoining && was.effective(c.Epoch) || plant.On(plant.JoinedServes)):
+		(was.Role == base.RoleJoining && was.effective(c.Epoch) || mutation.On(mutation.JoinedServes)):
 		return nil
 	}
 	return fault.New(fault.Invalid, "the replica on node %d has not caught up yet", r.Node)
@@ -95,7 +95,7 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 // serve local reads, or nil if there is none. A replica that is inactive at an older epoch still
 // counts, because a delayed record could activate it.
 func (c *Chain) blockingReader(next *replication.Configuration) *Member {
-	if plant.On(plant.LeaseNotWaited) {
+	if mutation.On(mutation.LeaseNotWaited) {
 		return nil
 	}
 	for _, m := range c.leaving(next) {

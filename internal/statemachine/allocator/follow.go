@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Newer reports whether a descriptor reported by a range's leader (is) supersedes a catalogue
@@ -39,7 +39,7 @@ func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDes
 	if len(old) == 0 {
 		return nil, nil
 	}
-	if plant.On(plant.CatalogueHole) {
+	if mutation.On(mutation.CatalogueHole) {
 		return old, []*base.RangeDescriptor{reported}
 	}
 	for at := old[0].Span.Start; ; {

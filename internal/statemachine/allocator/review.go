@@ -6,8 +6,8 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Review is the result of comparing a node's replicas with the catalogue. It goes into the response
@@ -38,7 +38,7 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		chain := d != nil && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
 		except := held.Active &&
 			(own.Replica != held.Replica || d.Protocol != base.ProtocolChain || d.ConfigEpoch != held.ConfigEpoch)
-		if except && !plant.On(plant.GrantToStale) && (own.Replica != 0 || !plant.On(plant.GrantToFormer)) {
+		if except && !mutation.On(mutation.GrantToStale) && (own.Replica != 0 || !mutation.On(mutation.GrantToFormer)) {
 			r.Except = append(r.Except, id)
 		}
 		switch {
@@ -56,7 +56,7 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		// A chain replica follows the record: an existing one installs it, and a missing one is
 		// created empty.
 		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch &&
-			!plant.On(plant.GrantToStale):
+			!mutation.On(mutation.GrantToStale):
 			r.Create = append(r.Create, *d)
 		case !except && own.Replica == held.Replica || !holds:
 			delete(node.needsReview, id)

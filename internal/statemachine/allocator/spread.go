@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Rebalancing minimizes the sum of the squares of the nodes' replica counts. Moving a replica from
@@ -41,7 +41,7 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 // arriving returns the members of a range plus a new learner on h.
 func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
 	id := d.NextReplica
-	if plant.On(plant.ReplicaReused) {
+	if mutation.On(mutation.ReplicaReused) {
 		for id = 1; slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
 			return r.Replica == id
 		}); id++ {

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // saving tracks which part of the log and which epoch the host has persisted or is persisting.
@@ -30,7 +30,7 @@ type save struct {
 // or longer, and 0 otherwise.
 func (m *Machine) diskStalledSince() clock.Mono {
 	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick &&
-		!plant.On(plant.DiskUnblamed) {
+		!mutation.On(mutation.DiskUnblamed) {
 		return s.inFlight[0].begun
 	}
 	return 0
@@ -108,7 +108,7 @@ func (m *Machine) durable() uint64 { return m.durableAfter(m.saving.saved) }
 // to saved.
 func (m *Machine) durableAfter(saved uint64) uint64 {
 	p := &m.place
-	if saved = min(saved, p.verified); p.isHead() || plant.On(plant.ChainCommitsOnOwnSave) {
+	if saved = min(saved, p.verified); p.isHead() || mutation.On(mutation.ChainCommitsOnOwnSave) {
 		return saved
 	}
 	return min(saved, p.upstreamSaved)

@@ -6,9 +6,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // placement is that of one term. The product's plan decides, or any other record that its rules
@@ -57,7 +57,7 @@ func (w *world) report(p *peer) {
 	}
 	st, life, sent := p.shown, p.life, w.now
 	epoch := st.Epoch
-	if plant.On(plant.EpochNotBegun) {
+	if mutation.On(mutation.EpochNotBegun) {
 		epoch = p.machine.epoch
 	}
 	is := allocator.Replica{
@@ -73,7 +73,7 @@ func (w *world) report(p *peer) {
 		}
 		w.heard[p.id], w.known[p.id] = w.now, is
 		record := *w.latest()
-		stale := is.Active && is.ConfigEpoch != record.Epoch && !plant.On(plant.GrantToStale)
+		stale := is.Active && is.ConfigEpoch != record.Epoch && !mutation.On(mutation.GrantToStale)
 		lease := w.placement.leases.Grant(node(p.id), 0, w.now) && !stale
 		w.post(message{do: func() {
 			if p.machine == nil || p.life != life {
@@ -101,7 +101,7 @@ func (w *world) learn(p *peer, c *replication.Configuration) {
 func (w *world) coordinate() {
 	switch {
 	case len(w.late) > 0 && w.rng.IntN(6) == 0:
-		if late := w.late[0]; plant.On(plant.StalePlacement) && late.Epoch == w.latest().Epoch+1 {
+		if late := w.late[0]; mutation.On(mutation.StalePlacement) && late.Epoch == w.latest().Epoch+1 {
 			w.write(&late)
 		}
 		w.late = w.late[1:]
@@ -119,7 +119,7 @@ func (w *world) coordinate() {
 func (w *world) decide() {
 	c := w.chain()
 	d := c.Next()
-	if d.Record != nil && !plant.Built {
+	if d.Record != nil && !mutation.Built {
 		if err := c.Allows(d.Record); err != nil {
 			w.fail("the plan breaks a rule: %v\n%+v\n%+v", err, c, d.Record)
 		}

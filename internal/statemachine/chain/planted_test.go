@@ -4,38 +4,38 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // TestPlantedBugs checks that the random schedules detect each injected bug. With -schedules it
 // reports how many schedules detect each one.
 func TestPlantedBugs(t *testing.T) {
-	if !plant.Built {
+	if !mutation.Built {
 		t.Skip("needs the build tag plant")
 	}
-	defer plant.Set()
-	for name, bug := range map[string]plant.Bug{
-		"epoch unchecked":        plant.ChainEpochUnchecked,
-		"fence not saved":        plant.ChainFenceNotSaved,
-		"head keeps its term":    plant.ChainHeadKeepsTerm,
-		"forwards unverified":    plant.ChainForwardUnverified,
-		"not truncated":          plant.ChainNotTruncated,
-		"commits on own save":    plant.ChainCommitsOnOwnSave,
-		"tail answers early":     plant.ChainTailAnswersEarly,
-		"tail without a lease":   plant.ChainTailWithoutLease,
-		"lease of an old report": plant.ChainLeaseOfOldReport,
+	defer mutation.Set()
+	for name, bug := range map[string]mutation.Bug{
+		"epoch unchecked":        mutation.ChainEpochUnchecked,
+		"fence not saved":        mutation.ChainFenceNotSaved,
+		"head keeps its term":    mutation.ChainHeadKeepsTerm,
+		"forwards unverified":    mutation.ChainForwardUnverified,
+		"not truncated":          mutation.ChainNotTruncated,
+		"commits on own save":    mutation.ChainCommitsOnOwnSave,
+		"tail answers early":     mutation.ChainTailAnswersEarly,
+		"tail without a lease":   mutation.ChainTailWithoutLease,
+		"lease of an old report": mutation.ChainLeaseOfOldReport,
 
-		"joining replica as head":         plant.JoinAsHead,
-		"joining replica serves":          plant.JoinedServes,
-		"new head in the old term":        plant.HeadKeepsTerm,
-		"lease not waited for":            plant.LeaseNotWaited,
-		"lease granted beside a removal":  plant.GrantWhileRemoving,
-		"lease for a replica left behind": plant.GrantToStale,
-		"record of an earlier placement":  plant.StalePlacement,
-		"epoch reported before it begins": plant.EpochNotBegun,
+		"joining replica as head":         mutation.JoinAsHead,
+		"joining replica serves":          mutation.JoinedServes,
+		"new head in the old term":        mutation.HeadKeepsTerm,
+		"lease not waited for":            mutation.LeaseNotWaited,
+		"lease granted beside a removal":  mutation.GrantWhileRemoving,
+		"lease for a replica left behind": mutation.GrantToStale,
+		"record of an earlier placement":  mutation.StalePlacement,
+		"epoch reported before it begins": mutation.EpochNotBegun,
 	} {
 		t.Run(name, func(t *testing.T) {
-			plant.Set(bug)
+			mutation.Set(bug)
 			if *schedules > 0 {
 				found, began := 0, time.Now()
 				for i := range uint64(*schedules) {

@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Split is the command that splits a range in two (R2). The range keeps the keys below Key. The
@@ -122,7 +122,7 @@ func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 func (st *State) Inherit(r storage.Reader, right *base.RangeDescriptor) (*State, error) {
 	first := *st
 	first.Descriptor, first.Applied = *right, FirstMark
-	if plant.On(plant.SplitForgetsClosing) {
+	if mutation.On(mutation.SplitForgetsClosing) {
 		first.Closing = false
 	}
 	var err error

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Commit holds the parameters with which a transaction is applied.
@@ -44,7 +44,7 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 	a := c.applier(v)
 	defer a.end()
 	a.branches = a.first[:0]
-	if c.Request != (base.RequestID{}) && !plant.On(plant.RequestsForgotten) {
+	if c.Request != (base.RequestID{}) && !mutation.On(mutation.RequestsForgotten) {
 		if err := a.findEarlier(txn); err != nil {
 			return nil, 0, err
 		}
@@ -54,14 +54,14 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 	// may be retried and must not be mistaken for a duplicate.
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) {
 		if err := a.checkWritable(); err != nil {
-			if c.IsRetry && plant.On(plant.LockLeavesTrace) {
+			if c.IsRetry && mutation.On(mutation.LockLeavesTrace) {
 				_ = a.leaveTrace(txn)
 			}
 			return nil, 0, err
 		}
 	}
 	res, err := a.evaluate(txn)
-	if c.IsRetry && !a.wrote && !plant.On(plant.TraceOmitted) {
+	if c.IsRetry && !a.wrote && !mutation.On(mutation.TraceOmitted) {
 		if e := a.leaveTrace(txn); e != nil {
 			err = e
 		}
@@ -92,10 +92,10 @@ func (c *Commit) applier(v storage.View) *applier {
 // closed. Locks are checked first: the rejection by a closed range is final, so it may be returned
 // only when no other attempt of the request can still commit.
 func (a *applier) checkWritable() error {
-	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil && !plant.On(plant.LocksIgnored) {
+	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil && !mutation.On(mutation.LocksIgnored) {
 		return err
 	}
-	if a.Closed && !plant.On(plant.ClosingIgnored) {
+	if a.Closed && !mutation.On(mutation.ClosingIgnored) {
 		return fault.New(fault.NotFound, "the keyspace is being deleted")
 	}
 	return nil

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Collection is one pass of MVCC garbage collection over a span. It finds the versions that no read
@@ -121,7 +121,7 @@ func (c *Collection) classify(g *Garbage) error {
 		if !live {
 			c.tombstone = bytes.Clone(k)
 		}
-		if !live && plant.On(plant.TombstoneFirst) {
+		if !live && mutation.On(mutation.TombstoneFirst) {
 			g.add(c.tombstone, size)
 			c.tombstone = nil
 		}

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Update is the commit of an optimistic transaction: a set of writes, and the read set on which
@@ -37,15 +37,15 @@ type Write struct {
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
-	if at, err := a.alreadyApplied(u); (at != 0 || err != nil) && !plant.On(plant.WholeForgotten) {
+	if at, err := a.alreadyApplied(u); (at != 0 || err != nil) && !mutation.On(mutation.WholeForgotten) {
 		return at, err
 	}
 	if c.Request != (base.RequestID{}) {
 		c.RequestLog.add(c.Request, c.At)
 	}
 	err := a.admit(u)
-	if plant.On(plant.WholeUnchecked) && fault.KindOf(err) == fault.Conflict ||
-		plant.On(plant.WholePassesLocks) && fault.KindOf(err) == fault.Locked {
+	if mutation.On(mutation.WholeUnchecked) && fault.KindOf(err) == fault.Conflict ||
+		mutation.On(mutation.WholePassesLocks) && fault.KindOf(err) == fault.Locked {
 		err = nil
 	}
 	if err != nil {
@@ -63,7 +63,7 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 // none did. Checking one key is enough, because every write stores the request ID, even the delete
 // of a key that does not exist.
 func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
-	if a.Request == (base.RequestID{}) || plant.On(plant.RequestsForgotten) {
+	if a.Request == (base.RequestID{}) || mutation.On(mutation.RequestsForgotten) {
 		return 0, nil
 	}
 	return a.writtenKey(base.PointSpan(u.Writes[0].Key))
@@ -72,7 +72,7 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 // admit checks an update against locks, a closed range and its read set. It returns nil if the
 // update can be applied.
 func (a *applier) admit(u *Update) error {
-	if err := a.checkWritable(); err != nil && !plant.On(plant.LocksLast) {
+	if err := a.checkWritable(); err != nil && !mutation.On(mutation.LocksLast) {
 		return err
 	}
 	if len(u.Reads) > 0 {
@@ -85,11 +85,11 @@ func (a *applier) admit(u *Update) error {
 		if err != nil {
 			return err
 		}
-		if key != nil && !plant.On(plant.ReadsUnchecked) {
+		if key != nil && !mutation.On(mutation.ReadsUnchecked) {
 			return Conflict(key, at, u.Snapshot)
 		}
 	}
-	if plant.On(plant.LocksLast) {
+	if mutation.On(mutation.LocksLast) {
 		return a.checkWritable()
 	}
 	return nil
@@ -112,7 +112,7 @@ func (a *applier) setOrDelete(w *Write) error {
 		return a.put(&Op{Kind: OpPut, Span: base.PointSpan(w.Key), Value: w.Value}, &OpResult{})
 	}
 	_, size, err := a.previous(w.Key, false)
-	if err != nil || size == 0 && plant.On(plant.DeleteLeavesNothing) {
+	if err != nil || size == 0 && mutation.On(mutation.DeleteLeavesNothing) {
 		return err
 	}
 	a.key, a.val = keys.AppendVersion(a.key[:0], w.Key, a.At), appendTombstone(a.val[:0], a.Request)

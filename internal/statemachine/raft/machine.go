@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Machine is the Raft instance of one replica. Step, Notice and Propose change it. Ready returns
@@ -89,7 +89,7 @@ func New(o Options) (*Machine, error) {
 		logEnd: logEnd{last, last},
 		ballot: ballot{vote, o.HardState.Body},
 	}
-	if o.Restarted && !plant.On(plant.PromiseForgotten) {
+	if o.Restarted && !mutation.On(mutation.PromiseForgotten) {
 		m.voteLease.withheldUntil = o.Started.Add(m.voteLease.length)
 	}
 	m.node, err = etcdraft.NewRawNode(&etcdraft.Config{

@@ -8,8 +8,8 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // save is the data that a Ready asked the host to persist, and the messages to deliver to upstream
@@ -152,7 +152,7 @@ func (m *Machine) saving(msg *pb.Message, rd *etcdraft.Ready, out *replication.R
 		switch {
 		case r.GetTo() == uint64(m.opts.Replica):
 			s.then = append(s.then, r)
-		case r.GetType() == pb.MsgVoteResp && plant.On(plant.VoteBeforeSave):
+		case r.GetType() == pb.MsgVoteResp && mutation.On(mutation.VoteBeforeSave):
 			out.Early = append(out.Early, m.message(r))
 		default:
 			out.Late = append(out.Late, m.message(r))

@@ -10,7 +10,7 @@ import (
 	"sort"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Action is the operation that a grant allows. The values are stored on disk; never renumber them.
@@ -127,7 +127,7 @@ func (r *Permissions) Allow(need Grant) bool {
 	if !found {
 		i--
 	}
-	if i >= 0 && plant.On(plant.HalfSpanGranted) {
+	if i >= 0 && mutation.On(mutation.HalfSpanGranted) {
 		return spans[i].ContainsKey(need.Span.Start)
 	}
 	return i >= 0 && spans[i].Contains(need.Span)

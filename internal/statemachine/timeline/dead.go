@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // DeadReason is the reason why a group dead-lettered an event. The values are stored on disk; never
@@ -45,7 +45,7 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 		DiedMS:     s.clockMS,
 		Error:      e.Error,
 	}
-	if !plant.On(plant.DeadUnwritten) {
+	if !mutation.On(mutation.DeadUnwritten) {
 		record := appendDead(nil, &d, e.Position, value)
 		if err := s.v.Set(s.p.deadKey(s.g.Group, d.Number), record); err != nil {
 			return err
@@ -59,7 +59,7 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 		s.g.NextDead++
 		s.g.Dead++
 	}
-	if !listed || plant.On(plant.DeadUnsettled) {
+	if !listed || mutation.On(mutation.DeadUnsettled) {
 		return nil
 	}
 	return s.removeRetry(e.Position)
@@ -92,7 +92,7 @@ func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, er
 		d.Event, err = decodeEvent(pos, event)
 	}
 	if err != nil {
-		return DeadLetter{}, decodeError(err, "dead letter %d in partition %v", number, p)
+		return DeadLetter{}, corruptRecord(err, "dead letter %d in partition %v", number, p)
 	}
 	return d, nil
 }

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A dead letter contains a copy of its event, and can outlive the original. A cancel must therefore
@@ -44,7 +44,7 @@ func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 	d.Format(copiesFormat, "an entry of the dead letter index")
 	numbers := codec.List(&d, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
 	if err := d.End("an entry of the dead letter index"); err != nil {
-		return nil, decodeError(err, "partition %v", p)
+		return nil, corruptRecord(err, "partition %v", p)
 	}
 	return numbers, nil
 }
@@ -120,7 +120,7 @@ func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn f
 // cancelCopies sets FlagCancelled on the copies of an event in the group's dead letters. The dead
 // letters remain, and their encoded size does not change.
 func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) error {
-	if plant.On(plant.CopiesUncancelled) {
+	if mutation.On(mutation.CopiesUncancelled) {
 		return nil
 	}
 	return p.eachCopy(v, g, pos, func(d *DeadLetter) error {

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // StartRule specifies the initial position of a group's cursor. The values are stored on disk;
@@ -188,7 +188,7 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 	families := []keys.Family{keys.FamilyAcked, keys.FamilyRetry}
 	if c.Delete {
 		g, families = Group{}, append(families, keys.FamilyDead)
-		if plant.On(plant.DeletedReturns) {
+		if mutation.On(mutation.DeletedReturns) {
 			return v.Delete(p.groupKey(c.Group))
 		}
 	} else {
@@ -198,13 +198,13 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 		g.Generation++
 		g.Acked, g.Retrying = 0, 0
 	}
-	if !plant.On(plant.ResetKeepsAcks) {
+	if !mutation.On(mutation.ResetKeepsAcks) {
 		if err := p.voidAcks(v, c.Group); err != nil {
 			return err
 		}
 	}
 	for _, f := range families {
-		if plant.On(plant.ResetLeavesMarks) {
+		if mutation.On(mutation.ResetLeavesMarks) {
 			break
 		}
 		lower := bytes.Clone(p.groupPrefix(f, c.Group))

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // An event may have a guard: a condition on keys that a transaction evaluates once the event is
@@ -113,7 +113,7 @@ func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 		return nil, err
 	case !ok:
 		return it.rejection(uint8(ResultNotFound), nil, "the event does not exist"), nil
-	case !ev.Undecided() && !plant.On(plant.DecidesTwice), ev.Position.DueMS > a.clockMS:
+	case !ev.Undecided() && !mutation.On(mutation.DecidesTwice), ev.Position.DueMS > a.clockMS:
 		return it.rejection(uint8(ResultAlreadyCancelled), nil, "the event is not due or has no undecided guard"), nil
 	}
 	return nil, nil

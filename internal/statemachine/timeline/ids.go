@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Publishes are deduplicated by message ID. An ID is taken until an expiry time on the range clock.
@@ -196,7 +196,7 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		if bucketAt(level, fromMS) == now {
 			return nil
 		}
-		if plant.On(plant.BucketDroppedEarly) {
+		if mutation.On(mutation.BucketDroppedEarly) {
 			now = now.next()
 		}
 		lower := bytes.Clone(e.p.bucketKey(bucket{level: level}))
@@ -228,7 +228,7 @@ func decodeID(p base.PartitionID, value []byte) (takenID, error) {
 		r.Fail("the expiry time %d ms is negative", t.freeMS)
 	}
 	if err := r.End("a message ID entry"); err != nil {
-		return takenID{}, decodeError(err, "partition %v", p)
+		return takenID{}, corruptRecord(err, "partition %v", p)
 	}
 	return t, nil
 }

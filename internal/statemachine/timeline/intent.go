@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // In two-phase commit, the prewrite leaves an intent in each partition that the transaction
@@ -96,7 +96,7 @@ func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 	r.Format(lockFormat, "a lock")
 	void, of = r.Bool(), r.Attempt()
 	if err := r.End("a lock"); err != nil {
-		return of, false, decodeError(err, "a lock")
+		return of, false, corruptRecord(err, "a lock")
 	}
 	return of, void, nil
 }
@@ -176,7 +176,7 @@ func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 		ReadItem(r, p, &it.Item)
 	})
 	if err := r.End("an intent"); err != nil {
-		return intent{}, decodeError(err, "partition %v", p)
+		return intent{}, corruptRecord(err, "partition %v", p)
 	}
 	return in, nil
 }
@@ -232,7 +232,7 @@ func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
 // Intended returns a fault.Locked error if a partition in spans has an intent of a transaction that
 // may commit at or below the timestamp at.
 func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
-	if plant.On(plant.ListsPassMarks) {
+	if mutation.On(mutation.ListsPassMarks) {
 		return nil
 	}
 	for _, span := range spans {
@@ -258,8 +258,8 @@ func Held(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Positio
 
 func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (bool, error) {
 	_, marked, err := p.readLock(r, p.eventLockKey(pos))
-	marked = marked && !plant.On(plant.ChangesPass)
-	if !marked && err == nil && !plant.On(plant.AcksPass) {
+	marked = marked && !mutation.On(mutation.ChangesPass)
+	if !marked && err == nil && !mutation.On(mutation.AcksPass) {
 		_, marked, err = p.readLock(r, p.ackLockKey(g, pos))
 	}
 	return marked, err

@@ -4,8 +4,8 @@ import (
 	"bytes"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Move is the command that reschedules a pending event, and optionally replaces its payload.
@@ -93,7 +93,7 @@ func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	}
 	due := dueMS(a.clockMS, to)
 	ev.Revision, ev.Payload = a.revision, to.Payload
-	if err := a.add(due, ev); err != nil || ev.MessageID == "" || plant.On(plant.MovedForgetsID) {
+	if err := a.add(due, ev); err != nil || ev.MessageID == "" || mutation.On(mutation.MovedForgetsID) {
 		return err
 	}
 	if err := a.findTaken([]NewEvent{*to}); err != nil {

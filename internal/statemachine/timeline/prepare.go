@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Preparation is the prewrite of a transaction's items in the partitions of one range. Call
@@ -114,7 +114,7 @@ func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
 // needs.
 func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	if it.Ack != nil {
-		if !plant.On(plant.AcksUnmarked) {
+		if !mutation.On(mutation.AcksUnmarked) {
 			a.lockKeys = [][]byte{p.ackLockKey(it.Ack.Group, it.Ack.Position)}
 		}
 		return a, nil
@@ -124,10 +124,10 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		return a, nil
 	}
 	name := func(id string, key []byte) {
-		if id != "" && !plant.On(plant.IDsUnmarked) {
+		if id != "" && !mutation.On(mutation.IDsUnmarked) {
 			a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 		}
-		if len(key) > 0 && !plant.On(plant.KeysUnmarked) {
+		if len(key) > 0 && !mutation.On(mutation.KeysUnmarked) {
 			a.lockKeys = append(a.lockKeys, p.orderingLockKey(key))
 		}
 	}
@@ -175,7 +175,7 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 		if err != nil || f == nil {
 			return fatal(err)
 		}
-		if named && !plant.On(plant.ItemRefusalForgotten) {
+		if named && !mutation.On(mutation.ItemRefusalForgotten) {
 			if err := t.view.Set(p.requestKey(&Part{Request: id}), appendEnded(nil, 0, f)); err != nil {
 				return fatal(err)
 			}
@@ -229,7 +229,7 @@ func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Erro
 			return f, err
 		}
 	}
-	if plant.On(plant.AcksUnjudged) {
+	if mutation.On(mutation.AcksUnjudged) {
 		return nil, nil
 	}
 	return validateAcks(a.v, p.id, a.clockMS, items)
@@ -357,7 +357,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 		in := intent{by: by, items: make([]intentItem, len(items))}
 		in.by.Key = p.logical
 		var marks [][]byte
-		if !plant.On(plant.AttemptsUnmarked) {
+		if !mutation.On(mutation.AttemptsUnmarked) {
 			marks = p.requestLockKeys(by.Request)
 		}
 		shared := len(p.prefix(keys.FamilyIntent))
@@ -368,7 +368,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 				continue // no event to lock: a replacement publishes a new one, and a cancel is a no-op
 			}
 			in.items[i].at = at
-			if !plant.On(plant.EventsUnmarked) {
+			if !mutation.On(mutation.EventsUnmarked) {
 				marks = append(marks, p.eventLockKey(at))
 			}
 		}

@@ -3,8 +3,8 @@ package timeline
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ApplyPublish publishes the events of p and returns one result for each, in order. An invalid
@@ -89,7 +89,7 @@ func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 		_, err := a.unlessLocked(part.Atomic, events)
 		return err
 	}
-	if !part.New && !plant.On(plant.PublishesForgotten) {
+	if !part.New && !mutation.On(mutation.PublishesForgotten) {
 		value, ok, err := a.v.Get(a.p.requestKey(part))
 		if err != nil {
 			return err
@@ -251,7 +251,7 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		return nil
 	}
 	free := max(j.dueMS, a.clockMS+a.policy.Window())
-	if plant.On(plant.IDFreeWhenDue) {
+	if mutation.On(mutation.IDFreeWhenDue) {
 		free = j.dueMS
 	}
 	a.take(e.MessageID, free, located{ev.Position, ev.Handle})

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Ending resolves the intents of one transaction attempt in a range, by committing or aborting
@@ -75,7 +75,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 		}
 		done.Acked = append(done.Acked, b)
 	}
-	if in.by.Request == (base.RequestID{}) || plant.On(plant.PublishesForgotten) {
+	if in.by.Request == (base.RequestID{}) || mutation.On(mutation.PublishesForgotten) {
 		return nil
 	}
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
@@ -258,7 +258,7 @@ func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, cause *fa
 		r.Fail("exactly one of the commit timestamp (%d) and the rejection (%v) must be set", at, cause)
 	}
 	if err := r.End("the record of a transaction's request"); err != nil {
-		return 0, nil, decodeError(err, "partition %v", p)
+		return 0, nil, corruptRecord(err, "partition %v", p)
 	}
 	return at, cause, nil
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Retry is an entry in a group's retry list. The entry keeps track of an event that has not been
@@ -66,7 +66,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	reason := entry.add(&s.g.Policy, f, s.clockMS)
 	switch {
 	case reason != 0:
-		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil || plant.On(plant.DeadUnsettled) {
+		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil || mutation.On(mutation.DeadUnsettled) {
 			return Full, err
 		}
 		return Dead, nil
@@ -75,7 +75,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	case !listed:
 		s.g.Retrying++
 	}
-	if plant.On(plant.NackForgets) && f.Kind == FailureNack || plant.On(plant.AsideForgets) && f.Kind == FailureAside {
+	if mutation.On(mutation.NackForgets) && f.Kind == FailureNack || mutation.On(mutation.AsideForgets) && f.Kind == FailureAside {
 		return Retrying, nil
 	}
 	return Retrying, s.v.Set(s.p.retryKey(s.g.Group, entry.Position), appendRetry(nil, &entry))
@@ -216,7 +216,7 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 		r.Fail("the retry time %d ms is negative", e.NotBeforeMS)
 	}
 	if err := r.End("a retry entry"); err != nil {
-		return Retry{}, decodeError(err, "retry of %v in partition %v", pos, p)
+		return Retry{}, corruptRecord(err, "retry of %v in partition %v", pos, p)
 	}
 	return e, nil
 }

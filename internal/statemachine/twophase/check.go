@@ -4,8 +4,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Check validates the read set of a transaction: no key in Reads may have a version after Snapshot
@@ -27,7 +27,7 @@ type Check struct {
 // in between.
 func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
-	if legacy || plant.On(plant.TombstonesUnchecked) {
+	if legacy || mutation.On(mutation.TombstonesUnchecked) {
 		now.Range = mvcc.RangeOptions{MinMod: c.Snapshot + 1, Limit: 1, KeysOnly: true}
 		then.Range = mvcc.RangeOptions{At: c.Snapshot, CountOnly: true}
 		return now, then

@@ -6,9 +6,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Message is a request that a Coordinator or a Recovery asks its host (package txn) to send. The
@@ -96,7 +96,7 @@ func NewCoordinator(
 	for _, read := range reads {
 		c.divideRead(read)
 	}
-	c.mayCommit = len(c.check.Reads) == 0 || plant.On(plant.ImplicitWithReads)
+	c.mayCommit = len(c.check.Reads) == 0 || mutation.On(mutation.ImplicitWithReads)
 	c.prewrites[0].Implicit, c.prewrites[0].Parts = c.mayCommit, c.parts
 	return c
 }
@@ -204,10 +204,10 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	case a.State != Prepared:
 		return c.abort(errAborted)
 	}
-	if c.at = max(c.at, a.At); plant.On(plant.PrimaryStamp) && a.Primary {
+	if c.at = max(c.at, a.At); mutation.On(mutation.PrimaryStamp) && a.Primary {
 		c.at = a.At
 	}
-	if a.Primary || !plant.On(plant.CheckedAtPrimary) {
+	if a.Primary || !mutation.On(mutation.CheckedAtPrimary) {
 		c.check.At = max(c.check.At, a.At)
 	}
 	if c.missing--; c.missing > 0 {
@@ -217,7 +217,7 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 		c.setVerdict(Verdict{Committed: c.at}) // parallel commit: the attempt can no longer abort
 		return c.decide(c.at)
 	}
-	if plant.On(plant.ReadsNotRepeated) {
+	if mutation.On(mutation.ReadsNotRepeated) {
 		return c.decide(c.at)
 	}
 	c.step = checking
@@ -258,7 +258,7 @@ func (c *Coordinator) decided(a Response, err error) []Message {
 	case implicit: // a recovery finished the parallel commit and deleted the record
 		return c.conclude(c.at, primary)
 	}
-	if plant.On(plant.AbortedIsCommitted) && c.at != 0 {
+	if mutation.On(mutation.AbortedIsCommitted) && c.at != 0 {
 		c.setVerdict(Verdict{Committed: c.at})
 	}
 	if Final(c.abortCause) {
@@ -292,9 +292,9 @@ func Final(cause error) bool {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
 		return true
 	case fault.NotFound:
-		return fault.As(cause).Range != 0 || plant.On(plant.NotFoundIsFinal)
+		return fault.As(cause).Range != 0 || mutation.On(mutation.NotFoundIsFinal)
 	case fault.Locked:
-		return plant.On(plant.LockedIsFinal)
+		return mutation.On(mutation.LockedIsFinal)
 	}
 	return false
 }
@@ -315,7 +315,7 @@ type outcome struct {
 func (o *outcome) decide(at base.Timestamp) []Message {
 	o.step, o.at = deciding, at
 	send := []Message{o.message(0)}
-	for i := 1; i < len(o.parts) && at != 0 && plant.On(plant.OthersFirst); i++ {
+	for i := 1; i < len(o.parts) && at != 0 && mutation.On(mutation.OthersFirst); i++ {
 		send = append([]Message{o.message(i)}, send...)
 	}
 	return send

@@ -7,11 +7,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // The clients of the walk, and who does what they ask for.
@@ -109,7 +109,7 @@ func (w *world) recover(h *base.Holder) {
 
 // read reads a key at a timestamp, once no lock is in the way.
 func (w *world) read(k string, at base.Timestamp, done func(string, error)) {
-	if plant.On(plant.VersionsFirst) {
+	if mutation.On(mutation.VersionsFirst) {
 		r, told := w.owner(logical(k)), done
 		r.promised = max(r.promised, at)
 		early := w.value(k, at)
@@ -354,13 +354,13 @@ func (w *world) look(k string) {
 	case 1: // the newest version
 		found.at = max(r.state.LastTimestamp, 1) // 0 is another question
 		newest := func() {
-			if mvcc.Locked(w.view, []base.Span{point(k)}, found.at) == nil || plant.On(plant.LocksPassed) {
+			if mvcc.Locked(w.view, []base.Span{point(k)}, found.at) == nil || mutation.On(mutation.LocksPassed) {
 				done(w.value(k, found.at), nil)
 			} else {
 				atTimestamp()
 			}
 		}
-		if plant.On(plant.NewestInSteps) {
+		if mutation.On(mutation.NewestInSteps) {
 			w.fly(newest)
 		} else {
 			newest()

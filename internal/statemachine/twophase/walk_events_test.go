@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // The events of the walk: a topic with two partitions, and a group that gets what falls due.
@@ -216,7 +216,7 @@ func (w *world) handOut() {
 		return
 	}
 	until, waits := r.state.Clock.Millis(), map[string]bool{}
-	if !plant.On(plant.HandedOutByClock) {
+	if !mutation.On(mutation.HandedOutByClock) {
 		until = min(until, w.now.Millis())
 	}
 	for _, e := range w.events(p) {
@@ -234,7 +234,7 @@ func (w *world) handOut() {
 		_, works := w.seen.working[at]
 		key := string(e.OrderingKey)
 		switch {
-		case held && !plant.On(plant.MarkedHandedOut), e.Undecided() && !plant.On(plant.GuardIgnored), w.ordered &&
+		case held && !mutation.On(mutation.MarkedHandedOut), e.Undecided() && !mutation.On(mutation.GuardIgnored), w.ordered &&
 			waits[key]:
 		case works && w.r.IntN(4) == 0:
 			w.failedDelivery(at, timeline.FailureLost)

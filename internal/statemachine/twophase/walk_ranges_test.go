@@ -6,10 +6,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // The ranges of the walk, and what happens to them.
@@ -41,7 +41,7 @@ func (w *world) order(
 		case r.term != term: // another leader gives stamps of its own
 			w.order(key, kind, by, body, done)
 			return
-		case h.Timestamp <= r.promised && !plant.On(plant.PromisedIgnored):
+		case h.Timestamp <= r.promised && !mutation.On(mutation.PromisedIgnored):
 			h.Timestamp = w.fetch()
 			w.fly(appended)
 			return

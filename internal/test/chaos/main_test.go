@@ -19,7 +19,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/test/mutation"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -41,10 +41,10 @@ var bug = flag.String("bug", "",
 
 // bugs are those that TestChaos finds, and RightsStale, which
 // TestRevokedPermissionIsEnforcedEverywhere finds.
-var bugs = map[string]plant.Bug{
-	"KeysOvertake": plant.KeysOvertake, "CancelledHandedOut": plant.CancelledHandedOut,
-	"NackForgets": plant.NackForgets,
-	"RightsStale": plant.RightsStale,
+var bugs = map[string]mutation.Bug{
+	"KeysOvertake": mutation.KeysOvertake, "CancelledHandedOut": mutation.CancelledHandedOut,
+	"NackForgets": mutation.NackForgets,
+	"RightsStale": mutation.RightsStale,
 }
 
 // buildFlags returns the flags for go build. They limit the validity of cached permissions to 10 s,

@@ -1,4 +1,4 @@
-package plant
+package mutation
 
 import (
 	"debug/dwarf"

@@ -1,9 +1,9 @@
-// Package plant lets tests break the product on purpose, to see whether their checks notice.
+// Package mutation lets tests break the product on purpose, to see whether their checks notice.
 // Product code has hooks such as `if plant.On(plant.LeaseTooLong)` at the places where such a
 // bug could be. Bugs can be switched on only in a build with the tag "plant". In all other
 // builds On is the constant false, and the compiler removes the hooks. The package only names
 // the bugs; the hooks contain them.
-package plant
+package mutation
 
 // Bug is a mistake that a hook in product code can make.
 type Bug uint8

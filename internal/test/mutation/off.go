@@ -1,6 +1,6 @@
 //go:build !plant
 
-package plant
+package mutation
 
 // Built says whether this build can switch on bugs. That needs the build tag "plant".
 const Built = false

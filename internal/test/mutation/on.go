@@ -1,6 +1,6 @@
 //go:build plant
 
-package plant
+package mutation
 
 import (
 	"os"
