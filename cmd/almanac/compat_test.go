@@ -50,7 +50,7 @@ func TestPromises(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	commands := compat.Commands(ctx, program)
-	answers, err := compat.Answers(ctx, program, program, t.TempDir())
+	answers, err := compat.RunSession(ctx, program, program, t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,7 +71,7 @@ func TestPromises(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, missing := range now.Lacks(withBenchDefaultsResolved(before)) {
+	for _, missing := range now.Missing(withBenchDefaultsResolved(before)) {
 		t.Errorf("the last release had %s", missing)
 	}
 }

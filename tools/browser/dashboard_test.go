@@ -369,7 +369,7 @@ func cluster(t *testing.T) *proctest.Cluster {
 		"-o", binary, "./cmd/almanac").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	c := proctest.LayOut(t, localcluster.Options{Binary: binary, Dir: dir})
+	c := proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: dir})
 	c.Form()
 	return c
 }

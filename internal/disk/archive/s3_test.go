@@ -54,7 +54,7 @@ func TestS3(t *testing.T) {
 func TestS3SurvivesIntermittentFailures(t *testing.T) {
 	a, store := inS3(t)
 	var n atomic.Int64
-	store.Spoil(func(w http.ResponseWriter, r *http.Request) {
+	store.Intercept(func(w http.ResponseWriter, r *http.Request) {
 		switch n.Add(1) % 5 {
 		case 1:
 			fakes3.Reject(w, http.StatusServiceUnavailable, "SlowDown")
@@ -86,19 +86,19 @@ func TestS3ErrorsHaveRemedies(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			a, store := inS3(t)
-			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
+			store.Intercept(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
 			_, err := a.Begin(t.Context(), b1, time.Now())
 			if fault.KindOf(err) != test.kind || !strings.Contains(err.Error(), store.Server.URL) ||
 				fault.As(err).Remedy == "" {
 				t.Errorf("got %v", err)
 			}
-			store.Spoil(nil)
+			store.Intercept(nil)
 			s, err := a.Begin(t.Context(), b1, time.Now())
 			must(t, err)
 			if test.kind == fault.Unavailable {
 				return // a store that has answered before gets a minute
 			}
-			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
+			store.Intercept(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
 			if _, err := s.Put(t.Context(), 1, nil, bytes.Repeat([]byte("x"), 100)); fault.KindOf(err) != test.kind {
 				t.Errorf("got %v", err)
 			}
@@ -112,7 +112,7 @@ func TestS3StopsWhenCancelled(t *testing.T) {
 	s, err := a.Begin(t.Context(), b1, time.Now())
 	must(t, err)
 	ctx, interrupt := context.WithCancel(t.Context())
-	store.Spoil(func(http.ResponseWriter, *http.Request) {
+	store.Intercept(func(http.ResponseWriter, *http.Request) {
 		interrupt()
 		panic(http.ErrAbortHandler)
 	})
@@ -141,7 +141,7 @@ func TestOpenValidatesLocations(t *testing.T) {
 // not contacted.
 func TestS3WithoutCredentials(t *testing.T) {
 	store := fakes3.New(t)
-	store.Spoil(func(w http.ResponseWriter, r *http.Request) {
+	store.Intercept(func(w http.ResponseWriter, r *http.Request) {
 		t.Errorf("%s %s", r.Method, r.URL)
 		fakes3.Reject(w, http.StatusForbidden, "AccessDenied")
 	})

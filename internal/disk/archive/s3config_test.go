@@ -91,7 +91,7 @@ func TestS3UsesEndpointAndRegionOfProfile(t *testing.T) {
 	if server := a.files.(*bucket).server.String(); server != store.Server.URL {
 		t.Fatalf("the endpoint is %s", server) // No request may leave this machine.
 	}
-	store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
+	store.Intercept(func(_ http.ResponseWriter, r *http.Request) {
 		if signature := r.Header.Get("Authorization"); !strings.Contains(signature, "/north/") {
 			t.Errorf("a request is signed with %s", signature)
 		}

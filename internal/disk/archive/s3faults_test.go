@@ -72,14 +72,14 @@ func TestS3RetriesStalledRequests(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 				defer cancel()
 				must(t, a.files.write(ctx, "file", data))
-				store.Spoil(func(w http.ResponseWriter, r *http.Request) {
-					store.Spoil(nil)
+				store.Intercept(func(w http.ResponseWriter, r *http.Request) {
+					store.Intercept(nil)
 					stall(t, w, r)
 				})
 				if err := request(ctx, a.files); err != nil {
 					t.Errorf("after one stall: %v", err)
 				}
-				store.Spoil(func(w http.ResponseWriter, r *http.Request) { stall(t, w, r) })
+				store.Intercept(func(w http.ResponseWriter, r *http.Request) { stall(t, w, r) })
 				if err := request(ctx, a.files); fault.KindOf(err) != fault.Unavailable {
 					t.Errorf("when every attempt stalls: %v", err)
 				}
@@ -91,7 +91,7 @@ func TestS3RetriesStalledRequests(t *testing.T) {
 func TestS3CompletesSlowTransfers(t *testing.T) {
 	inSimulatedS3(t, func(t *testing.T, a *Archive, store *fakes3.Store) {
 		const parts, partSize = 8, 128 << 10
-		store.Spoil(func(w http.ResponseWriter, r *http.Request) {
+		store.Intercept(func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Last-Modified", time.Now().UTC().Format(http.TimeFormat))
 			for range parts {
 				<-time.After(stallTimeout / 4)
@@ -122,7 +122,7 @@ func TestS3RetriesThrottlingAndTimeouts(t *testing.T) {
 		t.Run(code+"-"+strconv.Itoa(test.status), func(t *testing.T) {
 			inSimulatedS3(t, func(t *testing.T, a *Archive, store *fakes3.Store) {
 				var attempts atomic.Int64
-				store.Spoil(func(w http.ResponseWriter, _ *http.Request) {
+				store.Intercept(func(w http.ResponseWriter, _ *http.Request) {
 					if attempts.Add(1) <= int64(test.times) {
 						fakes3.Reject(w, test.status, code)
 					}
@@ -135,7 +135,7 @@ func TestS3RetriesThrottlingAndTimeouts(t *testing.T) {
 
 func TestS3FollowsRegionOfBucket(t *testing.T) {
 	a, store := inS3(t)
-	store.Spoil(func(w http.ResponseWriter, r *http.Request) {
+	store.Intercept(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.Contains(r.Header.Get("Authorization"), "/eu-north-1/") {
 			w.Header().Set("X-Amz-Bucket-Region", "eu-north-1")
 			fakes3.Reject(w, http.StatusBadRequest, "AuthorizationHeaderMalformed")

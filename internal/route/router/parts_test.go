@@ -130,7 +130,7 @@ func TestProposeEachHasPerRangeTimeout(t *testing.T) {
 	t.Parallel()
 	const timeout = 2 * time.Second
 	c := routertest.New(t, letters()...)
-	r := c.Impatient(timeout)
+	r := c.RouterWithTimeout(timeout)
 	now, err := r.FreshTimestamp(t.Context())
 	if err != nil {
 		t.Fatal(err)

@@ -107,15 +107,15 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	e.Payload = r.Bytes()
 	ReadOnlyIf(&r, &e)
 	if err := r.End("an event"); err != nil {
-		return Event{}, decodeError(err, "event at %v", pos)
+		return Event{}, corruptRecord(err, "event at %v", pos)
 	}
 	return e, nil
 }
 
-// decodeError wraps the error of a record that cannot be decoded as fault.Corrupt. An unknown
+// corruptRecord wraps the error of a record that cannot be decoded as fault.Corrupt. An unknown
 // format version also counts as corruption, because no node writes a newer format before the
 // feature level allows it (K12).
-func decodeError(err error, format string, args ...any) error {
+func corruptRecord(err error, format string, args ...any) error {
 	return fault.Wrap(fault.Corrupt, err, format, args...)
 }
 
@@ -123,7 +123,7 @@ func decodeError(err error, format string, args ...any) error {
 // index of moved events) may have an entry for the event.
 func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
 	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
-		return false, decodeError(err, "event at %v", pos)
+		return false, corruptRecord(err, "event at %v", pos)
 	}
 	return policy.KeyIndex || value[2] != 0, nil
 }
@@ -160,7 +160,7 @@ func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 		Floor:   readPosition(&r),
 	}
 	if err := r.End("a partition's record"); err != nil {
-		return Stats{}, decodeError(err, "partition %v", p)
+		return Stats{}, corruptRecord(err, "partition %v", p)
 	}
 	return m, nil
 }
@@ -212,7 +212,7 @@ func decodePublishResults(p base.PartitionID, results []Published, n int, value 
 		results = append(results, a)
 	}
 	if err := r.End("a request's record"); err != nil {
-		return nil, decodeError(err, "partition %v", p)
+		return nil, corruptRecord(err, "partition %v", p)
 	}
 	return results, nil
 }
@@ -249,7 +249,7 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 		g.Policy = ReadPolicy(&r)
 	}
 	if err := r.End("a group's record"); err != nil {
-		return Group{}, decodeError(err, "group %d in partition %v", id, p)
+		return Group{}, corruptRecord(err, "group %d in partition %v", id, p)
 	}
 	return g, nil
 }

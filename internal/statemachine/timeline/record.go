@@ -68,7 +68,7 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		d.Format(keyedFormat, "an entry of the key index")
 		d.Uvarint()
 		if err := d.End("an entry of the key index"); err != nil {
-			return decodeError(err, "partition %v", p)
+			return corruptRecord(err, "partition %v", p)
 		}
 		return nil
 	}

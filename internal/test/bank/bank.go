@@ -118,12 +118,12 @@ func parse(value []byte) (amount int, by string, err error) {
 	return amount, by, err
 }
 
-// Done returns how many transactions were committed.
-func (b *Bank) Done() int64 { return b.committed.Load() }
+// Committed returns how many transactions were committed.
+func (b *Bank) Committed() int64 { return b.committed.Load() }
 
-// Work runs the given number of concurrent clients, each of which performs transactions in a loop
+// Run runs the given number of concurrent clients, each of which performs transactions in a loop
 // until ctx ends.
-func (b *Bank) Work(ctx context.Context, c *client.Client, clients int) {
+func (b *Bank) Run(ctx context.Context, c *client.Client, clients int) {
 	var all sync.WaitGroup
 	for range clients {
 		all.Go(func() {
@@ -227,7 +227,7 @@ func (b *Bank) recordOutcome(in map[string]outcome, name string) func(revision u
 			b.rejected.Add(1)
 		default:
 			b.failures[string(r)]++
-			if o.unknown = !proctest.SurelyNotDone(err); o.unknown {
+			if o.unknown = !proctest.DefinitelyFailed(err); o.unknown {
 				b.lastUnknown = time.Now()
 			}
 		}
@@ -236,8 +236,8 @@ func (b *Bank) recordOutcome(in map[string]outcome, name string) func(revision u
 	}
 }
 
-// Watch repeatedly checks the total balance of all accounts at one revision, until ctx ends.
-func (b *Bank) Watch(ctx context.Context, c *client.Client) {
+// WatchTotal repeatedly checks the total balance of all accounts at one revision, until ctx ends.
+func (b *Bank) WatchTotal(ctx context.Context, c *client.Client) {
 	for ctx.Err() == nil {
 		if err := b.sum(ctx, c); err != nil {
 			proctest.Pause(ctx, 30*time.Millisecond)

@@ -23,9 +23,9 @@ type change struct {
 	by       string // the transfer that wrote it
 }
 
-// Judge waits until no transaction is in flight, and returns the atomicity and consistency
+// Check waits until no transaction is in flight, and returns the atomicity and consistency
 // violations that it finds. Call it after all clients have stopped, while the nodes are running.
-func (b *Bank) Judge(t *testing.T, c *client.Client) []string {
+func (b *Bank) Check(t *testing.T, c *client.Client) []string {
 	t.Helper()
 	b.mu.Lock()
 	violations, lastUnknown := b.violations, b.lastUnknown

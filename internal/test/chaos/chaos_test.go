@@ -62,7 +62,7 @@ func newChaos(t *testing.T, n int) *chaos {
 	for i := range n {
 		hosts = append(hosts, host(i+1))
 	}
-	c.Cluster = proctest.LayOut(t, localcluster.Options{
+	c.Cluster = proctest.NewCluster(t, localcluster.Options{
 		Binary: binary(), Dir: dir, Nodes: n, Hosts: hosts, Memory: "256MiB", Args: []string{"--insecure"},
 	})
 	for _, node := range c.Nodes {
@@ -198,7 +198,7 @@ func (c *chaos) begin() (stop, leave func()) {
 	for _, endpoints := range append([][]string{all}, each(all)...) {
 		own := c.NewClient(client.Options{Endpoints: endpoints})
 		for _, s := range []proctest.Store{
-			proctest.Updating{Almanac: proctest.Almanac{KV: own.KV}, Client: own},
+			proctest.OptimisticStore{Almanac: proctest.Almanac{KV: own.KV}, Client: own},
 			proctest.Etcd{KV: proctest.NewEtcdClient(c.t, endpoints...)},
 		} {
 			number++
@@ -311,7 +311,7 @@ func (c *chaos) suffer(name string, s stroke) {
 	c.fired[s.kind]++
 	healed := time.Now()
 	c.t.Logf("%s      proof: %s; %d operations meanwhile", proctest.Clock(), proof, c.done()-before)
-	c.Answering(c.Nodes...)
+	c.AwaitListening(c.Nodes...)
 	c.Healthy(len(c.Nodes))
 	c.serving()
 	c.t.Logf("%s      well after %v", proctest.Clock(), time.Since(healed).Round(time.Millisecond))

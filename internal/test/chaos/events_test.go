@@ -144,7 +144,7 @@ func (l *eventLoad) outcome(e client.NewEvent, p client.Published) {
 
 // failedPublish records a publish that failed or whose outcome is unknown.
 func (l *eventLoad) failedPublish(e client.NewEvent, asked time.Time, err error) {
-	refused := proctest.SurelyNotDone(err)
+	refused := proctest.DefinitelyFailed(err)
 	if !refused {
 		due := asked.Add(e.Delay)
 		if !e.Due.IsZero() {

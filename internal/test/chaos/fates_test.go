@@ -109,7 +109,7 @@ func (l *eventLoad) cancel(ctx context.Context, c *client.Client, refs []client.
 				l.blame("%s was published, and its cancel did not find it", ref.MessageID)
 			}
 		}
-		l.recorder.Cancelled(lincheck.Cancel{EventID: lincheck.EventID{Topic: l.topic, ID: ref.MessageID}, Late: late})
+		l.recorder.Cancelled(lincheck.Cancel{EventID: lincheck.EventID{Topic: l.topic, ID: ref.MessageID}, MaybeDelivered: late})
 		l.mu.Lock()
 		delete(l.published, ref.MessageID)
 		l.changed[cancelled]++
@@ -129,7 +129,7 @@ func (l *eventLoad) move(ctx context.Context, c *client.Client, e client.NewEven
 	switch {
 	case err != nil:
 		_ = l.because("move", err)
-		if !proctest.SurelyNotDone(err) {
+		if !proctest.DefinitelyFailed(err) {
 			l.recorder.Attempted(lincheck.Attempt{EventID: id, DueMS: due.UnixMilli()})
 		}
 	case answer.Answer == client.AnswerMoved:

@@ -151,14 +151,14 @@ func (w *worker) record(
 			if i < len(outs) {
 				end(outs[i])
 			} else {
-				end(lincheck.Output{Refused: true})
+				end(lincheck.Output{Rejected: true})
 			}
 		}
 		return true
 	}
-	refused := reads || w.store.Refused(err)
+	refused := reads || w.store.Rejected(err)
 	for _, end := range ends {
-		end(lincheck.Output{Refused: refused, Unknown: !refused})
+		end(lincheck.Output{Rejected: refused, Unknown: !refused})
 	}
 	if refused {
 		w.failed.Add(1)

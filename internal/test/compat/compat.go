@@ -53,9 +53,9 @@ func (l *List) add(name string, words map[string]bool) {
 	*l = append(*l, name+"\t"+strings.Join(slices.Sorted(maps.Keys(words)), " "))
 }
 
-// Lacks describes the lines and words that are in before but missing from the receiver. Additions
+// Missing describes the lines and words that are in before but missing from the receiver. Additions
 // are ignored, because they do not break compatibility.
-func (now List) Lacks(before List) (missing []string) {
+func (now List) Missing(before List) (missing []string) {
 	has := make(map[string][]string)
 	for _, line := range now {
 		name, words, _ := strings.Cut(line, "\t")
@@ -122,11 +122,11 @@ func Commands(ctx context.Context, p Program, command ...string) (l List) {
 //go:embed session.txt
 var session string
 
-// Answers runs the script session.txt, which uses every command of the last release. It lists the
+// RunSession runs the script session.txt, which uses every command of the last release. It lists the
 // exit codes, the error reasons, and the names and types of the JSON fields that result. The
 // program commands runs the command lines, and the program node runs the nodes, with their data in
 // dir.
-func Answers(ctx context.Context, commands, node Program, dir string) (l List, err error) {
+func RunSession(ctx context.Context, commands, node Program, dir string) (l List, err error) {
 	cluster, err := localcluster.New(localcluster.Options{Dir: dir, Nodes: 1})
 	if err != nil {
 		return nil, err

@@ -84,16 +84,16 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 			var errOut strings.Builder
 			command.Stderr = &errOut
 			var struck sync.Once
-			store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
+			store.Intercept(func(_ http.ResponseWriter, r *http.Request) {
 				if r.Method == step.method && strings.Contains(r.URL.String(), step.path) {
 					struck.Do(func() {
-						store.Spoil(nil)
+						store.Intercept(nil)
 						f.strike()
 					})
 				}
 			})
 			err := command.Run()
-			store.Spoil(nil)
+			store.Intercept(nil)
 			struck.Do(func() { t.Errorf("%s: there was no such step", what) })
 			t.Logf("%s %s: %v %s", proctest.Clock(), what, err, errOut.String())
 			if !busiest.Running() {
@@ -125,7 +125,7 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 // awayForAWhile has a store drop its next requests.
 func awayForAWhile(store *fakes3.Store) {
 	var refused atomic.Int64
-	store.Spoil(func(http.ResponseWriter, *http.Request) {
+	store.Intercept(func(http.ResponseWriter, *http.Request) {
 		if refused.Add(1) <= 5 {
 			panic(http.ErrAbortHandler)
 		}
@@ -207,7 +207,7 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 			command.Stderr = &said
 			var requests atomic.Int64
 			reached := make(chan struct{})
-			store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
+			store.Intercept(func(_ http.ResponseWriter, r *http.Request) {
 				if strings.Contains(r.URL.Path, step.path) && requests.Add(1) == int64(step.nth) {
 					close(reached)
 				}
@@ -223,7 +223,7 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 			proctest.Pause(t.Context(), step.after)
 			f.strike()
 			err := command.Wait()
-			store.Spoil(nil)
+			store.Intercept(nil)
 			t.Logf("%s %s while %s: %v %s", proctest.Clock(), f.name, step.name, err, said.String())
 			if !victim.Running() {
 				c.Restart(victim)

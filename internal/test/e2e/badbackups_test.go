@@ -150,7 +150,7 @@ func TestBackupReportsObjectStoreErrors(t *testing.T) {
 		{http.StatusForbidden, "AccessDenied", "(permission_denied)"},
 		{http.StatusInsufficientStorage, "XMinioStorageFull", "(disk_full)"},
 	} {
-		store.Spoil(func(w http.ResponseWriter, r *http.Request) {
+		store.Intercept(func(w http.ResponseWriter, r *http.Request) {
 			if r.Method == http.MethodPut {
 				fakes3.Reject(w, refusal.status, refusal.code)
 			}
@@ -159,7 +159,7 @@ func TestBackupReportsObjectStoreErrors(t *testing.T) {
 			!strings.Contains(a.err, "remedy: ") {
 			t.Errorf("%s: %s%s", refusal.code, a.out, a.err)
 		}
-		store.Spoil(nil)
+		store.Intercept(nil)
 		if a := c.cli("backup", "verify", place); a.code == 0 || !strings.Contains(a.err, "there is no backup") {
 			t.Errorf("after %s: %s%s", refusal.code, a.out, a.err)
 		}

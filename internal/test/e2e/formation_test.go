@@ -71,7 +71,7 @@ func TestRestartInAnyOrder(t *testing.T) {
 		}
 		first, second, third := c.Nodes[order[0]], c.Nodes[order[1]], c.Nodes[order[2]]
 		c.Restart(first)
-		c.Answering(first)
+		c.AwaitListening(first)
 		ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 		alone := c.NewClient(client.Options{Endpoints: []string{first.Address}})
 		if _, err := alone.KV.Put(ctx, []byte("alone"), nil); client.ReasonOf(err) != client.ReasonDeadline {
@@ -173,7 +173,7 @@ func TestBootstrapWithConcurrentInitAndLateNodes(t *testing.T) {
 	late := sorted[2]
 	here := []*localcluster.Node{sorted[0], sorted[1]}
 	c.Restart(here[1]) // the node that does not decide about the cluster
-	c.Answering(here[1])
+	c.AwaitListening(here[1])
 	a := run(t, 30*time.Second, "", binary, "--endpoints", here[1].Address, "--request-timeout", "3s", "init")
 	if a.code == 0 {
 		t.Fatalf("init with one of three nodes: %+v", a)
@@ -184,7 +184,7 @@ func TestBootstrapWithConcurrentInitAndLateNodes(t *testing.T) {
 		t.Errorf("a node without a cluster answers a read: %+v", a)
 	}
 	c.Restart(here[0])
-	c.Answering(here...)
+	c.AwaitListening(here...)
 	ids := c.initAll(here)
 	c.Healthy(2)
 	c.put("before", "1")

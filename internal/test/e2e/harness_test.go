@@ -52,7 +52,7 @@ func layOut(t *testing.T, n int, args ...string) *cluster {
 	tier.NeedProcesses(t)
 	return &cluster{
 		t: t, seen: make(map[string]bool),
-		Cluster: proctest.LayOut(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: n, Args: args}),
+		Cluster: proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: n, Args: args}),
 	}
 }
 

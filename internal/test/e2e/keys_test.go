@@ -115,8 +115,8 @@ func (l *keyLoad) work(ctx context.Context, s proctest.Store, worker int) {
 		end := l.recorder.Begin(id, in)
 		out, err := proctest.Do(call, s, in)
 		if err != nil {
-			out.Refused = in.Op == lincheck.Get || s.Refused(err)
-			out.Unknown = !out.Refused
+			out.Rejected = in.Op == lincheck.Get || s.Rejected(err)
+			out.Unknown = !out.Rejected
 			l.failure(err, out.Unknown)
 		} else {
 			l.done.Add(1)
@@ -140,7 +140,7 @@ func (l *keyLoad) work(ctx context.Context, s proctest.Store, worker int) {
 func (l *keyLoad) keep(ctx context.Context, s proctest.Store, key string) {
 	value := "value of " + key
 	if err := s.Put(ctx, key, value); err != nil {
-		l.failure(err, !s.Refused(err))
+		l.failure(err, !s.Rejected(err))
 		return
 	}
 	l.done.Add(1)
@@ -167,7 +167,7 @@ func TestKeysUnderKill(t *testing.T) {
 		case i >= keyClients:
 			s = proctest.Etcd{KV: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...)}
 		case i%2 == 1:
-			s = proctest.Updating{Almanac: proctest.Almanac{KV: own.KV}, Client: own}
+			s = proctest.OptimisticStore{Almanac: proctest.Almanac{KV: own.KV}, Client: own}
 		}
 		workers.Add(1)
 		go func() {

@@ -41,7 +41,7 @@ func TestMemoryStaysWithinBudget(t *testing.T) {
 			if runtime.GOOS != "linux" {
 				t.Skip("reads what the nodes have resident from /proc, which only Linux has")
 			}
-			c := &cluster{t: t, Cluster: proctest.LayOut(t, localcluster.Options{
+			c := &cluster{t: t, Cluster: proctest.NewCluster(t, localcluster.Options{
 				Binary: binary, Dir: t.TempDir(), Nodes: 3, Memory: fmt.Sprintf("%dMiB", mib),
 			})}
 			c.Form()

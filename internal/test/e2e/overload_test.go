@@ -28,7 +28,7 @@ const overloadMemory = 512 << 20
 // throughput and latency.
 func TestOverload(t *testing.T) {
 	tier.NeedProcesses(t)
-	c := &cluster{t: t, Cluster: proctest.LayOut(t, localcluster.Options{
+	c := &cluster{t: t, Cluster: proctest.NewCluster(t, localcluster.Options{
 		Binary: binary, Dir: t.TempDir(), Nodes: 3, Memory: fmt.Sprintf("%dMiB", overloadMemory>>20),
 	})}
 	c.Form()

@@ -398,11 +398,11 @@ func TestRestoreResumesAfterLateInterruption(t *testing.T) {
 		}
 	}
 	var interrupted atomic.Bool
-	store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
+	store.Intercept(func(_ http.ResponseWriter, r *http.Request) {
 		if strings.Contains(r.URL.Path, "/chunks/") &&
 			strings.Contains(other.ok("keyspace", "list"), "being restored") &&
 			interrupted.CompareAndSwap(false, true) {
-			store.Spoil(nil)
+			store.Intercept(nil)
 			other.ok("keyspace", "create", "shop") // so nothing gets its name
 		}
 	})

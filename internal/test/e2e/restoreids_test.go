@@ -193,7 +193,7 @@ func TestRestoreRejectsWaitingGuardsOnPreviousRelease(t *testing.T) {
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders")
 	c.scheduleGuarded("mail", "orders")
-	old := &cluster{t: t, Cluster: proctest.LayOut(t, localcluster.Options{
+	old := &cluster{t: t, Cluster: proctest.NewCluster(t, localcluster.Options{
 		Binary: proctest.BuildRelease(t, release), Dir: t.TempDir(), Nodes: 1, Memory: "256MiB",
 	})}
 	old.Form()

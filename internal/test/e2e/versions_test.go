@@ -32,12 +32,12 @@ func TestCompatibilityWithEarlierReleases(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, pair := range []struct{ name, commands, nodes string }{{"new", binary, last}, {"old", last, binary}} {
-			answers, err := compat.Answers(poll.Context(t, time.Minute), compat.Binary(pair.commands),
+			answers, err := compat.RunSession(poll.Context(t, time.Minute), compat.Binary(pair.commands),
 				compat.Binary(pair.nodes), t.TempDir())
 			if err != nil {
 				t.Fatal(err)
 			}
-			for _, missing := range answers.Lacks(before) {
+			for _, missing := range answers.Missing(before) {
 				if !strings.HasPrefix(missing, "almanac") { // as the list of commands does
 					t.Errorf("with %s commands: %s", pair.name, missing)
 				}
@@ -53,7 +53,7 @@ func TestCompatibilityWithEarlierReleases(t *testing.T) {
 		if err := c.StartAll(); err != nil {
 			t.Fatal(err)
 		}
-		c.Answering(c.Nodes...)
+		c.AwaitListening(c.Nodes...)
 		if a := c.cli("kv", "put", "k", "v"); a.code != 1 ||
 			a.took > 10*time.Second || !strings.Contains(a.err, "upgrade them first") {
 			t.Errorf("%+v", a)

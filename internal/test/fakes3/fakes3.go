@@ -54,10 +54,10 @@ func New(t testing.TB) *Store {
 	return s
 }
 
-// Spoil installs a handler that intercepts each request. If the handler writes a response or panics
+// Intercept installs a handler that intercepts each request. If the handler writes a response or panics
 // with http.ErrAbortHandler, the store does not process the request. Passing nil removes the
 // handler.
-func (s *Store) Spoil(f http.HandlerFunc) {
+func (s *Store) Intercept(f http.HandlerFunc) {
 	if f == nil {
 		s.interceptor.Store(nil)
 		return

@@ -74,7 +74,7 @@ func TestMake(t *testing.T) {
 }
 
 func (r *release) record(t *testing.T, program string, nodes int) {
-	c := proctest.LayOut(t, localcluster.Options{
+	c := proctest.NewCluster(t, localcluster.Options{
 		Binary: program, Dir: t.TempDir(), Nodes: nodes, BasePort: basePort, Memory: "128MiB",
 	})
 	if c.Moved {
@@ -120,7 +120,7 @@ func restart(t *testing.T, c *proctest.Cluster) {
 	if err := c.StartAll(); err != nil {
 		t.Fatal(err)
 	}
-	c.Answering(c.Nodes...)
+	c.AwaitListening(c.Nodes...)
 	c.Healthy(len(c.Nodes))
 }
 

@@ -60,19 +60,19 @@ type Settling struct {
 // Cancel records the cancellation of an event.
 type Cancel struct {
 	EventID
-	// Late is set if the event may already have been delivered, or if the outcome of the
+	// MaybeDelivered is set if the event may already have been delivered, or if the outcome of the
 	// cancellation is unknown. Groups then may or may not receive the event. Otherwise the event
 	// was pending or withdrawn, and no group may receive it.
-	Late bool
+	MaybeDelivered bool
 }
 
 // Cursor is the position of a group's cursor at some time between Asked and At.
 type Cursor struct {
-	Topic     string
-	Group     string
-	Partition base.Partition
-	Position  base.Position
-	Asked, At time.Duration // monotonic times of the request and of its response
+	Topic           string
+	Group           string
+	Partition       base.Partition
+	Position        base.Position
+	RequestedAt, At time.Duration // monotonic times of the request and of its response
 }
 
 // EventHistory contains all event operations that clients observed.
@@ -176,7 +176,7 @@ func CheckEvents(h EventHistory, rules EventRules) EventReport {
 	}
 	cancelled := make(map[EventID]bool) // true if the cancellation definitely prevented delivery
 	for _, c := range h.Cancels {
-		cancelled[c.EventID] = cancelled[c.EventID] || !c.Late
+		cancelled[c.EventID] = cancelled[c.EventID] || !c.MaybeDelivered
 	}
 	var r EventReport
 	first := r.firstDeliveries(h)
@@ -295,11 +295,11 @@ func (r *EventReport) checkCursors(cursors []Cursor) {
 	}
 	at := func(c Cursor) cursorID { return cursorID{c.Topic, c.Group, c.Partition} }
 	byStart, byEnd := slices.Clone(cursors), slices.Clone(cursors)
-	slices.SortStableFunc(byStart, func(a, b Cursor) int { return cmp.Compare(a.Asked, b.Asked) })
+	slices.SortStableFunc(byStart, func(a, b Cursor) int { return cmp.Compare(a.RequestedAt, b.RequestedAt) })
 	slices.SortStableFunc(byEnd, func(a, b Cursor) int { return cmp.Compare(a.At, b.At) })
 	highest := make(map[cursorID]Cursor)
 	for _, c := range byStart {
-		for len(byEnd) > 0 && byEnd[0].At < c.Asked {
+		for len(byEnd) > 0 && byEnd[0].At < c.RequestedAt {
 			if h, ok := highest[at(byEnd[0])]; !ok || byEnd[0].Position.Compare(h.Position) > 0 {
 				highest[at(byEnd[0])] = byEnd[0]
 			}
@@ -308,7 +308,7 @@ func (r *EventReport) checkCursors(cursors []Cursor) {
 		if h, ok := highest[at(c)]; ok && c.Position.Compare(h.Position) < 0 {
 			r.add(CursorRegression, EventID{Topic: c.Topic}, c.Group,
 				"partition %d: the cursor was %v at %v, but %v in a read that began at %v",
-				c.Partition, h.Position, h.At, c.Position, c.Asked)
+				c.Partition, h.Position, h.At, c.Position, c.RequestedAt)
 		}
 	}
 }

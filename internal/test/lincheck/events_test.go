@@ -23,7 +23,7 @@ func history() (EventHistory, EventRules) {
 				Delivery{EventID: e, Key: "k", Group: g, Position: pos, Attempt: 1, AtMS: pos.DueMS, At: at})
 			h.Settlings = append(h.Settlings, Settling{EventID: e, Group: g, At: at})
 			h.Acks = append(h.Acks, Ack{EventID: e, Group: g, At: at + 1})
-			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: g, Position: pos, Asked: at + 2, At: at + 3})
+			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: g, Position: pos, RequestedAt: at + 2, At: at + 3})
 		}
 	}
 	return h, EventRules{
@@ -117,15 +117,15 @@ func TestCheckEvents(t *testing.T) {
 		}, nil},
 		{"cursor back", func(h *EventHistory, _ *EventRules) {
 			h.Cursors = append(h.Cursors, Cursor{
-				Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, Asked: 5000, At: 5001,
+				Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, RequestedAt: 5000, At: 5001,
 			})
 		}, []ViolationKind{CursorRegression}},
 		{"cursor of another partition", func(h *EventHistory, _ *EventRules) {
-			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: "g", Partition: 1, Asked: 5000, At: 5001})
+			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: "g", Partition: 1, RequestedAt: 5000, At: 5001})
 		}, nil},
 		{"overlapping sightings of a cursor", func(h *EventHistory, _ *EventRules) {
 			h.Cursors = append(h.Cursors, Cursor{
-				Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, Asked: 1850, At: 6000,
+				Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, RequestedAt: 1850, At: 6000,
 			})
 		}, nil},
 		{"order swapped", func(h *EventHistory, _ *EventRules) {
@@ -141,7 +141,7 @@ func TestCheckEvents(t *testing.T) {
 		}, []ViolationKind{OutOfOrder}},
 		{"the next of a key after a cancel of the earlier", func(h *EventHistory, _ *EventRules) {
 			h.Settlings = slices.Delete(h.Settlings, 3, 4)
-			h.Cancels = append(h.Cancels, Cancel{EventID: h.Deliveries[3].EventID, Late: true})
+			h.Cancels = append(h.Cancels, Cancel{EventID: h.Deliveries[3].EventID, MaybeDelivered: true})
 		}, nil},
 		{"another key at the same time", func(h *EventHistory, _ *EventRules) {
 			h.Settlings[3].At, h.Deliveries[3].Key = 9000, "other"

@@ -38,11 +38,11 @@ type Input struct {
 type Output struct {
 	// Unknown is set if the outcome is unknown: the operation may have taken effect, may still do
 	// so, or never will. For an operation that definitely had no effect, set Refused instead.
-	Unknown bool
-	Refused bool
-	Present bool   // for a get: the key exists; for a delete: it existed
-	Value   string // for a get
-	Swapped bool   // for a compare-and-swap: the comparison succeeded
+	Unknown  bool
+	Rejected bool
+	Present  bool   // for a get: the key exists; for a delete: it existed
+	Value    string // for a get
+	Swapped  bool   // for a compare-and-swap: the comparison succeeded
 	// Revision is the revision of a write, if the client received one. CheckKeys ignores it.
 	Revision uint64
 }
@@ -62,7 +62,7 @@ func (o *Operation) Transaction() (t Transaction, ok bool) {
 	}
 	t.Changes = []Change{{Key: o.Input.Key, Value: o.Input.Value, Delete: o.Input.Op == Delete}}
 	switch {
-	case o.Output.Refused || o.Input.Op == Get:
+	case o.Output.Rejected || o.Input.Op == Get:
 		return t, false
 	case o.Output.Unknown:
 		return t, true
@@ -117,7 +117,7 @@ func (v Verdict) String() string {
 func CheckKeys(history []Operation, timeout time.Duration, dir string) (Verdict, error) {
 	byKey := make(map[string][]porcupine.Operation)
 	for _, op := range history {
-		if op.Output.Refused || op.Output.Unknown && op.Input.Op == Get {
+		if op.Output.Rejected || op.Output.Unknown && op.Input.Op == Get {
 			continue
 		}
 		if op.Output.Unknown {

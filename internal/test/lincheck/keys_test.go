@@ -59,7 +59,7 @@ func TestCheckKeys(t *testing.T) {
 			op(0, put("a"), unknown, 1, 0), op(1, get, is("a"), 2, 3), op(1, del, found, 4, 5),
 			op(1, get, is("a"), 6, 7),
 		}, false},
-		{"refused write seen", []Operation{op(0, put("a"), Output{Refused: true}, 1, 2), op(1, get, is("a"), 3, 4)},
+		{"refused write seen", []Operation{op(0, put("a"), Output{Rejected: true}, 1, 2), op(1, get, is("a"), 3, 4)},
 			false},
 		{"delete", []Operation{
 			op(0, put("a"), done, 1, 2), op(0, del, found, 3, 4), op(0, get, done, 5, 6), op(0, del, done, 7, 8),

@@ -13,7 +13,7 @@ import (
 type Transaction struct {
 	Client   int
 	Snapshot uint64   // the revision at which it read; 0 if it read nothing
-	Finds    []Find   // the reads, with their results
+	Reads    []Read   // the reads, with their results
 	Changes  []Change // the writes; empty for a read-only transaction
 	Revision uint64   // the commit revision; 0 for a read-only transaction
 	// Unknown is set if the client does not know whether the transaction committed, in which case
@@ -24,8 +24,8 @@ type Transaction struct {
 	Call, Return time.Duration
 }
 
-// Find is a transaction's read of one key or of a span of keys, with its result.
-type Find struct {
+// Read is a transaction's read of one key or of a span of keys, with its result.
+type Read struct {
 	From, To string    // the span [From, To), or only the key From if To is empty
 	Found    []Version // sorted by key
 }
@@ -83,7 +83,7 @@ func CheckTransactions(history []Transaction) error {
 		if i > 0 && t.Revision != 0 && t.Revision == all[i-1].Revision {
 			return fmt.Errorf("%v has the same revision as a transaction of client %d", t, all[i-1].Client)
 		}
-		for _, f := range t.Finds {
+		for _, f := range t.Reads {
 			if err := state.checkRead(f); err != nil {
 				return fmt.Errorf("%v: %w", t, err)
 			}
@@ -107,7 +107,7 @@ func resolveUnknown(history []Transaction) (all []Transaction, maybeDeletes []Ch
 		}
 	}
 	for i := range history {
-		for _, f := range history[i].Finds {
+		for _, f := range history[i].Reads {
 			for _, v := range f.Found {
 				of, ok := by[write{v.Key, v.Value}]
 				if ok && at[of] != 0 && at[of] != v.Revision {
@@ -166,7 +166,7 @@ type replay struct {
 }
 
 // checkRead returns an error if the result of a read differs from the replayed state.
-func (r *replay) checkRead(f Find) error {
+func (r *replay) checkRead(f Read) error {
 	var want []Version
 	if f.To == "" {
 		if v, ok := r.keys[f.From]; ok {

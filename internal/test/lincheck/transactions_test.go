@@ -10,24 +10,24 @@ import (
 )
 
 // made returns a client's transaction that runs from the time call to the time end.
-func made(client, call, end int, snapshot, revision uint64, finds []Find, changes ...Change) Transaction {
+func made(client, call, end int, snapshot, revision uint64, finds []Read, changes ...Change) Transaction {
 	return Transaction{
-		Client: client, Snapshot: snapshot, Revision: revision, Finds: finds, Changes: changes,
+		Client: client, Snapshot: snapshot, Revision: revision, Reads: finds, Changes: changes,
 		Call: time.Duration(call), Return: time.Duration(end),
 	}
 }
 
 // is returns a read that found a value written at revision, or no key if revision is 0.
-func is(key, value string, revision uint64) Find {
+func is(key, value string, revision uint64) Read {
 	if revision == 0 {
-		return Find{From: key}
+		return Read{From: key}
 	}
-	return Find{From: key, Found: []Version{{key, value, revision}}}
+	return Read{From: key, Found: []Version{{key, value, revision}}}
 }
 
 func to(key, value string) Change { return Change{Key: key, Value: value} }
 
-func finds(all ...Find) []Find { return all }
+func finds(all ...Read) []Read { return all }
 
 // CheckTransactions must report each anomaly, and accept similar histories that are correct.
 func TestCheckTransactions(t *testing.T) {
@@ -37,7 +37,7 @@ func TestCheckTransactions(t *testing.T) {
 		x.Unknown = true
 		return x
 	}
-	all := func(found ...Version) []Find { return finds(Find{From: "a", To: "z", Found: found}) }
+	all := func(found ...Version) []Read { return finds(Read{From: "a", To: "z", Found: found}) }
 	a, b := Version{"a", "1", 10}, Version{"b", "1", 10}
 	for name, x := range map[string]struct {
 		history []Transaction
@@ -129,7 +129,7 @@ func TestSingleKeyWritesConvertToTransactions(t *testing.T) {
 		ok  bool
 	}{
 		{Input{Op: Put, Key: "a"}, Output{Revision: 7}, true},
-		{Input{Op: Put, Key: "a"}, Output{Refused: true}, false},
+		{Input{Op: Put, Key: "a"}, Output{Rejected: true}, false},
 		{Input{Op: Put, Key: "a"}, Output{Unknown: true}, true},
 		{Input{Op: Get, Key: "a"}, Output{Present: true}, false},
 		{Input{Op: Get, Key: "a"}, Output{Unknown: true}, false},
@@ -158,7 +158,7 @@ func right(r *rand.Rand) (history []Transaction) {
 			Client: n % 8, Call: time.Duration(at - r.IntN(40)), Return: time.Duration(at + 1 + r.IntN(40)),
 		}
 		for range r.IntN(3) {
-			f := Find{From: string(rune('a' + r.IntN(6)))}
+			f := Read{From: string(rune('a' + r.IntN(6)))}
 			if r.IntN(2) == 0 {
 				f.To = "z"
 			}
@@ -168,7 +168,7 @@ func right(r *rand.Rand) (history []Transaction) {
 				}
 			}
 			slices.SortFunc(f.Found, func(a, b Version) int { return strings.Compare(a.Key, b.Key) })
-			t.Finds = append(t.Finds, f)
+			t.Reads = append(t.Reads, f)
 		}
 		if t.Snapshot = revision; r.IntN(4) > 0 {
 			t.Snapshot, t.Revision, t.Unknown = revision-1, revision, r.IntN(10) == 0

@@ -60,7 +60,7 @@ func TestBackupRestartsWhenDiskRunsLow(t *testing.T) {
 	var fills sync.Once
 	var mu sync.Mutex
 	stored := make(map[string]int) // by chunk
-	store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
+	store.Intercept(func(_ http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodPut || !strings.Contains(r.URL.Path, "/chunks/") {
 			return
 		}

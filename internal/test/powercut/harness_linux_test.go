@@ -75,7 +75,7 @@ func form(t *testing.T, build func() (string, error), nodes int, kind string) *c
 	for range nodes {
 		disks = append(disks, newDisk(t, kind))
 	}
-	c := &cluster{disks: disks, Cluster: proctest.LayOut(t, localcluster.Options{
+	c := &cluster{disks: disks, Cluster: proctest.NewCluster(t, localcluster.Options{
 		Binary: program, Dir: t.TempDir(), Nodes: nodes, Memory: "128MiB",
 	})}
 	for i, n := range c.Nodes {

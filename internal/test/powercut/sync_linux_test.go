@@ -23,7 +23,7 @@ func onFaulty(t *testing.T, nodes int) (*proctest.Cluster, *faulty) {
 		t.Fatal(err)
 	}
 	disk := newFaulty(t)
-	c := proctest.LayOut(t, localcluster.Options{Binary: program, Dir: t.TempDir(), Nodes: nodes, Memory: "128MiB"})
+	c := proctest.NewCluster(t, localcluster.Options{Binary: program, Dir: t.TempDir(), Nodes: nodes, Memory: "128MiB"})
 	c.Nodes[0].Dir = filepath.Join(disk.dir, "data")
 	c.Form()
 	return c, disk

@@ -26,14 +26,14 @@ func TestPowerCutsOfTransactions(t *testing.T) {
 	defer stop()
 	for _, n := range c.Nodes {
 		own := c.NewClient(client.Options{Endpoints: []string{n.Address}})
-		work.Go(func() { b.Work(working, own, 8) })
-		work.Go(func() { b.Watch(working, own) })
+		work.Go(func() { b.Run(working, own, 8) })
+		work.Go(func() { b.WatchTotal(working, own) })
 	}
 	progress := func() {
 		t.Helper()
-		want := b.Done() + 500
+		want := b.Committed() + 500
 		poll.Until(t, 30*time.Second, "transactions", func(context.Context) string {
-			if left := want - b.Done(); left > 0 {
+			if left := want - b.Committed(); left > 0 {
 				return fmt.Sprintf("%d are missing: %v", left, b)
 			}
 			return ""
@@ -48,7 +48,7 @@ func TestPowerCutsOfTransactions(t *testing.T) {
 	work.Wait()
 	c.Healthy(3)
 	t.Log(b)
-	for _, wrong := range b.Judge(t, c.Client) {
+	for _, wrong := range b.Check(t, c.Client) {
 		t.Error(wrong)
 	}
 }

@@ -29,9 +29,9 @@ type Cluster struct {
 	t      *testing.T
 }
 
-// LayOut prepares a cluster but starts no node. The nodes are killed when the test ends, and the
+// NewCluster prepares a cluster but starts no node. The nodes are killed when the test ends, and the
 // tails of their logs are printed if it failed.
-func LayOut(t *testing.T, o localcluster.Options) *Cluster {
+func NewCluster(t *testing.T, o localcluster.Options) *Cluster {
 	t.Helper()
 	lc, err := localcluster.New(o)
 	if err != nil {
@@ -71,7 +71,7 @@ func (c *Cluster) Form() {
 	if err := c.StartAll(); err != nil {
 		c.t.Fatal(err)
 	}
-	c.Answering(c.Nodes...)
+	c.AwaitListening(c.Nodes...)
 	if len(c.Nodes) > 1 {
 		poll.Until(c.t, 20*time.Second, "init", func(ctx context.Context) string {
 			if _, err := c.Client.Cluster.Init(ctx); err != nil {
@@ -102,8 +102,8 @@ func (c *Cluster) applyProtocol() {
 	})
 }
 
-// Answering waits until nodes accept connections.
-func (c *Cluster) Answering(nodes ...*localcluster.Node) {
+// AwaitListening waits until nodes accept connections.
+func (c *Cluster) AwaitListening(nodes ...*localcluster.Node) {
 	c.t.Helper()
 	poll.Until(c.t, 20*time.Second, "nodes to accept connections", func(context.Context) string {
 		for _, n := range nodes {

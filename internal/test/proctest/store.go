@@ -26,8 +26,8 @@ type Store interface {
 	Txn(ctx context.Context, ifs, then []Pair) (done bool, err error)
 	// Range returns a consistent snapshot of all keys with a prefix.
 	Range(ctx context.Context, prefix string) (map[string]string, error)
-	// Refused reports whether a write that failed with err definitely had no effect and never will.
-	Refused(err error) bool
+	// Rejected reports whether a write that failed with err definitely had no effect and never will.
+	Rejected(err error) bool
 }
 
 // Pair is a key and its value.
@@ -84,14 +84,14 @@ func (s Almanac) Swap(ctx context.Context, in lincheck.Input) (bool, error) {
 	return s.Txn(ctx, []Pair{{in.Key, in.Expect}}, []Pair{{in.Key, in.Value}})
 }
 
-// Updating is a Store that implements Swap as an optimistic read-modify-write transaction.
-type Updating struct {
+// OptimisticStore is a Store that implements Swap as an optimistic read-modify-write transaction.
+type OptimisticStore struct {
 	Almanac
 	Client *client.Client
 }
 
 // Swap implements Store.
-func (s Updating) Swap(ctx context.Context, in lincheck.Input) (swapped bool, err error) {
+func (s OptimisticStore) Swap(ctx context.Context, in lincheck.Input) (swapped bool, err error) {
 	_, err = s.Client.Update(ctx, func(tx *client.Tx) error {
 		kv, err := tx.Get(ctx, []byte(in.Key))
 		if err != nil {
@@ -131,14 +131,14 @@ func (s Almanac) Range(ctx context.Context, prefix string) (map[string]string, e
 	return found, nil
 }
 
-// Refused implements Store, using the documented error reasons.
-func (s Almanac) Refused(err error) bool { return SurelyNotDone(err) }
+// Rejected implements Store, using the documented error reasons.
+func (s Almanac) Rejected(err error) bool { return DefinitelyFailed(err) }
 
-// SurelyNotDone reports whether an error of the Go client means that a write had no effect and
+// DefinitelyFailed reports whether an error of the Go client means that a write had no effect and
 // never will. Every error reason guarantees this, except those for an unknown outcome, an internal
 // error and corruption. The checkers rely on this guarantee, so they report a write that took
 // effect despite such an error.
-func SurelyNotDone(err error) bool {
+func DefinitelyFailed(err error) bool {
 	switch client.ReasonOf(err) {
 	case "", client.ReasonUnknownOutcome, client.ReasonInternal, "corrupt":
 		return false
@@ -207,9 +207,9 @@ func (s Etcd) Range(ctx context.Context, prefix string) (map[string]string, erro
 	return found, nil
 }
 
-// Refused implements Store. In the etcd API, only ErrTooManyRequests guarantees that the write had
+// Rejected implements Store. In the etcd API, only ErrTooManyRequests guarantees that the write had
 // no effect.
-func (s Etcd) Refused(err error) bool { return errors.Is(err, rpctypes.ErrTooManyRequests) }
+func (s Etcd) Rejected(err error) bool { return errors.Is(err, rpctypes.ErrTooManyRequests) }
 
 // NewEtcdClient returns etcd's own client.
 func NewEtcdClient(t *testing.T, endpoints ...string) *clientv3.Client {

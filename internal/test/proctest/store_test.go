@@ -13,7 +13,7 @@ func TestSurelyNotDoneMatchesDocumentedReasons(t *testing.T) {
 		client.ReasonUnauthenticated: true, "locked": true, client.ReasonUnknownOutcome: false,
 		client.ReasonInternal: false,
 	} {
-		if got := SurelyNotDone(&client.Error{Reason: reason}); got != want {
+		if got := DefinitelyFailed(&client.Error{Reason: reason}); got != want {
 			t.Errorf("%s: got %v", reason, got)
 		}
 	}

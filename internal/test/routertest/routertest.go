@@ -230,8 +230,8 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 	})
 }
 
-// Impatient returns an additional router on the first node, with the given timeout.
-func (c *Cluster) Impatient(timeout time.Duration) *router.Router {
+// RouterWithTimeout returns an additional router on the first node, with the given timeout.
+func (c *Cluster) RouterWithTimeout(timeout time.Duration) *router.Router {
 	system := *c.stores[0].Replica(base.SystemRange).Descriptor
 	return router.New(router.Options{Store: c.stores[0], Peers: c.peers[0], System: func() base.RangeDescriptor {
 		return system

@@ -89,7 +89,7 @@ func (w *World) cancelled(e knownEvent, ref timeline.Ref, res *command.Result, e
 		}
 	}
 	w.load.events.cancelled(e.id)
-	w.rec.Cancelled(lincheck.Cancel{EventID: eventID(e.id), Late: late})
+	w.rec.Cancelled(lincheck.Cancel{EventID: eventID(e.id), MaybeDelivered: late})
 }
 
 func (c *changer) move(e knownEvent, ref timeline.Ref) {

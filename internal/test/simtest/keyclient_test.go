@@ -173,7 +173,7 @@ func (c *keyClient) update(key string) {
 					case fault.KindOf(err) == fault.UnknownOutcome:
 						end(lincheck.Output{Unknown: true})
 					default:
-						end(lincheck.Output{Refused: true})
+						end(lincheck.Output{Rejected: true})
 					}
 					c.later()
 				})
@@ -199,7 +199,7 @@ func (c *keyClient) write(in lincheck.Input, txn *mvcc.Txn, answer func(*command
 		case fault.KindOf(err) == fault.UnknownOutcome:
 			end(lincheck.Output{Unknown: true})
 		default:
-			end(lincheck.Output{Refused: true})
+			end(lincheck.Output{Rejected: true})
 		}
 		c.later()
 	}

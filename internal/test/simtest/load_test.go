@@ -294,7 +294,7 @@ func (w *World) operation(client int, in lincheck.Input) func(lincheck.Output) {
 		switch {
 		case out.Unknown:
 			w.count.Unknown++
-		case out.Refused:
+		case out.Rejected:
 			w.count.Refused++
 		case in.Op == lincheck.Get:
 			w.count.Reads++
@@ -325,7 +325,7 @@ func inWords(in lincheck.Input, out lincheck.Output) string {
 	switch {
 	case out.Unknown:
 		return s + " → unknown"
-	case out.Refused:
+	case out.Rejected:
 		return s + " → not done"
 	case in.Op == lincheck.Get && out.Present:
 		return fmt.Sprintf("%s → %q", s, out.Value)

@@ -68,7 +68,7 @@ func (c *oneShotClient) transfer(t *oneShot, name string) {
 		t.Compares = append(t.Compares, same)
 		t.Then = append(t.Then, mvcc.Op{Kind: mvcc.OpPut, Span: span, Value: []byte(value)})
 		t.Else = append(t.Else, mvcc.Op{Kind: mvcc.OpRange, Span: span})
-		t.doubt.Finds = append(t.doubt.Finds, lincheck.Find{From: key, Found: c.seen[a]})
+		t.doubt.Reads = append(t.doubt.Reads, lincheck.Read{From: key, Found: c.seen[a]})
 		t.doubt.Changes = append(t.doubt.Changes, lincheck.Change{Key: key, Value: value})
 	}
 	t.done = func(res *mvcc.TxnResult, at base.Timestamp) lincheck.Transaction {
@@ -79,7 +79,7 @@ func (c *oneShotClient) transfer(t *oneShot, name string) {
 			for i, a := range pair {
 				w.checkDenied(res.Ops[i].Range.KVs)
 				c.seen[a] = versions(res.Ops[i].Range.KVs)
-				read.Finds = append(read.Finds, lincheck.Find{From: account(a), Found: c.seen[a]})
+				read.Reads = append(read.Reads, lincheck.Read{From: account(a), Found: c.seen[a]})
 			}
 			return read
 		}
@@ -131,7 +131,7 @@ func (c *oneShotClient) marked(done lincheck.Transaction, res *mvcc.TxnResult, a
 			res.Ops[0].Deleted, res.Ops[2].Deleted, res.Ops[1].Range.Count, res.Ops[3].Range.Count)
 	}
 	for i, all := range done.Changes {
-		done.Finds = append(done.Finds, saw(all.Key, all.To, res.Ops[2*i].Prev))
+		done.Reads = append(done.Reads, saw(all.Key, all.To, res.Ops[2*i].Prev))
 	}
 	if res.Ops[0].Deleted == 0 { // it only read
 		done.Snapshot, done.Revision, done.Changes = uint64(at), 0, nil

@@ -283,7 +283,7 @@ func (r *scriptRequest) write(in lincheck.Input, op mvcc.Op, at *attempt, done f
 		case fault.KindOf(err) == fault.UnknownOutcome:
 			end(lincheck.Output{Unknown: true})
 		default:
-			end(lincheck.Output{Refused: true})
+			end(lincheck.Output{Rejected: true})
 		}
 	})
 }

@@ -89,7 +89,7 @@ func (c *snapshotClient) read(at base.Timestamp, again *snapshot) {
 			if !fresh {
 				call = 0 // it is about the past
 			}
-			w.looked(snapshots, at, []lincheck.Find{saw("", "\xff", kvs)}, call)
+			w.looked(snapshots, at, []lincheck.Read{saw("", "\xff", kvs)}, call)
 			c.got(fingerprint(at, kvs), again)
 		}
 		w.after(w.between(5*time.Millisecond, 150*time.Millisecond), c.next)

@@ -106,7 +106,7 @@ func (c *transferClient) next() {
 
 // read reads accounts at a snapshot, one after another, and then moves an amount from the first to
 // the second.
-func (c *transferClient) read(at base.Timestamp, all []int, finds []lincheck.Find, call time.Duration) {
+func (c *transferClient) read(at base.Timestamp, all []int, finds []lincheck.Read, call time.Duration) {
 	w := c.w
 	if len(finds) == len(all) {
 		w.looked(c.id, at, finds, call)
@@ -138,7 +138,7 @@ func balance(versions []lincheck.Version) int {
 	return n
 }
 
-func (c *transferClient) decide(at base.Timestamp, all []int, finds []lincheck.Find) {
+func (c *transferClient) decide(at base.Timestamp, all []int, finds []lincheck.Read) {
 	w := c.w
 	if len(all) == accounts {
 		var balances []int

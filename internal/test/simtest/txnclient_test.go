@@ -27,7 +27,7 @@ type wanted struct {
 	client int
 	mvcc.Update
 	items []timeline.Item
-	finds []lincheck.Find          // what it read at its snapshot
+	finds []lincheck.Read          // what it read at its snapshot
 	moved func(done, unknown bool) // set if it moves an event
 	done  func(at base.Timestamp, err error)
 
@@ -103,7 +103,7 @@ func (w *World) record(t *wanted, at base.Timestamp, err error) {
 		return
 	}
 	r := lincheck.Transaction{
-		Client: t.client, Snapshot: uint64(t.Snapshot), Finds: t.finds, Revision: uint64(at), Unknown: unknown,
+		Client: t.client, Snapshot: uint64(t.Snapshot), Reads: t.finds, Revision: uint64(at), Unknown: unknown,
 		Call: t.call,
 	}
 	for _, write := range t.lasting() {
@@ -115,8 +115,8 @@ func (w *World) record(t *wanted, at base.Timestamp, err error) {
 }
 
 // looked records what a client read at a snapshot.
-func (w *World) looked(client int, at base.Timestamp, finds []lincheck.Find, call time.Duration) {
-	w.rec.Transacted(lincheck.Transaction{Client: client, Snapshot: uint64(at), Finds: finds, Call: call})
+func (w *World) looked(client int, at base.Timestamp, finds []lincheck.Read, call time.Duration) {
+	w.rec.Transacted(lincheck.Transaction{Client: client, Snapshot: uint64(at), Reads: finds, Call: call})
 }
 
 // versions returns keys as the checker knows them.
@@ -131,8 +131,8 @@ func versions(kvs []mvcc.KeyValue) (list []lincheck.Version) {
 }
 
 // saw returns what a read of a span of user keys found. Without to, it is one key.
-func saw(from, to string, kvs []mvcc.KeyValue) lincheck.Find {
-	return lincheck.Find{From: from, To: to, Found: versions(kvs)}
+func saw(from, to string, kvs []mvcc.KeyValue) lincheck.Read {
+	return lincheck.Read{From: from, To: to, Found: versions(kvs)}
 }
 
 // checkTransactions checks that one order explains what all transactions and single writes did and
@@ -175,14 +175,14 @@ func (c *listClient) next() {
 		return
 	}
 	var reads []mvcc.Op
-	var finds []lincheck.Find
+	var finds []lincheck.Read
 	want := func(from, to string) {
 		span := base.PointSpan(logical(from))
 		if to != "" {
 			span = base.Span{Start: logical(from), End: logical(to)}
 		}
 		reads, finds = append(reads, mvcc.Op{Kind: mvcc.OpRange, Span: span}), append(finds,
-			lincheck.Find{From: from, To: to})
+			lincheck.Read{From: from, To: to})
 	}
 	if w.chance(0.3) {
 		for _, prefix := range listPrefixes {
@@ -215,7 +215,7 @@ func (c *listClient) next() {
 }
 
 // append commits a transaction that rests on what was read.
-func (c *listClient) append(at base.Timestamp, reads []mvcc.Op, finds []lincheck.Find) {
+func (c *listClient) append(at base.Timestamp, reads []mvcc.Op, finds []lincheck.Read) {
 	w := c.w
 	now := make(map[string]string)
 	t := &wanted{client: c.id, finds: finds, Update: mvcc.Update{Snapshot: at}}

@@ -72,7 +72,7 @@ func (w *World) recordItems(t *wanted, err error) {
 			id := it.Cancel.MessageID
 			w.count.Altered++
 			w.load.events.cancelled(id)
-			w.rec.Cancelled(lincheck.Cancel{EventID: eventID(id), Late: unknown})
+			w.rec.Cancelled(lincheck.Cancel{EventID: eventID(id), MaybeDelivered: unknown})
 		case it.Move != nil:
 			id := it.Move.Event.MessageID
 			w.count.Altered++
