@@ -52,5 +52,5 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 
 // withdrawn reports whether the event is cancelled or skipped, and so must not be delivered.
 func withdrawn(ev *timeline.Event) bool {
-	return ev.Flags.Withdrawn() && !mutation.On(mutation.CancelledHandedOut)
+	return ev.Flags.Withdrawn() && !mutation.On(mutation.CancelledEventDelivered)
 }

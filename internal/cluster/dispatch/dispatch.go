@@ -349,7 +349,7 @@ func (d *Dispatcher) drop(s *session, taken uint64) {
 // application may still take those events later. The failures are therefore recorded in the log,
 // which gives the redeliveries new attempt numbers, as in ordered groups.
 func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
-	if mutation.On(mutation.HungKeeps) {
+	if mutation.On(mutation.HungMemberKeepsEvents) {
 		return
 	}
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
@@ -480,7 +480,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 // partition. It makes the blocked events deliverable again. It also rereads the groups, because
 // their cursors may have moved past those events and past settled events that follow them.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
-	if mutation.On(mutation.MarkHoldsUp) {
+	if mutation.On(mutation.MarkBlocksDelivery) {
 		return nil
 	}
 	for _, l := range slices.Clone(d.partitions[p]) {

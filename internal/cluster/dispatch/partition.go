@@ -397,7 +397,7 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 		l.blocked = append(l.blocked, it)
 		return true, nil
 	}
-	if !l.parent.Marked || mutation.On(mutation.MarkedHandedOut) {
+	if !l.parent.Marked || mutation.On(mutation.MarkedEventDelivered) {
 		return false, nil
 	}
 	held, err := timeline.Held(r, l.partition, l.group.Group, it.pos)

@@ -94,7 +94,7 @@ func (t *term) split(r *request, req *wire.Split) error {
 		return fault.New(fault.Invalid, "the system range cannot be split").
 			WithRemedy("split the range of another keyspace, or of a topic")
 	case !bytes.Equal(d.Span.Start, req.Key):
-	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first && !mutation.On(mutation.SplitOfTheFirst):
+	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first && !mutation.On(mutation.StaleFirstSplitAccepted):
 		return fault.New(fault.Invalid, "range %d already starts at this key", d.Range).OnRange(d.Range).
 			WithRemedy("choose a key inside a range: almanac cluster ranges shows where each range starts")
 	default:

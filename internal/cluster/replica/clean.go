@@ -60,7 +60,7 @@ type dirty struct {
 // that the read tolerates missing up to behind writes. now reads the node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.MissingWrites(now, read)
-	return known && (writes <= behind || mutation.On(mutation.TailUnasked)) || behind > 0 && mutation.On(mutation.MissingUncounted)
+	return known && (writes <= behind || mutation.On(mutation.DirtyReadSkipsTail)) || behind > 0 && mutation.On(mutation.MissingUncounted)
 }
 
 // MissingWrites returns the number of writes to a span that might be committed but have not been applied

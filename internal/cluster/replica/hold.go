@@ -66,7 +66,7 @@ type backupHold struct {
 func (l *leaderState) respondToHold() {
 	h, r := l.hold, l.r
 	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex &&
-		!mutation.On(mutation.SavedBeforeStill) ||
+		!mutation.On(mutation.BackupBeforeApply) ||
 		r.state.Locks > 0 && !mutation.On(mutation.LockSaved) {
 		return
 	}

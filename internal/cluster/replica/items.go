@@ -51,7 +51,7 @@ func (m *Message) deliver(r *Replica, now clock.Mono) {
 // step passes a message to the replica's replication protocol, unless the message predates the
 // range's last protocol change.
 func step(r *Replica, now clock.Mono, m replication.Message) error {
-	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch && !mutation.On(mutation.OldLife) {
+	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch && !mutation.On(mutation.OldProtocolEpochAccepted) {
 		return fault.New(fault.Conflict, "the message predates the range's last change of replication protocol")
 	}
 	return r.machine.Step(now, m)

@@ -104,7 +104,7 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.state = &st
 	r.applier.drop() // the snapshot supersedes all queued entries
 	r.applier.requestLog = r.opts.RequestLog.Above(st.LastTimestamp)
-	if !mutation.On(mutation.BookOfBefore) {
+	if !mutation.On(mutation.TxnTableStaleAfterSnapshot) {
 		r.rebuildTxnTable()
 	}
 	t.Batch.Reset(r.opts.Log, meta.Mark)

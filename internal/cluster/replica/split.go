@@ -87,7 +87,7 @@ func (a *applier) endSplit(now clock.Mono) {
 	a.split = split{}
 	r.env.EndSplit(s.right, s.first, r.status.IsLeader)
 	r.partitions = partitionsOf(&r.state.Descriptor)
-	if !mutation.On(mutation.BookUnsplit) {
+	if !mutation.On(mutation.TxnTableNotSplit) {
 		r.rebuildTxnTable()
 	}
 	if l := r.leader; l != nil {

@@ -120,7 +120,7 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	if p.needsTimestamp {
 		command.SetTimestamp(p.Envelope, ts)
 	}
-	if p.needsTime && !mutation.On(mutation.ClockStands) {
+	if p.needsTime && !mutation.On(mutation.NackUsesStaleClock) {
 		command.SetTime(p.Envelope, ts)
 		l.lastTime = ts
 	}
@@ -168,8 +168,8 @@ func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mo
 func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
 	late := max(l.lastTime, l.r.state.Clock).Millis() - ts.Millis()
 	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
-		(ts > l.readWatermark || mutation.On(mutation.PromisedIgnored)) &&
-		(ts > l.lastTimestamp || mutation.On(mutation.StampUnchecked))
+		(ts > l.readWatermark || mutation.On(mutation.ReadWatermarkIgnored)) &&
+		(ts > l.lastTimestamp || mutation.On(mutation.TimestampUnchecked))
 }
 
 // retryTimestamp queues a write for a new timestamp. New reads wait until the write is appended, so

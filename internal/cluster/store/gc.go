@@ -110,7 +110,7 @@ func (c *collector) beginNextPass() {
 }
 
 func (c *collector) limit(now clock.Mono, v *replica.Visible) base.Timestamp {
-	if mutation.On(mutation.LeadersLimit) {
+	if mutation.On(mutation.GCUsesLeaderThreshold) {
 		return command.Collectable(v.GCThreshold, base.TimestampAt(c.oracleMS(now)))
 	}
 	limit := command.Collectable(v.GCThreshold, v.Clock)

@@ -125,7 +125,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	if err != nil {
 		return err
 	}
-	if asOf < forgotten && !mutation.On(mutation.OrderOutdated) {
+	if asOf < forgotten && !mutation.On(mutation.StaleCreateAccepted) {
 		return fault.New(fault.Invalid,
 			"the request to create a replica of range %d is stale: it predates this node's record of removed replicas",
 			d.Range).OnRange(d.Range)

@@ -172,7 +172,7 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	if err := b.Commit(false); err != nil {
 		return nil, err
 	}
-	return s.newReplica(st, rec.HardState, !mutation.On(mutation.SplitForgetsPromise) || st.Applied != command.FirstMark)
+	return s.newReplica(st, rec.HardState, !mutation.On(mutation.SplitIgnoresLease) || st.Applied != command.FirstMark)
 }
 
 // checkBothStores returns a Corrupt error if a replica is in only one of the two stores. New

@@ -24,11 +24,13 @@ import (
 const (
 	// minOverviewTTL is the minimum time for which an overview is cached.
 	minOverviewTTL = time.Second
-	// MaxOverviewGroups and MaxOverviewTopics limit the groups and topics in an overview.
+	// MaxOverviewGroups limits the consumer groups in an overview.
 	MaxOverviewGroups = 20
+	// MaxOverviewTopics limits the topics in an overview.
 	MaxOverviewTopics = 8
-	// MaxOverviewNodes and MaxOverviewProblems limit the nodes and problems in an overview.
-	MaxOverviewNodes    = 200
+	// MaxOverviewNodes limits the nodes in an overview.
+	MaxOverviewNodes = 200
+	// MaxOverviewProblems limits the problems in an overview.
 	MaxOverviewProblems = 200
 	// maxConcurrentQueries limits how many consumer groups are queried in parallel.
 	maxConcurrentQueries = 8

@@ -235,7 +235,7 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 		return true
 	}
 	ctx, begun := admission.With(ctx, admitted), false
-	if err := k.kv.authorizeCall(ctx, call); err != nil && !mutation.On(mutation.BegunUnchecked) {
+	if err := k.kv.authorizeCall(ctx, call); err != nil && !mutation.On(mutation.StreamCallUnauthorized) {
 		k.complete(call, admitted, &almanacv1.StreamReply{}, err)
 		return true
 	}

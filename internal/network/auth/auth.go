@@ -241,7 +241,7 @@ func (g *Authorizer) checkCaller(r *accessState, c *rbac.Caller) error {
 
 // checkStale returns an error if the records may have changed without this node's knowledge.
 func (g *Authorizer) checkStale(r *accessState) error {
-	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !mutation.On(mutation.RightsStale) {
+	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !mutation.On(mutation.StalePermissions) {
 		return fault.New(fault.Unavailable,
 			"this node cannot confirm that its cached permissions are current, so it serves only root").
 			WithRemedy("check that a majority of the nodes is running: almanac cluster status")

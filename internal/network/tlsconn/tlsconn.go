@@ -108,7 +108,7 @@ func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*
 // check rejects a user certificate where a node certificate is required, and vice versa.
 func (a ClientAuth) check(chain []*x509.Certificate) error {
 	// crypto/tls has already rejected a missing certificate if one is required
-	if mutation.On(mutation.HandshakeBelieved) || a == AnyClient || len(chain) == 0 {
+	if mutation.On(mutation.PeerCertificateUnchecked) || a == AnyClient || len(chain) == 0 {
 		return nil
 	}
 	name := chain[0].Subject.CommonName

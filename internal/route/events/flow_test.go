@@ -483,9 +483,9 @@ func TestPlantedFlow(t *testing.T) {
 	}{
 		{"claims ignored", "handed out again", mutation.ClaimsIgnored},
 		{"a session ends for one event", "sessions were opened", mutation.SessionOfOneEvent},
-		{"a lane without memory spins", "sessions were opened", mutation.LaneSpins},
-		{"loss unseen", "events are acked", mutation.LossUnseen},
-		{"a hung member keeps what waits for it", "events are acked", mutation.HungKeeps},
+		{"a lane without memory spins", "sessions were opened", mutation.SessionReopenSpins},
+		{"loss unseen", "events are acked", mutation.LostDeliveriesUndetected},
+		{"a hung member keeps what waits for it", "events are acked", mutation.HungMemberKeepsEvents},
 	} {
 		t.Run(p.name, func(t *testing.T) {
 			for seed := uint64(1); seed <= 20; seed++ {

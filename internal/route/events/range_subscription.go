@@ -97,7 +97,7 @@ func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 // treated as lost and returned to the group. The caller holds sub.mu.
 func (l *rangeSubscription) missed(next uint64) {
 	if next > l.received {
-		if !mutation.On(mutation.LossUnseen) {
+		if !mutation.On(mutation.LostDeliveriesUndetected) {
 			l.giveBack(l.received, next)
 		}
 		l.received = next
@@ -174,7 +174,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	l.memory = memoryAvailable
 	if n < len(deliveries) {
 		l.memory = memoryExhausted
-		l.over = mutation.On(mutation.LaneSpins)
+		l.over = mutation.On(mutation.SessionReopenSpins)
 		l.missed(first + uint64(len(deliveries)))
 	}
 	if s.credit == 0 {

@@ -126,7 +126,7 @@ type oneShot struct {
 // that contend expects of an attempt.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx}
-	if !mutation.On(mutation.TriesAnew) {
+	if !mutation.On(mutation.RetryReevaluated) {
 		s.search = searches(x.txn, x.by.Request)
 	}
 	if x.by.IsRetry { // search in a separate read, because the transaction's own reads may fail
@@ -146,7 +146,7 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	case s.failed || err != nil && (x.legacy || !x.by.IsRetry):
 		return nil, s.compacted, err
 	case err == nil && len(u.Writes) > 0:
-	case x.by.IsRetry && !mutation.On(mutation.TraceOmitted):
+	case x.by.IsRetry && !mutation.On(mutation.RetryMarkerOmitted):
 		// The client will be told that nothing was written, so a delayed attempt must not write
 		// either. Commit a trace: an unchanged version with the request ID, which that attempt will
 		// find.

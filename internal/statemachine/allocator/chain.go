@@ -371,7 +371,7 @@ func (c *Chain) inBackoff(m *Member) bool {
 			copies++
 		}
 	}
-	return m.RejoinDelayed && (copies > 1 || mutation.On(mutation.RestsAsSecond))
+	return m.RejoinDelayed && (copies > 1 || mutation.On(mutation.RejoinDelayedWithOneCopy))
 }
 
 // replaced removes a replica that is lost or no longer needed. If there is none and the chain is

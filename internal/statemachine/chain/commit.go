@@ -30,7 +30,7 @@ type save struct {
 // or longer, and 0 otherwise.
 func (m *Machine) diskStalledSince() clock.Mono {
 	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick &&
-		!mutation.On(mutation.DiskUnblamed) {
+		!mutation.On(mutation.DiskStallUnreported) {
 		return s.inFlight[0].begun
 	}
 	return 0

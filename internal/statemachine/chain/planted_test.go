@@ -21,7 +21,7 @@ func TestPlantedBugs(t *testing.T) {
 		"forwards unverified":    mutation.ChainForwardUnverified,
 		"not truncated":          mutation.ChainNotTruncated,
 		"commits on own save":    mutation.ChainCommitsOnOwnSave,
-		"tail answers early":     mutation.ChainTailAnswersEarly,
+		"tail answers early":     mutation.ChainTailRespondsEarly,
 		"tail without a lease":   mutation.ChainTailWithoutLease,
 		"lease of an old report": mutation.ChainLeaseOfOldReport,
 

@@ -37,7 +37,7 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 			return replication.Reads{Way: replication.ReadClean, Replica: p.tail}
 		}
 		return replication.Reads{Way: replication.ReadElsewhere, Replica: p.tail}
-	case !m.effective() && !mutation.On(mutation.ChainTailAnswersEarly):
+	case !m.effective() && !mutation.On(mutation.ChainTailRespondsEarly):
 		return replication.Reads{Way: replication.ReadLater} // it may not yet know all commits of earlier epochs
 	case m.leased() || m.confirmed(since) || mutation.On(mutation.ChainTailWithoutLease):
 		return replication.Reads{Way: replication.ReadHere, Index: m.commit}

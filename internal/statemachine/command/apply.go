@@ -113,7 +113,7 @@ func fence(st *State, c *Command) *fault.Error {
 		return f
 	}
 	switch {
-	case c.Timed && c.Time == 0 && !mutation.On(mutation.ClockStands):
+	case c.Timed && c.Time == 0 && !mutation.On(mutation.NackUsesStaleClock):
 		return fault.New(fault.Invalid, "a command of kind %v requires a time, but the leader did not set one", c.Kind)
 	case !c.Kind.NeedsTimestamp():
 		if c.Timestamp != 0 {

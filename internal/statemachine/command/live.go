@@ -52,7 +52,7 @@ func (st *State) OldBytes() (n int64, counted bool) {
 // first attempt.
 func Collectable(gcThreshold, clock base.Timestamp) base.Timestamp {
 	kept := base.TimestampAt(HistoryKept.Milliseconds())
-	if mutation.On(mutation.TraceCollected) {
+	if mutation.On(mutation.RequestRecordCollected) {
 		kept = 0
 	}
 	return min(gcThreshold, clock-min(clock, kept))

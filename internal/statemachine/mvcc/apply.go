@@ -54,14 +54,14 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 	// may be retried and must not be mistaken for a duplicate.
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) {
 		if err := a.checkWritable(); err != nil {
-			if c.IsRetry && mutation.On(mutation.LockLeavesTrace) {
+			if c.IsRetry && mutation.On(mutation.LockedRetryWritesMarker) {
 				_ = a.leaveTrace(txn)
 			}
 			return nil, 0, err
 		}
 	}
 	res, err := a.evaluate(txn)
-	if c.IsRetry && !a.wrote && !mutation.On(mutation.TraceOmitted) {
+	if c.IsRetry && !a.wrote && !mutation.On(mutation.RetryMarkerOmitted) {
 		if e := a.leaveTrace(txn); e != nil {
 			err = e
 		}

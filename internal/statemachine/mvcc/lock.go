@@ -125,7 +125,7 @@ func CountLocks(r storage.Reader, span base.Span) (n uint64, err error) {
 // AlreadyApplied returns the timestamp at which an earlier attempt of the request committed the
 // update, or 0 if none did.
 func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
-	if mutation.On(mutation.PartForgotten) {
+	if mutation.On(mutation.PrewriteAppliedTwice) {
 		return 0, nil
 	}
 	a := c.applier(v)
@@ -138,7 +138,7 @@ func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error)
 func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	a := c.applier(v)
 	defer a.end()
-	if err := a.admit(u); err != nil && !(mutation.On(mutation.PartUnchecked) && fault.KindOf(err) == fault.Conflict) {
+	if err := a.admit(u); err != nil && !(mutation.On(mutation.PrewriteReadsUnchecked) && fault.KindOf(err) == fault.Conflict) {
 		return err
 	}
 	for i := range u.Writes {
@@ -186,10 +186,10 @@ func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c C
 
 // commitLock writes the version that a lock holds as its intent.
 func commitLock(v storage.View, l *Lock, c Commit) error {
-	if mutation.On(mutation.ResolveUnnamed) {
+	if mutation.On(mutation.ResolveOmitsRequestID) {
 		c.Request = base.RequestID{}
 	}
-	if c.Request != (base.RequestID{}) && !mutation.On(mutation.ResolveUntold) {
+	if c.Request != (base.RequestID{}) && !mutation.On(mutation.ResolveSkipsRequestLog) {
 		c.RequestLog.add(c.Request, c.At)
 	}
 	a := c.applier(v)

@@ -37,15 +37,15 @@ type Write struct {
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
-	if at, err := a.alreadyApplied(u); (at != 0 || err != nil) && !mutation.On(mutation.WholeForgotten) {
+	if at, err := a.alreadyApplied(u); (at != 0 || err != nil) && !mutation.On(mutation.OnePhaseAppliedTwice) {
 		return at, err
 	}
 	if c.Request != (base.RequestID{}) {
 		c.RequestLog.add(c.Request, c.At)
 	}
 	err := a.admit(u)
-	if mutation.On(mutation.WholeUnchecked) && fault.KindOf(err) == fault.Conflict ||
-		mutation.On(mutation.WholePassesLocks) && fault.KindOf(err) == fault.Locked {
+	if mutation.On(mutation.OnePhaseReadsUnchecked) && fault.KindOf(err) == fault.Conflict ||
+		mutation.On(mutation.OnePhaseIgnoresLocks) && fault.KindOf(err) == fault.Locked {
 		err = nil
 	}
 	if err != nil {

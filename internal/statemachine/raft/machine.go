@@ -89,7 +89,7 @@ func New(o Options) (*Machine, error) {
 		logEnd: logEnd{last, last},
 		ballot: ballot{vote, o.HardState.Body},
 	}
-	if o.Restarted && !mutation.On(mutation.PromiseForgotten) {
+	if o.Restarted && !mutation.On(mutation.RestartIgnoresLease) {
 		m.voteLease.withheldUntil = o.Started.Add(m.voteLease.length)
 	}
 	m.node, err = etcdraft.NewRawNode(&etcdraft.Config{

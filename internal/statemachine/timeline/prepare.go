@@ -175,7 +175,7 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 		if err != nil || f == nil {
 			return fatal(err)
 		}
-		if named && !mutation.On(mutation.ItemRefusalForgotten) {
+		if named && !mutation.On(mutation.ItemRejectionForgotten) {
 			if err := t.view.Set(p.requestKey(&Part{Request: id}), appendEnded(nil, 0, f)); err != nil {
 				return fatal(err)
 			}
@@ -229,7 +229,7 @@ func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Erro
 			return f, err
 		}
 	}
-	if mutation.On(mutation.AcksUnjudged) {
+	if mutation.On(mutation.AcksUnvalidated) {
 		return nil, nil
 	}
 	return validateAcks(a.v, p.id, a.clockMS, items)

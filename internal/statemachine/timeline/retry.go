@@ -75,7 +75,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	case !listed:
 		s.g.Retrying++
 	}
-	if mutation.On(mutation.NackForgets) && f.Kind == FailureNack || mutation.On(mutation.AsideForgets) && f.Kind == FailureAside {
+	if mutation.On(mutation.NackForgets) && f.Kind == FailureNack || mutation.On(mutation.SetAsideForgets) && f.Kind == FailureAside {
 		return Retrying, nil
 	}
 	return Retrying, s.v.Set(s.p.retryKey(s.g.Group, entry.Position), appendRetry(nil, &entry))

@@ -96,7 +96,7 @@ func NewCoordinator(
 	for _, read := range reads {
 		c.divideRead(read)
 	}
-	c.mayCommit = len(c.check.Reads) == 0 || mutation.On(mutation.ImplicitWithReads)
+	c.mayCommit = len(c.check.Reads) == 0 || mutation.On(mutation.ParallelCommitWithReads)
 	c.prewrites[0].Implicit, c.prewrites[0].Parts = c.mayCommit, c.parts
 	return c
 }
@@ -204,7 +204,7 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	case a.State != Prepared:
 		return c.abort(errAborted)
 	}
-	if c.at = max(c.at, a.At); mutation.On(mutation.PrimaryStamp) && a.Primary {
+	if c.at = max(c.at, a.At); mutation.On(mutation.CommitAtPrimaryTimestamp) && a.Primary {
 		c.at = a.At
 	}
 	if a.Primary || !mutation.On(mutation.CheckedAtPrimary) {

@@ -39,7 +39,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		return Response{}, err
 	}
 	rec, err := read(r.View, part.First, p.Attempt)
-	if err != nil || rec.State != 0 && !(rec.State == Aborted && mutation.On(mutation.RefusalIgnored)) {
+	if err != nil || rec.State != 0 && !(rec.State == Aborted && mutation.On(mutation.AbortRecordIgnored)) {
 		return Response{Record: rec}, err
 	}
 	var in contents = keyed{&mvcc.Update{Snapshot: p.Snapshot, Reads: p.Reads, Writes: p.Writes}}
@@ -57,7 +57,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	case at != 0:
 		return Response{Record: Record{At: at}, Done: true}, nil
 	case r.Clock > p.Attempt.Expires && !mutation.On(mutation.ExpiryIgnored) &&
-		!(mutation.On(mutation.ExpiryByStamp) && r.At <= p.Attempt.Expires):
+		!(mutation.On(mutation.ExpiryByTimestamp) && r.At <= p.Attempt.Expires):
 		return Response{Record: Record{State: Aborted}}, nil
 	case *r.Locks+uint64(len(p.Writes)+len(p.Items)) > MaxLocks:
 		return Response{}, fault.New(fault.Busy,
@@ -133,7 +133,7 @@ func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 		return 0, fault.New(fault.NotFound, "the topic is being deleted")
 	}
 	id := r.Request
-	if mutation.On(mutation.FirstRefusalForgotten) && !r.IsRetry {
+	if mutation.On(mutation.FirstRejectionForgotten) && !r.IsRetry {
 		id = base.RequestID{}
 	}
 	if err := p.Rejected(id); err != nil {
@@ -268,7 +268,7 @@ func (o *Outcome) unlock(r *Range) error {
 		*r.Locks -= n
 		r.TxnTable.unlock(o.Attempt, int(n))
 	}
-	if !mutation.On(mutation.ResolveKeepsStamp) {
+	if !mutation.On(mutation.ResolveKeepsTimestamp) {
 		*r.LastTimestamp = max(*r.LastTimestamp, o.Committed)
 	}
 	return nil

@@ -128,7 +128,7 @@ func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 // last is the highest timestamp that the range has applied. The result is lower if the range has
 // locks, because their transactions may still commit at the timestamp of the lock.
 func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
-	if mutation.On(mutation.SettledIsLast) {
+	if mutation.On(mutation.LocalReadIgnoresLocks) {
 		return last
 	}
 	if b.lowest == 0 {

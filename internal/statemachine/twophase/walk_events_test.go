@@ -216,7 +216,7 @@ func (w *world) handOut() {
 		return
 	}
 	until, waits := r.state.Clock.Millis(), map[string]bool{}
-	if !mutation.On(mutation.HandedOutByClock) {
+	if !mutation.On(mutation.DeliveredByRangeClock) {
 		until = min(until, w.now.Millis())
 	}
 	for _, e := range w.events(p) {
@@ -234,7 +234,7 @@ func (w *world) handOut() {
 		_, works := w.seen.working[at]
 		key := string(e.OrderingKey)
 		switch {
-		case held && !mutation.On(mutation.MarkedHandedOut), e.Undecided() && !mutation.On(mutation.GuardIgnored), w.ordered &&
+		case held && !mutation.On(mutation.MarkedEventDelivered), e.Undecided() && !mutation.On(mutation.GuardIgnored), w.ordered &&
 			waits[key]:
 		case works && w.r.IntN(4) == 0:
 			w.failedDelivery(at, timeline.FailureLost)

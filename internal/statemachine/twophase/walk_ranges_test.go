@@ -41,7 +41,7 @@ func (w *world) order(
 		case r.term != term: // another leader gives stamps of its own
 			w.order(key, kind, by, body, done)
 			return
-		case h.Timestamp <= r.promised && !mutation.On(mutation.PromisedIgnored):
+		case h.Timestamp <= r.promised && !mutation.On(mutation.ReadWatermarkIgnored):
 			h.Timestamp = w.fetch()
 			w.fly(appended)
 			return

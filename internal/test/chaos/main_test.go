@@ -42,9 +42,9 @@ var bug = flag.String("bug", "",
 // bugs are those that TestChaos finds, and RightsStale, which
 // TestRevokedPermissionIsEnforcedEverywhere finds.
 var bugs = map[string]mutation.Bug{
-	"KeysOvertake": mutation.KeysOvertake, "CancelledHandedOut": mutation.CancelledHandedOut,
+	"KeysOvertake": mutation.KeysOvertake, "CancelledHandedOut": mutation.CancelledEventDelivered,
 	"NackForgets": mutation.NackForgets,
-	"RightsStale": mutation.RightsStale,
+	"RightsStale": mutation.StalePermissions,
 }
 
 // buildFlags returns the flags for go build. They limit the validity of cached permissions to 10 s,

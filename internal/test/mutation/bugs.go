@@ -10,50 +10,50 @@ type Bug uint8
 
 // These are the bugs. Each comment names the rule or invariant that the bug breaks.
 const (
-	LeaseTooLong       Bug = iota // 9: a lease lasts longer than the promises behind it
-	LeaseAfterTransfer            // 9: a leader keeps its lease although it has started to hand over
-	LeaseExpired                  // 9: the leader uses a lease that has run out
-	OldRound                      // K4: a quorum round confirms a request that arrived after the round began
-	StampUnchecked                // K3: the orderer appends a stamp that is not above the last one
-	ApplyUnchecked                // K3: apply accepts a stamp that is not above the last one
-	PromisedIgnored               // K4: the orderer appends a stamp that is not above promised
-	VoteBeforeSave                // S1: a replica sends a vote before it has saved it
-	CommitNotRaised               // S4: a replica starts with the saved commit index, although it has applied more
-	SnapshotIndexFirst            // S2: the state record of a snapshot is durable before its data
-	TruncatedTooFar               // S1: a log is truncated above the flushed mark
-	OracleWithoutLease            // T1: the oracle answers without a lease or a quorum round
-	OracleJumps                   // T3: a new oracle continues from the bound without waiting
-	FiresEarly                    // 3: the time of an advance is two seconds ahead of the oracle
-	EventsForgotten               // E7: a new orderer continues above the highest acked event and skips others
-	PromiseForgotten              // 9: a restarted replica votes and campaigns at once
-	AcksForgotten                 // E6: a new orderer hands out events again that were acked above the cursor
-	AcksStarve                    // a write asks for its stamp only when the orderer saves nothing
-	ClaimsIgnored                 // E7: the time to ack runs while the event still waits for the application
-	SessionOfOneEvent             // E7: one event without a credit ends the whole session
-	LaneSpins                     // E7: a lane without memory opens its session again at once
-	LossUnseen                    // E7: a gateway does not notice lost deliveries
-	TopicsFromMemory              // a gateway answers questions about a topic from its cache
-	TopicsUncorrected             // a gateway whose cached topic is gone says that no topic has the name
+	LeaseTooLong             Bug = iota // 9: a lease lasts longer than the promises behind it
+	LeaseAfterTransfer                  // 9: a leader keeps its lease although it has started to hand over
+	LeaseExpired                        // 9: the leader uses a lease that has run out
+	OldRound                            // K4: a quorum round confirms a request that arrived after the round began
+	TimestampUnchecked                  // K3: the orderer appends a stamp that is not above the last one
+	ApplyUnchecked                      // K3: apply accepts a stamp that is not above the last one
+	ReadWatermarkIgnored                // K4: the orderer appends a stamp that is not above promised
+	VoteBeforeSave                      // S1: a replica sends a vote before it has saved it
+	CommitNotRaised                     // S4: a replica starts with the saved commit index, although it has applied more
+	SnapshotIndexFirst                  // S2: the state record of a snapshot is durable before its data
+	TruncatedTooFar                     // S1: a log is truncated above the flushed mark
+	OracleWithoutLease                  // T1: the oracle answers without a lease or a quorum round
+	OracleJumps                         // T3: a new oracle continues from the bound without waiting
+	FiresEarly                          // 3: the time of an advance is two seconds ahead of the oracle
+	EventsForgotten                     // E7: a new orderer continues above the highest acked event and skips others
+	RestartIgnoresLease                 // 9: a restarted replica votes and campaigns at once
+	AcksForgotten                       // E6: a new orderer hands out events again that were acked above the cursor
+	AcksStarve                          // a write asks for its stamp only when the orderer saves nothing
+	ClaimsIgnored                       // E7: the time to ack runs while the event still waits for the application
+	SessionOfOneEvent                   // E7: one event without a credit ends the whole session
+	SessionReopenSpins                  // E7: a lane without memory opens its session again at once
+	LostDeliveriesUndetected            // E7: a gateway does not notice lost deliveries
+	TopicsFromMemory                    // a gateway answers questions about a topic from its cache
+	TopicsUncorrected                   // a gateway whose cached topic is gone says that no topic has the name
 	// the creation of a topic blocks other changes while it waits for the topic's nodes
 	CatalogueHeld
-	DeleteUnsealed       // a delete returns while the topic's ranges still accept events
-	RequestsForgotten    // K10: apply does not look for an earlier try of a transaction
-	ReadsUnchecked       // K11: an update is done although somebody has written what it had read
-	ItemRefusalForgotten // K11: a later attempt of a request does not know that an item was refused
-	EventsUnmarked       // K11: transactions do not mark the events that they cancel or move
-	AcksUnmarked         // K11: transactions do not mark the events that a group acks
-	KeysUnmarked         // K11: transactions do not mark ordering keys
-	IDsUnmarked          // K11: transactions do not mark message ids
-	MarkedHandedOut      // K11: the dispatcher hands out events that a transaction acks, cancels or moves
-	DecidesTwice         // E9: the guard of an event is decided although that was done before
-	AttemptsUnmarked     // K11: two attempts of a request may be prepared in one partition
-	ResetKeepsAcks       // K11: acks in a transaction count although their group was reset meanwhile
-	PublishesForgotten   // K10: apply does not look for an earlier try of a publish
-	TraceOmitted         // K10: a later try of a request that changes nothing leaves no trace
-	SplitOverwrites      // R4: the replay of a split overwrites a new range that has gone on since
+	DeleteUnsealed         // a delete returns while the topic's ranges still accept events
+	RequestsForgotten      // K10: apply does not look for an earlier try of a transaction
+	ReadsUnchecked         // K11: an update is done although somebody has written what it had read
+	ItemRejectionForgotten // K11: a later attempt of a request does not know that an item was refused
+	EventsUnmarked         // K11: transactions do not mark the events that they cancel or move
+	AcksUnmarked           // K11: transactions do not mark the events that a group acks
+	KeysUnmarked           // K11: transactions do not mark ordering keys
+	IDsUnmarked            // K11: transactions do not mark message ids
+	MarkedEventDelivered   // K11: the dispatcher hands out events that a transaction acks, cancels or moves
+	DecidesTwice           // E9: the guard of an event is decided although that was done before
+	AttemptsUnmarked       // K11: two attempts of a request may be prepared in one partition
+	ResetKeepsAcks         // K11: acks in a transaction count although their group was reset meanwhile
+	PublishesForgotten     // K10: apply does not look for an earlier try of a publish
+	RetryMarkerOmitted     // K10: a later try of a request that changes nothing leaves no trace
+	SplitOverwrites        // R4: the replay of a split overwrites a new range that has gone on since
 	// R2: the replay of a split makes the new range's log anew, with its vote and entries
 	SplitForgetsVote
-	SplitForgetsPromise // R2: a range that the replay of a split makes again votes at once
+	SplitIgnoresLease // R2: a range that the replay of a split makes again votes at once
 	// R2: the orderer hands out events of a range that it is splitting, and goes on afterwards
 	SplitServed
 	SpanUnchecked     // R2: commands have an effect outside of the range's span and span epoch
@@ -74,15 +74,15 @@ const (
 	RemovalTooWide   // R4: a removal also deletes what the range lost in its last split
 	ReadOvertaken    // R2: a local read answers although its range was split or removed meanwhile
 	NackForgets      // E6: a nack settles the event without an entry in the retry list
-	AsideForgets     // E6: an event that is set aside is settled without such an entry
+	SetAsideForgets  // E6: an event that is set aside is settled without such an entry
 	RetriesForgotten // E6: a new orderer does not look at the retry list
 	// E2: the pause after a failure begins at a clock that stands still in an idle range
-	ClockStands
-	GenerationIgnored  // E7: an ack of an earlier generation of a group counts
-	DeadUnsettled      // 12: an event is written to the dead letters and stays where it was
-	DeadUnwritten      // 12: an event that is given up is settled and not written to the dead letters
-	CancelledHandedOut // 4: the dispatcher hands out events that were cancelled when they were due
-	CopiesUncancelled  // 4: a cancel does not reach the copies of an event in dead letters
+	NackUsesStaleClock
+	GenerationIgnored       // E7: an ack of an earlier generation of a group counts
+	DeadUnsettled           // 12: an event is written to the dead letters and stays where it was
+	DeadUnwritten           // 12: an event that is given up is settled and not written to the dead letters
+	CancelledEventDelivered // 4: the dispatcher hands out events that were cancelled when they were due
+	CopiesUncancelled       // 4: a cancel does not reach the copies of an event in dead letters
 	// E8: an event that fell due in this term counts as withdrawn although it was handed out
 	WithdrawnBlindly
 	MovedBelowClock    // E3: an event that moves to a time that has passed stands there
@@ -94,7 +94,7 @@ const (
 	// 6: an ordered group gets the next event of a key while an earlier one is to be tried again
 	KeysOvertake
 	// R1: a node obeys an old order of placement and makes a replica again that was removed
-	OrderOutdated
+	StaleCreateAccepted
 	RetentionNoRetry  // E10: retention deletes events that are in a retry list
 	RetentionNoCursor // E10: retention does not look at the cursor of one group
 	CompactionHalf    // K8: a compaction ends after the first range of a keyspace
@@ -112,13 +112,13 @@ const (
 	ChainForwardUnverified // C5: a chain's replica forwards what it has not compared with the head's log
 	ChainNotTruncated      // C5: a chain's replica keeps entries that contradict the head's log
 	ChainCommitsOnOwnSave  // C1: the tail commits what it has saved, whatever the others have
-	ChainTailAnswersEarly  // C2: the tail answers before it is effective
+	ChainTailRespondsEarly // C2: the tail answers before it is effective
 	ChainTailWithoutLease  // 9: the tail answers without a lease or a round
 	ChainHeadWithoutLease  // K4: the head allows reads without a lease or a round
 	ChainLeaseOfOldReport  // C4: a lease counts that answers a report of an earlier epoch
 	// 9: a chain's replica knows only from the save of a write on that it is under way
 	SuffixFromSaved
-	OldLife // C7: a replica takes messages from before its range changed its protocol
+	OldProtocolEpochAccepted // C7: a replica takes messages from before its range changed its protocol
 	// C7: a replica that lacks the end of a range's log is a member after the change of protocol
 	SwitchWithLaggard
 	// K7: a replica that ever asked what is committed serves reads however old they may be
@@ -126,30 +126,30 @@ const (
 	MissingUncounted  // K7: a read that may lack some writes lacks any number
 	SuffixPrunedEarly // 9: a chain's replica forgets that a write is under way before it has applied it
 	// C2: a chain's replica serves keys that are being written without a question to the tail
-	TailUnasked
+	DirtyReadSkipsTail
 	// C4: a lease counts for a replica that its range has left behind, and that is told nothing
 	GrantToFormer
 	// C3: a chain's replica that is about to take part in an epoch seems to take no part in it
 	EpochNotBegun
 	// C3: a replica that was put out often rests although its chain has one copy of its data
-	RestsAsSecond
-	DiskUnblamed // liveness: a chain's replica whose disk saves nothing does not say so
+	RejoinDelayedWithOneCopy
+	DiskStallUnreported // liveness: a chain's replica whose disk saves nothing does not say so
 	// K4: the orderer allows reads up to what it knows to be committed, and not up to its last
 	// entry
 	ReadsAtCommit
 	PauseIgnored // 9: leases count although the clock stood still while the machine was paused
 	// R1: an outdated request to split an owner's first range at its start counts as done before
-	SplitOfTheFirst
+	StaleFirstSplitAccepted
 	// R1: a deleted topic counts as sealed once most of the replicas are gone that the catalogue
 	// names
 	DeleteByRecords
-	NumberRepeats  // 6: the next delivery has the number of one whose member left an ordered group
-	HungKeeps      // E7: what waits for an application that hangs stays with it
-	LeadersLimit   // K8: a replica that lags collects old versions up to its leader's limit
-	TombstoneFirst // K8: a tombstone is collected before the versions that it hides
+	NumberRepeats         // 6: the next delivery has the number of one whose member left an ordered group
+	HungMemberKeepsEvents // E7: what waits for an application that hangs stays with it
+	GCUsesLeaderThreshold // K8: a replica that lags collects old versions up to its leader's limit
+	TombstoneFirst        // K8: a tombstone is collected before the versions that it hides
 	// K8: versions are collected by which a later try of a request would find an earlier one
-	TraceCollected
-	HandshakeBelieved // the peer port takes any certificate of the cluster's CA for one of a node
+	RequestRecordCollected
+	PeerCertificateUnchecked // the peer port takes any certificate of the cluster's CA for one of a node
 	// K8: the collection of old versions goes on after a snapshot has brought some back
 	PassOutlivesSnapshot
 	SettlesForOthers // E6: an ack counts although it is of another group than it says
@@ -157,42 +157,42 @@ const (
 	ListsUnbounded   // a page of a list has all that follows
 	// K4: a tail passes a time before the ranges have promised that nothing due earlier is added
 	FollowsUnsettled
-	HalfSpanGranted     // a call may read or write a span of which its user was granted only the start
-	BegunUnchecked      // calls that a KV stream begins without a worker are not judged
-	TokenOutlivesUser   // a token of a deleted user counts for a later one of that name
-	RightsStale         // a node goes by rights however long ago it heard that they are the latest ones
-	RoutesShowKeys      // everybody gets all routes, whose ends are keys
-	SavedBeforeStill    // S7: a range counts as still before its log is applied
-	HolderUnconfirmed   // S7: nobody asks whether the replica that held a range still orders it
-	HoldOutlived        // S7: a range is saved although its hold has ended
-	LockSaved           // S7: a range counts as still although a transaction has locks there
-	SettleNotHeld       // S7: acks go on while a backup holds their range
-	GapReadable         // K8: a restored range answers reads of the time that it has missed
-	ChunkReusedWrongly  // S7: a node takes records for known ones without comparing them
-	PrunedInUse         // S7: records are deleted that a backup under way counts on
-	OpenedEarly         // S7: a range takes writes before all records of a backup are there
-	GroupsRun           // S7: the groups of a restored topic go on by themselves
-	LocksIgnored        // K11: writes take no notice of the locks of transactions over several ranges
-	LockLeavesTrace     // K10: a later try that meets a lock leaves a trace, as if it had been done
-	LocksPassed         // K11: reads of the newest versions pass locks
-	LocksUnlisted       // 9: a chain's replica serves keys that a transaction is locking
-	BookUnsplit         // K11: after a split, the lock book has the locks of the new range too
-	BookOfBefore        // K11: the lock book stays as it was when a snapshot brings other locks
-	MarkHoldsUp         // K11: nobody gets an event that a transaction had marked, even once that is over
-	ResolveUnnamed      // K10: the versions of a transaction over several ranges do not name its request
-	ResolveUntold       // K10: mvcc.Tries does not learn of the requests that a Resolve lets take effect
-	ResolveKeepsStamp   // K3: a range's last stamp stays below what a Resolve has written
-	RefusalIgnored      // K11: a part is prepared although its attempt was aborted there
-	ExpiryIgnored       // K11: a part is prepared although its abort may be forgotten already
-	ProbeLeavesNothing  // K11: a Probe that finds no record does not keep a late Prewrite out
-	PrimaryDroppedEarly // K11: the primary forgets a committed attempt before all parts know of it
-	AbortForgotten      // K11: a range forgets an aborted attempt at once
-	ClosingIgnored      // K11: a closed range takes new writes
-	DestroyedEarly      // K11: a range is destroyed with the record of an attempt that others need
+	HalfSpanGranted            // a call may read or write a span of which its user was granted only the start
+	StreamCallUnauthorized     // calls that a KV stream begins without a worker are not judged
+	TokenOutlivesUser          // a token of a deleted user counts for a later one of that name
+	StalePermissions           // a node goes by rights however long ago it heard that they are the latest ones
+	RoutesShowKeys             // everybody gets all routes, whose ends are keys
+	BackupBeforeApply          // S7: a range counts as still before its log is applied
+	HolderUnconfirmed          // S7: nobody asks whether the replica that held a range still orders it
+	HoldOutlived               // S7: a range is saved although its hold has ended
+	LockSaved                  // S7: a range counts as still although a transaction has locks there
+	SettleNotHeld              // S7: acks go on while a backup holds their range
+	GapReadable                // K8: a restored range answers reads of the time that it has missed
+	ChunkReusedWrongly         // S7: a node takes records for known ones without comparing them
+	PrunedInUse                // S7: records are deleted that a backup under way counts on
+	OpenedEarly                // S7: a range takes writes before all records of a backup are there
+	GroupsRun                  // S7: the groups of a restored topic go on by themselves
+	LocksIgnored               // K11: writes take no notice of the locks of transactions over several ranges
+	LockedRetryWritesMarker    // K10: a later try that meets a lock leaves a trace, as if it had been done
+	LocksPassed                // K11: reads of the newest versions pass locks
+	LocksUnlisted              // 9: a chain's replica serves keys that a transaction is locking
+	TxnTableNotSplit           // K11: after a split, the lock book has the locks of the new range too
+	TxnTableStaleAfterSnapshot // K11: the lock book stays as it was when a snapshot brings other locks
+	MarkBlocksDelivery         // K11: nobody gets an event that a transaction had marked, even once that is over
+	ResolveOmitsRequestID      // K10: the versions of a transaction over several ranges do not name its request
+	ResolveSkipsRequestLog     // K10: mvcc.Tries does not learn of the requests that a Resolve lets take effect
+	ResolveKeepsTimestamp      // K3: a range's last stamp stays below what a Resolve has written
+	AbortRecordIgnored         // K11: a part is prepared although its attempt was aborted there
+	ExpiryIgnored              // K11: a part is prepared although its abort may be forgotten already
+	ProbeLeavesNothing         // K11: a Probe that finds no record does not keep a late Prewrite out
+	PrimaryDroppedEarly        // K11: the primary forgets a committed attempt before all parts know of it
+	AbortForgotten             // K11: a range forgets an aborted attempt at once
+	ClosingIgnored             // K11: a closed range takes new writes
+	DestroyedEarly             // K11: a range is destroyed with the record of an attempt that others need
 	// K11: a transaction counts as committed before what it read elsewhere was checked
-	ImplicitWithReads
+	ParallelCommitWithReads
 	// K11: a transaction commits at the stamp of its primary, which may not be the highest
-	PrimaryStamp
+	CommitAtPrimaryTimestamp
 	ReadsNotRepeated // K11: what a transaction read elsewhere than it writes is not checked
 	// K11: a client is told that its transaction has committed although the primary's record says
 	// no
@@ -204,34 +204,34 @@ const (
 	SplitForgetsClosing // K11: what splits from a closed range takes new writes
 	DestroyedLocked     // K11: a range is destroyed while keys are locked there
 	// K11: a part is prepared by its stamp although the range's clock is past the attempt's end
-	ExpiryByStamp
-	SettledIsLast // K11: a local read takes what is below a lock for final
+	ExpiryByTimestamp
+	LocalReadIgnoresLocks // K11: a local read takes what is below a lock for final
 	// K11: a delete over several ranges misses a key that came after it had looked for keys
 	DeletesUnchecked
-	TriesAnew       // K10: a later try over several ranges is evaluated anew
-	OthersFirst     // K11: other parts hear of a commit before the primary has recorded it
-	SweptUnfinished // K11: a sweep removes records of attempts that others still need
+	RetryReevaluated // K10: a later try over several ranges is evaluated anew
+	OthersFirst      // K11: other parts hear of a commit before the primary has recorded it
+	SweptUnfinished  // K11: a sweep removes records of attempts that others still need
 	// K11: what a transaction read elsewhere is checked up to the stamp of its primary alone
 	CheckedAtPrimary
 	VersionsFirst // K4: a read at a timestamp looks for versions before it looks for locks
 	// K4: a read of the newest versions takes the range's last stamp before it looks for locks
 	NewestInSteps
-	ChangesPass           // K11: groups get events that a transaction cancels or moves
-	AcksPass              // K11: groups get events that a transaction acks for them
-	CursorPasses          // K11: cursors pass events that a transaction has marked, or whose guard is open
-	AcksUnjudged          // K11: a transaction is prepared although its acks cannot be done
-	FirstRefusalForgotten // K11: a later attempt does not know that the first one was refused for an item
+	ChangesPass             // K11: groups get events that a transaction cancels or moves
+	AcksPass                // K11: groups get events that a transaction acks for them
+	CursorPasses            // K11: cursors pass events that a transaction has marked, or whose guard is open
+	AcksUnvalidated         // K11: a transaction is prepared although its acks cannot be done
+	FirstRejectionForgotten // K11: a later attempt does not know that the first one was refused for an item
 	// E2: events are handed out once the range's clock has reached them, which is ahead of the
 	// oracle
-	HandedOutByClock
-	GuardIgnored   // E9: groups get events whose guard nobody has evaluated
-	ListsPassMarks // K11: lists of events do not wait for transactions
-	WholeForgotten // K10: an update in one range is done although an earlier try did it
+	DeliveredByRangeClock
+	GuardIgnored         // E9: groups get events whose guard nobody has evaluated
+	ListsPassMarks       // K11: lists of events do not wait for transactions
+	OnePhaseAppliedTwice // K10: an update in one range is done although an earlier try did it
 	// K11: an update in one range is done although somebody has written what it had read
-	WholeUnchecked
-	WholePassesLocks    // K11: an update in one range takes no notice of locks
-	PartForgotten       // K10: a part is prepared although an earlier attempt of the request took effect
-	PartUnchecked       // K11: a part is prepared although somebody has written what it had read
-	TombstonesUnchecked // K10: the validation of reads misses a key that was created and deleted again
-	NeverReserves       // K11: a node retries a transaction that it evaluates without reserving its keys
+	OnePhaseReadsUnchecked
+	OnePhaseIgnoresLocks   // K11: an update in one range takes no notice of locks
+	PrewriteAppliedTwice   // K10: a part is prepared although an earlier attempt of the request took effect
+	PrewriteReadsUnchecked // K11: a part is prepared although somebody has written what it had read
+	TombstonesUnchecked    // K10: the validation of reads misses a key that was created and deleted again
+	NeverReserves          // K11: a node retries a transaction that it evaluates without reserving its keys
 )
