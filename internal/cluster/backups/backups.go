@@ -21,7 +21,6 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Options configure Backups.
@@ -281,7 +280,7 @@ func (b *Backups) records(
 	}
 	*buf = found.Records
 	if len(m.Known) > 0 {
-		if sum := sha256.Sum256(found.Records); bytes.Equal(sum[:], m.Known) || mutation.On(mutation.ChunkReusedWrongly) {
+		if sum := sha256.Sum256(found.Records); bytes.Equal(sum[:], m.Known) {
 			found.Records, found.Same = nil, true
 		}
 	}

@@ -6,8 +6,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // MayHaveDelivered reports whether this Dispatcher may have delivered a due event to any group.
@@ -48,9 +46,4 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 		}
 	}
 	return nil
-}
-
-// withdrawn reports whether the event is cancelled or skipped, and so must not be delivered.
-func withdrawn(ev *timeline.Event) bool {
-	return ev.Flags.Withdrawn() && !mutation.On(mutation.CancelledEventDelivered)
 }

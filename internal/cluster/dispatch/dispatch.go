@@ -22,7 +22,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // SessionID identifies a session by the gateway's node and a number on that node.
@@ -349,9 +348,6 @@ func (d *Dispatcher) drop(s *session, taken uint64) {
 // application may still take those events later. The failures are therefore recorded in the log,
 // which gives the redeliveries new attempt numbers, as in ordered groups.
 func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
-	if mutation.On(mutation.HungMemberKeepsEvents) {
-		return
-	}
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
 		if !del.inFlight() {
 			return true
@@ -480,9 +476,6 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 // partition. It makes the blocked events deliverable again. It also rereads the groups, because
 // their cursors may have moved past those events and past settled events that follow them.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
-	if mutation.On(mutation.MarkBlocksDelivery) {
-		return nil
-	}
 	for _, l := range slices.Clone(d.partitions[p]) {
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group}); err != nil {
 			return err
@@ -636,9 +629,6 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		}
 		s.sent += uint64(share)
 		picked = picked[share:]
-		if mutation.On(mutation.ClaimsIgnored) {
-			d.take(now, s, s.sent)
-		}
 		emit(out)
 	}
 }

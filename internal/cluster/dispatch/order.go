@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // In ordered mode, at most one event per ordering key is in flight, and the events of a key are
@@ -80,8 +79,7 @@ func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	if it.key == 0 {
 		return true
 	}
-	first := l.keyQueues[it.key].head
-	return first == it || mutation.On(mutation.KeysOvertake) && first != nil && first.failures > 0
+	return l.keyQueues[it.key].head == it
 }
 
 // catchUp moves the items that scan has reached from l.ahead into their key queues.

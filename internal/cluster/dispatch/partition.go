@@ -1,14 +1,12 @@
 package dispatch
 
 import (
-	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // partitionDispatcher delivers the events of one partition to one group. Each due event is in
@@ -41,7 +39,7 @@ type partitionDispatcher struct {
 
 // begin resets l to the replicated state of the group g, and discards all in-memory delivery state.
 func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
-	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0 && !mutation.On(mutation.AcksForgotten)
+	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0
 	l.nextMS = 0
 	l.markDue()
 	l.saveDeliveredBound()
@@ -51,16 +49,7 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	if g.Policy.Mode == timeline.Ordered {
 		l.keyQueues = make(map[uint64]keyQueue)
 	}
-	l.retriesUnread = g.Retrying > 0 && !mutation.On(mutation.RetriesForgotten)
-	if mutation.On(mutation.EventsForgotten) {
-		last := base.Position{DueMS: math.MaxInt64}
-		if err := timeline.AckedAbove(r, l.partition, g.Group, g.Cursor, last, func(pos base.Position) bool {
-			l.scan = pos
-			return true
-		}); err != nil {
-			return err
-		}
-	}
+	l.retriesUnread = g.Retrying > 0
 	return l.readRetries(r)
 }
 
@@ -367,7 +356,7 @@ func (l *partitionDispatcher) pickWaiting(
 		if err != nil {
 			return nil, 0, err
 		}
-		if !ok || withdrawn(&ev) {
+		if !ok || ev.Flags.Withdrawn() {
 			gone = append(gone, it)
 			continue
 		}
@@ -397,7 +386,7 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 		l.blocked = append(l.blocked, it)
 		return true, nil
 	}
-	if !l.parent.Marked || mutation.On(mutation.MarkedEventDelivered) {
+	if !l.parent.Marked {
 		return false, nil
 	}
 	held, err := timeline.Held(r, l.partition, l.group.Group, it.pos)
@@ -423,7 +412,7 @@ func (l *partitionDispatcher) pickNew(
 				return false
 			}
 			l.scan = ev.Position
-			if !withdrawn(&ev) {
+			if !ev.Flags.Withdrawn() {
 				fresh = append(fresh, ev)
 			}
 			return true

@@ -2,7 +2,6 @@ package dispatch
 
 import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // The leader records in the log the failures that no client reports: missed ack deadlines, lost
@@ -29,8 +28,7 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 		cause = timeline.FailureUntaken
 	}
 	switch {
-	case it.owner.ordered() && !mutation.On(mutation.NumberRepeats) ||
-		taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries:
+	case it.owner.ordered() || taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries:
 		it.owner.end(it)
 		d.report(it, cause)
 		return

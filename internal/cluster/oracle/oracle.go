@@ -23,7 +23,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // MaxBatch is the maximum number of timestamps that one call of Issue can return. It equals the
@@ -232,7 +231,7 @@ func (o *Oracle) endWait() {
 		return
 	}
 	if ahead := msCeil(o.floor) - o.time.ms(o.now); ahead > 0 {
-		if o.now < o.readyAt.Add(o.opt.Election) && !mutation.On(mutation.OracleJumps) {
+		if o.now < o.readyAt.Add(o.opt.Election) {
 			if !o.waiting {
 				o.waiting = true
 				o.emit(Event{Kind: WaitingForBound, By: millis(ahead)})

@@ -15,7 +15,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A topic or keyspace is deleted in four steps:
@@ -155,7 +154,7 @@ func (d *deletion) poll() {
 		open = d.openRange()
 	}
 	old := supported(d.view.Catalogue.Nodes.All(), command.Level) < command.EndLevel
-	if open == nil || old || mutation.On(mutation.DeleteUnsealed) || mutation.On(mutation.DeleteByRecords) {
+	if open == nil || old {
 		d.finish()
 		return
 	}
@@ -286,14 +285,11 @@ func (d *deletion) finish() {
 			}
 			d.write(ops, func(asOf base.Timestamp, err error) {
 				delete(d.owners.deletions, d.order)
-				switch {
-				case err != nil:
+				if err != nil {
 					r.respond(nil, err)
-				case mutation.On(mutation.DeleteUnsealed):
-					d.respond(nil)
-				default:
-					d.clear(ranges, asOf)
+					return
 				}
+				d.clear(ranges, asOf)
 			})
 		}})
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // owners handles requests about topics and keyspaces. These are called owners because ranges are
@@ -37,18 +36,11 @@ func (t *owners) addOwner(
 			return
 		}
 		until := r.waitDeadline(t.now)
-		if mutation.On(mutation.CatalogueHeld) {
-			t.writing, until = true, t.now.Add(3*nodeWaitTimeout)
-		}
 		t.createRanges(ranges, asOf, until, func(led int) {
 			if led < len(ranges) {
 				reply.Pending = fmt.Sprintf("%d of its %d ranges have no leader yet", len(ranges)-led, len(ranges))
 			}
 			r.respond(reply, nil)
-			if mutation.On(mutation.CatalogueHeld) {
-				t.writing = false
-				t.next()
-			}
 		})
 	})
 }

@@ -20,7 +20,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Options configure placement.
@@ -125,7 +124,7 @@ func (p *Placement) lead() (*term, error) {
 	case !v.Serving:
 		err = fault.NotLeaderOf(base.SystemRange, v.Leader)
 	case p.term != nil && p.term.number == v.Term:
-		if p.term.ready || mutation.On(mutation.CatalogueUnwritten) {
+		if p.term.ready {
 			return p.term, nil
 		}
 		return nil, notReady()

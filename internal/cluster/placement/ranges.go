@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A range's own log is the source of truth for its span and its replicas. The catalogue follows the
@@ -94,7 +93,7 @@ func (t *term) split(r *request, req *wire.Split) error {
 		return fault.New(fault.Invalid, "the system range cannot be split").
 			WithRemedy("split the range of another keyspace, or of a topic")
 	case !bytes.Equal(d.Span.Start, req.Key):
-	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first && !mutation.On(mutation.StaleFirstSplitAccepted):
+	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first:
 		return fault.New(fault.Invalid, "range %d already starts at this key", d.Range).OnRange(d.Range).
 			WithRemedy("choose a key inside a range: almanac cluster ranges shows where each range starts")
 	default:

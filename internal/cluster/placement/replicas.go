@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Placement calls nodes directly to create and destroy replicas. A node that misses such a call
@@ -74,7 +73,7 @@ func (t *term) destroy(
 		gone := t.lost(d)
 		enough := func(r base.ReplicaDescriptor) bool {
 			gone[r.Replica] = true
-			return !commits(d, gone) || mutation.On(mutation.DeleteByRecords) && len(gone) > len(d.Replicas)/2
+			return !commits(d, gone)
 		}
 		t.callReplicas(d, enough, until, func(r base.ReplicaDescriptor, done func(error)) {
 			t.removeReplica(d, r, replicaTimeout, done)

@@ -14,7 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // term is placement's state during one term in which this node leads the system range. It reads the
@@ -167,9 +166,6 @@ func (t *term) next() {
 func (t *term) write(ops []mvcc.Op, done func(asOf base.Timestamp, err error)) {
 	t.writing = true
 	txn := &mvcc.Txn{Compares: []mvcc.Compare{unchanged(catalogue.ClusterKey(), t.fence)}, Then: ops}
-	if mutation.On(mutation.StalePlacement) {
-		txn.Compares = nil
-	}
 	t.propose(txn, func(res command.Result, err error) {
 		t.writing = false
 		if err == nil && !res.Txn.Succeeded {

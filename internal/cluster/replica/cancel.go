@@ -5,7 +5,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // refineCancelResults corrects the results of cancelling events that were already due (E8). The
@@ -16,8 +15,7 @@ func (l *leaderState) refineCancelResults() {
 	for _, c := range l.effects.Cancelled {
 		for i := range c.Changes {
 			e := &c.Changes[i]
-			maybeDelivered := e.Position.DueMS <= l.beganMS ||
-				l.events.MayHaveDelivered(c.Partition, e.Position) && !mutation.On(mutation.WithdrawnBlindly)
+			maybeDelivered := e.Position.DueMS <= l.beganMS || l.events.MayHaveDelivered(c.Partition, e.Position)
 			if e.Result == timeline.ResultDelivered && !maybeDelivered {
 				e.Result = timeline.ResultWithdrawn
 			}

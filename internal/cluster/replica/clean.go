@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Clean tracks which keys are clean, in the sense of CRAQ (chain replication with apportioned
@@ -60,12 +59,12 @@ type dirty struct {
 // that the read tolerates missing up to behind writes. now reads the node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.MissingWrites(now, read)
-	return known && (writes <= behind || mutation.On(mutation.DirtyReadSkipsTail)) || behind > 0 && mutation.On(mutation.MissingUncounted)
+	return known && writes <= behind
 }
 
-// MissingWrites returns the number of writes to a span that might be committed but have not been applied
-// here. known is false if the replica cannot determine that, for example because the node has no
-// valid lease.
+// MissingWrites returns the number of writes to a span that might be committed but have not been
+// applied here. known is false if the replica cannot determine that, for example because the node
+// has no valid lease.
 func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
 	// Read the clock before the lease: reading the clock detects pauses, which invalidate the
 	// lease.
@@ -89,8 +88,8 @@ func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uin
 	return writes, true
 }
 
-// MarkFresh records that the replica has applied everything that was committed at time t. The caller
-// passes the time at which it sent the read index request.
+// MarkFresh records that the replica has applied everything that was committed at time t. The
+// caller passes the time at which it sent the read index request.
 func (c *Clean) MarkFresh(t clock.Mono) {
 	for was := c.freshAt.Load(); was < int64(t) && !c.freshAt.CompareAndSwap(was, int64(t)); {
 		was = c.freshAt.Load()
@@ -204,8 +203,8 @@ func (c *Clean) prune(applied uint64) {
 	c.suffix.Store(&next)
 }
 
-// LocalPath returns the read path by which the replica can serve a read from its local store without
-// contacting another replica, or 0 if it cannot. now reads the node's clock.
+// LocalPath returns the read path by which the replica can serve a read from its local store
+// without contacting another replica, or 0 if it cannot. now reads the node's clock.
 func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
 	switch {
 	case m.Local:
@@ -215,15 +214,15 @@ func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.Rea
 	case v.Clean.Allows(now, m.Reads[0].Span, m.Behind):
 		return wire.PathClean
 	case m.Age > 0:
-		if age, known := v.Clean.Age(now()); known && (age <= m.Age || mutation.On(mutation.AgeUnchecked)) {
+		if age, known := v.Clean.Age(now()); known && age <= m.Age {
 			return wire.PathLocal
 		}
 	}
 	return 0
 }
 
-// ReadIndexPath returns the read path of a read that needs a read index: it comes from either the chain's
-// tail or the leader.
+// ReadIndexPath returns the read path of a read that needs a read index: it comes from either the
+// chain's tail or the leader.
 func (v *Visible) ReadIndexPath(m *wire.ReadRequest) wire.ReadPath {
 	if m.Newest && v.CommitNode != 0 {
 		return wire.PathTail

@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // firing is the leader's single timer for all pending events of a range (E2, E11). An event becomes
@@ -118,9 +117,6 @@ func (f *firing) checkTimer(now clock.Mono) {
 // makes an event due.
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
-	if mutation.On(mutation.FiresEarly) {
-		t += base.TimestampAt(2000)
-	}
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {
 		return // too early: wake recomputes the timer from the oracle time just fetched
 	}

@@ -9,16 +9,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Collect is one step of MVCC garbage collection (K8): it deletes versions that can no longer be
 // read from this replica's store. It is not a replicated command. Each replica collects garbage
 // independently, up to a timestamp derived from its own applied state.
 type Collect struct {
-	// Descriptor is the descriptor that the replica had published when the GC pass began. Every snapshot,
-	// split and protocol change replaces that pointer. The store may then again contain versions
-	// that the pass has already deleted, so the replica rejects the step and the pass ends.
+	// Descriptor is the descriptor that the replica had published when the GC pass began. Every
+	// snapshot, split and protocol change replaces that pointer. The store may then again contain
+	// versions that the pass has already deleted, so the replica rejects the step and the pass
+	// ends.
 	Descriptor *base.RangeDescriptor
 	Garbage    mvcc.Garbage
 	// Counted is set if the pass has counted the range's old versions. Missing is then the number
@@ -35,7 +35,7 @@ func (c *Collect) Reject(cause error) { c.Done(cause) }
 func (c *Collect) Deadline() clock.Mono { return 0 }
 
 func (c *Collect) deliver(r *Replica, _ clock.Mono) {
-	if c.Descriptor != &r.state.Descriptor && !mutation.On(mutation.PassOutlivesSnapshot) || r.state.Next != 0 {
+	if c.Descriptor != &r.state.Descriptor || r.state.Next != 0 {
 		c.Reject(fault.New(fault.Unavailable, "range %d has changed since this garbage collection pass began",
 			r.id).OnRange(r.id))
 		return

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A backup is a consistent snapshot of all ranges at one timestamp (S7). It is taken in three
@@ -44,7 +43,7 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 	case r.state.Restoring():
 		h.Reject(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
 	case r.holds():
-		h.Reject(fault.New(fault.Busy, "range %d is held already, for a handover or another backup",
+		h.Reject(fault.New(fault.Busy, "range %d is already held, for a leadership transfer or another backup",
 			r.id).OnRange(r.id))
 	default:
 		l.appendLazy()
@@ -65,9 +64,7 @@ type backupHold struct {
 // respondToHold completes the active Hold once the range has drained.
 func (l *leaderState) respondToHold() {
 	h, r := l.hold, l.r
-	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex &&
-		!mutation.On(mutation.BackupBeforeApply) ||
-		r.state.Locks > 0 && !mutation.On(mutation.LockSaved) {
+	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex || r.state.Locks > 0 {
 		return
 	}
 	h.drained = true
@@ -106,22 +103,18 @@ type Release struct {
 func (q *Release) deliver(r *Replica, now clock.Mono) {
 	l := r.leader
 	held := l != nil && l.hold != nil && l.hold.Backup == q.Backup && l.hold.drained
-	if l == nil || !held && !mutation.On(mutation.HoldOutlived) {
+	if !held {
 		q.Reject(fault.New(fault.Busy, "the backup's hold on range %d ended before the snapshot was taken",
 			r.id).OnRange(r.id))
 		return
 	}
-	if held {
-		q.HeldFor = now.Sub(l.hold.since)
-	}
-	if q.At == 0 || mutation.On(mutation.HolderUnconfirmed) {
+	q.HeldFor = now.Sub(l.hold.since)
+	if q.At == 0 {
 		q.Done(wire.ReadIndexReply{}, nil)
 	} else {
 		l.admitRead(now, &q.ReadIndex)
 	}
-	if held {
-		l.endHold(now)
-	}
+	l.endHold(now)
 }
 
 // bypassesHold reports whether a command of this kind is appended even though the range is holding
@@ -130,7 +123,7 @@ func (r *Replica) bypassesHold(k command.Kind) bool {
 	if r.state.Restoring() {
 		return r.status.Successor == 0 && k.Loads()
 	}
-	return r.status.Successor == 0 && (k.Unlocks() || k == command.KindSettle && mutation.On(mutation.SettleNotHeld))
+	return r.status.Successor == 0 && k.Unlocks()
 }
 
 // rejectPrewrite rejects p and returns true if p is a prewrite and the range is held for a backup.

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Item is anything that a worker delivers to a replica from its mailbox: a request, a response to
@@ -51,7 +50,7 @@ func (m *Message) deliver(r *Replica, now clock.Mono) {
 // step passes a message to the replica's replication protocol, unless the message predates the
 // range's last protocol change.
 func step(r *Replica, now clock.Mono, m replication.Message) error {
-	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch && !mutation.On(mutation.OldProtocolEpochAccepted) {
+	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch {
 		return fault.New(fault.Conflict, "the message predates the range's last change of replication protocol")
 	}
 	return r.machine.Step(now, m)

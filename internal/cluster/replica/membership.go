@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ChangeMembers asks a range's leader to change the range's membership. Done receives nil once the
@@ -32,7 +31,7 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 	d := &r.state.Descriptor
 	if slices.ContainsFunc(c.Change.Members, func(m base.ReplicaDescriptor) bool {
 		_, member := d.ReplicaOn(m.Node)
-		return !member && m.Replica < d.NextReplica && !mutation.On(mutation.ReplicaReused)
+		return !member && m.Replica < d.NextReplica
 	}) {
 		c.Reject(fault.New(fault.Invalid,
 			"a new replica of range %d must not reuse a replica ID: the next unused ID is %d",
@@ -95,7 +94,7 @@ func (a *applier) commitIndexDurable() bool {
 	if a.savesBegun == 0 {
 		a.savesBegun = a.r.savesBegun
 	}
-	if a.r.savesEnded < a.savesBegun && !mutation.On(mutation.MembersEarly) {
+	if a.r.savesEnded < a.savesBegun {
 		return false
 	}
 	a.savesBegun = 0

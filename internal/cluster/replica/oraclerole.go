@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // TimestampRequest asks the oracle for N consecutive timestamps. If the oracle is still starting
@@ -156,7 +155,7 @@ func (w *oracleRole) step(now clock.Mono) {
 func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	q.since = now
 	switch {
-	case (w.leader.r.machine.Confirm(now, now, false) || mutation.On(mutation.OracleWithoutLease)) && w.issue(now, q):
+	case w.leader.r.machine.Confirm(now, now, false) && w.issue(now, q):
 	case len(w.waiting) >= w.leader.r.opts.MaxQueued:
 		q.Reject(w.leader.r.busy())
 	default:

@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ReadIndex requests the log index up to which a replica must apply before it serves a linearizable
@@ -123,9 +122,6 @@ func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
 	}
 	l.readWatermark = max(l.readWatermark, b.At)
 	last := l.inFlight.readIndex(l.r.state.Applied.Index, l.r.machine.Status().LastIndex, b.Spans)
-	if mutation.On(mutation.ReadsAtCommit) {
-		last = l.r.machine.Status().Commit
-	}
 	b.reply = wire.ReadIndexReply{At: b.At, Mark: base.LogMark{Index: last, Term: l.r.status.Term}}
 	b.since = now
 	if l.r.machine.Confirm(now, now, false) {

@@ -28,7 +28,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Machine is a replication protocol, such as Raft, that keeps the logs of a range's replicas
@@ -345,9 +344,7 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 		r.trunc.truncate(r, t)
 	}
 	rd, ok := r.machine.Ready(now)
-	if !mutation.On(mutation.SuffixFromSaved) {
-		r.clean.accept(&r.status, r.state.Applied.Index, rd.Entries)
-	}
+	r.clean.accept(&r.status, r.state.Applied.Index, rd.Entries)
 	r.unsaved.begin(rd.Save)
 	if !ok {
 		return
@@ -359,9 +356,6 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 		}
 	}
 	r.applier.add(rd.Committed)
-	if n := len(rd.Committed); n > 0 && mutation.On(mutation.SuffixPrunedEarly) {
-		r.clean.prune(rd.Committed[n-1].Index)
-	}
 	r.snap.drop() // discard a received snapshot that the replication protocol did not accept
 	if len(rd.Entries) > 0 {
 		t.Batch.Append(r.opts.Log, rd.Entries)
@@ -407,11 +401,6 @@ func (r *Replica) Saved(now clock.Mono) {
 		r.switching.begin(now)
 	default:
 		r.machine.Saved(now)
-	}
-	if mutation.On(mutation.SuffixFromSaved) {
-		st, applied := r.machine.Status(), r.state.Applied.Index
-		entries, _ := r.opts.Log.Entries(applied+1, st.Saved+1, 1<<20)
-		r.clean.accept(&st, applied, entries)
 	}
 }
 

@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // SnapshotArrived delivers a received snapshot to its replica. It contains the replication message
@@ -104,9 +103,7 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.state = &st
 	r.applier.drop() // the snapshot supersedes all queued entries
 	r.applier.requestLog = r.opts.RequestLog.Above(st.LastTimestamp)
-	if !mutation.On(mutation.TxnTableStaleAfterSnapshot) {
-		r.rebuildTxnTable()
-	}
+	r.rebuildTxnTable()
 	t.Batch.Reset(r.opts.Log, meta.Mark)
 	t.MustSync()
 	r.trunc, r.switching = truncation{}, switchState{r: r, durable: st.Next != 0}

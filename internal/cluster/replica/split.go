@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A split (R2, R4) narrows this range and writes the initial state of the new range in one batch.
@@ -70,7 +69,7 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 	}
 	// If the new range already has a state record, the split is being replayed after a crash. Keep
 	// that record, because the new range may have advanced since.
-	if here && !mutation.On(mutation.SplitOverwrites) {
+	if here {
 		a.split.first, err = command.DecodeState(record)
 		return err
 	}
@@ -87,9 +86,7 @@ func (a *applier) endSplit(now clock.Mono) {
 	a.split = split{}
 	r.env.EndSplit(s.right, s.first, r.status.IsLeader)
 	r.partitions = partitionsOf(&r.state.Descriptor)
-	if !mutation.On(mutation.TxnTableNotSplit) {
-		r.rebuildTxnTable()
-	}
+	r.rebuildTxnTable()
 	if l := r.leader; l != nil {
 		l.firing.pending, l.sweeps.at = nil, nil
 		r.deliverHeld(now)
@@ -98,14 +95,14 @@ func (a *applier) endSplit(now clock.Mono) {
 
 // splitting reports whether this leader has appended a split that it has not applied yet.
 func (l *leaderState) splitting() bool {
-	return l.r.state.Applied.Index < l.lastSplit && !mutation.On(mutation.SplitServed)
+	return l.r.state.Applied.Index < l.lastSplit
 }
 
 // beginSplit records an appended split and ends all delivery sessions, as a change of leader does
 // (E7).
 func (l *leaderState) beginSplit(at base.LogMark) {
 	l.lastSplit = at.Index
-	if l.events != nil && !mutation.On(mutation.SplitServed) {
+	if l.events != nil {
 		l.events.EndAll(fault.New(fault.Unavailable, "range %d is being split", l.r.id).OnRange(l.r.id), l.r.emit)
 	}
 }

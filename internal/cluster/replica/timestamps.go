@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // TimestampGrant is the response to Env.Timestamps: either the requested number of consecutive
@@ -84,7 +83,7 @@ func (l *leaderState) waitsForSave(p *Proposal) bool {
 	if l.r.savesEnded == l.r.savesBegun {
 		return false
 	}
-	return l.r.savesEnded <= p.savesBegun || mutation.On(mutation.AcksStarve)
+	return l.r.savesEnded <= p.savesBegun
 }
 
 // fetchTimestamps starts one fetch for all queued requests that need a timestamp. It runs after the

@@ -5,7 +5,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/scheduler"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // truncation decides when to discard the oldest entries of a replica's log.
@@ -64,9 +63,7 @@ func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 		r.opts.Logger.Warn("cannot read the durable applied index", "range", r.id, "err", err)
 		return
 	}
-	if applied-keep < to || mutation.On(mutation.TruncatedTooFar) {
-		to = applied - keep
-	}
+	to = min(to, applied-keep)
 	if keep := r.status.Keep; keep > 0 {
 		to = min(to, keep-1) // the next replica in the chain may still need the later entries
 	}

@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Visible is an immutable view of a replica's state, published for other goroutines.
@@ -74,7 +73,7 @@ type Place struct {
 // replica has not saved yet. Reporting that epoch too early would make placement conclude that the
 // replica does not participate in it.
 func (v *Visible) Epoch() uint64 {
-	if chained := v.Fenced || v.Place.Role != 0; chained && !mutation.On(mutation.EpochNotBegun) {
+	if chained := v.Fenced || v.Place.Role != 0; chained {
 		return v.Place.Epoch
 	}
 	return max(v.Descriptor.ConfigEpoch, v.Place.Epoch)

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Proposal asks a range's leader to replicate and apply a command.
@@ -120,7 +119,7 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	if p.needsTimestamp {
 		command.SetTimestamp(p.Envelope, ts)
 	}
-	if p.needsTime && !mutation.On(mutation.NackUsesStaleClock) {
+	if p.needsTime {
 		command.SetTime(p.Envelope, ts)
 		l.lastTime = ts
 	}
@@ -168,8 +167,7 @@ func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mo
 func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
 	late := max(l.lastTime, l.r.state.Clock).Millis() - ts.Millis()
 	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
-		(ts > l.readWatermark || mutation.On(mutation.ReadWatermarkIgnored)) &&
-		(ts > l.lastTimestamp || mutation.On(mutation.TimestampUnchecked))
+		ts > l.readWatermark && ts > l.lastTimestamp
 }
 
 // retryTimestamp queues a write for a new timestamp. New reads wait until the write is appended, so

@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Collect configures MVCC garbage collection. The zero value selects the defaults; the simulator
@@ -22,8 +21,8 @@ type Collect struct {
 	Interval        time.Duration // interval between the starts of rounds over all ranges; default 10 s
 	MinBytes        int64         // minimum bytes of old versions that justify a pass; default 1 MiB
 	VersionsPerStep int           // number of versions that one step examines; default 1024
-	// PieceBytes is how many bytes of versions a pass scans before it compacts that part of the range to
-	// reclaim disk space. The default is 64 MiB.
+	// PieceBytes is how many bytes of versions a pass scans before it compacts that part of the
+	// range to reclaim disk space. The default is 64 MiB.
 	PieceBytes int64
 	Pause      time.Duration // delay between steps, which leaves capacity for clients; default 5 ms
 }
@@ -102,17 +101,15 @@ func (c *collector) beginNextPass() {
 			continue
 		}
 		if v := rep.Visible(); v.Next == 0 && c.worthwhile(now, rep, v) {
-			c.pass = &pass{initial: v, limit: c.limit(now, v), remaining: v.Descriptor.Span}
+			c.pass = &pass{initial: v, limit: gcLimit(v), remaining: v.Descriptor.Span}
 			c.s.opts.After(c.s.opts.Collect.Pause, func() { c.step(nil) })
 			return
 		}
 	}
 }
 
-func (c *collector) limit(now clock.Mono, v *replica.Visible) base.Timestamp {
-	if mutation.On(mutation.GCUsesLeaderThreshold) {
-		return command.Collectable(v.GCThreshold, base.TimestampAt(c.oracleMS(now)))
-	}
+// gcLimit returns the timestamp up to which a replica may delete overwritten versions (K8).
+func gcLimit(v *replica.Visible) base.Timestamp {
 	limit := command.Collectable(v.GCThreshold, v.Clock)
 	if v.Locks > 0 { // a transaction that holds locks may still commit below the limit
 		limit = min(limit, v.Settled)
@@ -140,7 +137,7 @@ func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.
 	if v.Old < least || v.Old < int64(v.Live)/3 {
 		return false
 	}
-	limit, last := c.limit(now, v), c.last[rep.Range()]
+	limit, last := gcLimit(v), c.last[rep.Range()]
 	if limit < v.GCThreshold && v.Serving {
 		c.raiseClock(now, v)
 	}

@@ -259,7 +259,7 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 		poll.True(t, "the horizon", func() bool { return m.store.Replica(base.DefaultRange).GCThreshold == last })
 		poll.True(t, "a time of the oracle", func() bool { return m.stamps(1) > last })
 		v := m.store.Replica(base.DefaultRange)
-		if limit := m.store.gc.limit(m.Mono().Add(time.Hour), v); limit >= last {
+		if limit := gcLimit(v); limit >= last {
 			t.Errorf("node %d is at %v, and would collect up to %v", m.id, v.Clock, limit)
 		}
 	}
@@ -270,11 +270,11 @@ func TestVersionsStayAboveTheOldestLock(t *testing.T) {
 	v := &replica.Visible{
 		GCThreshold: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900),
 	}
-	if got := new(collector).limit(0, v); got != v.Settled {
+	if got := gcLimit(v); got != v.Settled {
 		t.Errorf("versions up to %v go", got)
 	}
 	v.Locks, v.Settled = 0, 5 // nothing was written since
-	if got := new(collector).limit(0, v); got != v.GCThreshold {
+	if got := gcLimit(v); got != v.GCThreshold {
 		t.Errorf("without a lock, versions up to %v go", got)
 	}
 }
@@ -298,7 +298,7 @@ func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
 		poll.True(t, "the range's clock to pass its old version", func() bool {
 			c.put(k+" later", "")
 			v := s.Replica(c.owner(k).Range)
-			return s.gc.limit(0, v) == v.GCThreshold
+			return gcLimit(v) == v.GCThreshold
 		})
 	}
 	poll.True(t, "the collector to be idle", func() bool {

@@ -14,7 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // add creates a replica from a state that is already durable, and assigns it to its worker.
@@ -81,7 +80,7 @@ func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	if !ok {
 		return r, fault.New(fault.Invalid, "range %d has no replica on node %d", d.Range, s.opts.Node).OnRange(d.Range)
 	}
-	if r.Instance != s.opts.Instance && !mutation.On(mutation.InstanceIgnored) {
+	if r.Instance != s.opts.Instance {
 		return r, fault.New(fault.Invalid, "replica %d of range %d was lost with the stores of node %d",
 			r.Replica, d.Range, s.opts.Node).OnRange(d.Range)
 	}
@@ -125,7 +124,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	if err != nil {
 		return err
 	}
-	if asOf < forgotten && !mutation.On(mutation.StaleCreateAccepted) {
+	if asOf < forgotten {
 		return fault.New(fault.Invalid,
 			"the request to create a replica of range %d is stale: it predates this node's record of removed replicas",
 			d.Range).OnRange(d.Range)

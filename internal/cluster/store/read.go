@@ -14,7 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // maxLagWait is the longest time that a read waits for a lagging replica to catch up. A healthy
@@ -22,10 +21,10 @@ import (
 // leader's next heartbeat.
 const maxLagWait = 300 * time.Millisecond
 
-// AwaitReadIndex obtains a read index, and calls done once the local replica has applied up to it. The read
-// index comes from the range's leader or, for a read of the newest versions in a chain, from the
-// tail. If the local replica takes too long to catch up, it is marked as behind, and the caller
-// should retry on another replica.
+// AwaitReadIndex obtains a read index, and calls done once the local replica has applied up to it.
+// The read index comes from the range's leader or, for a read of the newest versions in a chain,
+// from the tail. If the local replica takes too long to catch up, it is marked as behind, and the
+// caller should retry on another replica.
 func (s *Store) AwaitReadIndex(
 	r base.RangeID, leader base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
 ) {
@@ -178,8 +177,7 @@ func (s *Store) evaluate(
 	if v = s.Replica(r); v == nil {
 		return wire.ReadReply{}, scheduler.NotHosted(r)
 	}
-	if (v.Replica != before.Replica || v.Descriptor.SpanEpoch != before.Descriptor.SpanEpoch) &&
-		!mutation.On(mutation.ReadOvertaken) {
+	if v.Replica != before.Replica || v.Descriptor.SpanEpoch != before.Descriptor.SpanEpoch {
 		return wire.ReadReply{}, fault.New(fault.WrongRange, "the span of range %d changed during the read",
 			r).OnRange(r)
 	}
@@ -222,11 +220,11 @@ func (s *Store) checkLocks(
 		if err == nil {
 			st, err = command.DecodeState(record)
 		}
-		if err == nil && !mutation.On(mutation.NewestInSteps) {
+		if err == nil {
 			reply.At = st.LastTimestamp
 		}
 	}
-	for i := 0; i < len(reads) && err == nil && !(at == 0 && mutation.On(mutation.LocksPassed)); i++ {
+	for i := 0; i < len(reads) && err == nil; i++ {
 		err = mvcc.Locked(*from, []base.Span{reads[i].Span}, cmp.Or(reads[i].Options.At, reply.At))
 	}
 	if err != nil {

@@ -1,7 +1,6 @@
 package store
 
 import (
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -14,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // recover reopens the replicas found in the log store and the state store, and finishes any
@@ -134,10 +132,7 @@ func (l *leftovers) addFirstStates() error {
 			l.states[id] = first
 			continue
 		}
-		if mutation.On(mutation.LogOutlivesState) {
-			err = erase(l.engine, &first.Descriptor)
-		}
-		if err := errors.Join(err, l.deleteLog(id)); err != nil {
+		if err := l.deleteLog(id); err != nil {
 			return err
 		}
 	}
@@ -172,7 +167,7 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	if err := b.Commit(false); err != nil {
 		return nil, err
 	}
-	return s.newReplica(st, rec.HardState, !mutation.On(mutation.SplitIgnoresLease) || st.Applied != command.FirstMark)
+	return s.newReplica(st, rec.HardState, true)
 }
 
 // checkBothStores returns a Corrupt error if a replica is in only one of the two stores. New

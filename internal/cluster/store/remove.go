@@ -1,8 +1,6 @@
 package store
 
 import (
-	"bytes"
-	"errors"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
@@ -14,7 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Removing a replica (S3) has a single commit point: one fsynced batch in the log store deletes the
@@ -44,11 +41,9 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 			"the replica of range %d is still replaying its log after a restart of this node", r).
 			OnRange(r).WithRemedy("retry shortly")
 	}
-	if !mutation.On(mutation.TombstoneEarly) {
-		if err := s.opts.Engine.Flush(); err != nil {
-			s.spans.release(r)
-			return err
-		}
+	if err := s.opts.Engine.Flush(); err != nil {
+		s.spans.release(r)
+		return err
 	}
 	s.spans.remove(r)
 	ended := make(chan error, 1)
@@ -96,22 +91,8 @@ func (s *Store) destroy(v *replica.Visible) error {
 	d := *v.Descriptor
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(logstore.Tombstone{Range: d.Range, Replica: v.Replica})
-	if mutation.On(mutation.LogOutlivesState) {
-		if err := errors.Join(b.Commit(true), erase(s.opts.Engine, &d), s.opts.Engine.Flush()); err != nil {
-			return err
-		}
-		b = s.opts.Log.NewBatch()
-	}
 	b.DeleteRange(d.Range)
 	err := b.Commit(true)
-	if mutation.On(mutation.RemovalTooWide) {
-		for _, right := range s.Replicas() {
-			if bytes.Equal(right.Descriptor.Span.Start, d.Span.End) && right.Descriptor.SpanEpoch == d.SpanEpoch {
-				d.Span.End = right.Descriptor.Span.End
-				break
-			}
-		}
-	}
 	if err == nil {
 		err = erase(s.opts.Engine, &d)
 	}

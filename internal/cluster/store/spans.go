@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // spanTable indexes a node's replicas by range ID and by key span. It also holds claims: any
@@ -107,7 +106,7 @@ func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 	}
 	for _, s := range spans {
 		for _, rep := range t.over(s) {
-			if rep.Range() != r && rep.Range() != owner && !mutation.On(mutation.SnapshotOverRange) {
+			if rep.Range() != r && rep.Range() != owner {
 				return overlap(r, rep.Range())
 			}
 		}

@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ClaimSplit implements replica.Env.
@@ -47,11 +46,6 @@ func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {
 		defer s.spans.release(r)
-		if mutation.On(mutation.SplitForgetsVote) {
-			b := s.opts.Log.NewBatch()
-			b.DeleteRange(r)
-			_ = b.Commit(false)
-		}
 		rep, err := s.reopen(st)
 		if err != nil {
 			s.panicked(err)

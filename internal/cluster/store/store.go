@@ -34,7 +34,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Options configure a Store. Tick and ElectionTicks must be the same on every node of a
@@ -79,8 +78,8 @@ type Options struct {
 	// After runs a function that may block, after a delay and on another goroutine. The default
 	// starts a goroutine. The simulator runs functions with no delay inline.
 	After func(time.Duration, func())
-	// IdleCPUs returns the number of recently idle CPU cores. Backups are throttled harder when it is
-	// below one. Nil means always one.
+	// IdleCPUs returns the number of recently idle CPU cores. Backups are throttled harder when it
+	// is below one. Nil means always one.
 	IdleCPUs func() float64
 	// Fatal is called on an unrecoverable error. The node must then stop (S6).
 	Fatal func(error)
@@ -134,9 +133,6 @@ func (o *Options) setDefaults() {
 		o.IdleCPUs = func() float64 { return 1 }
 	}
 	o.Collect.setDefaults()
-	if mutation.On(mutation.PauseIgnored) {
-		o.Steady = nil
-	}
 	if o.Recover == nil {
 		o.Recover = func(*base.Holder) {}
 	}

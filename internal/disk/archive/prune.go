@@ -11,7 +11,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Pruned is the result of Prune.
@@ -186,9 +185,6 @@ func (p *pruning) markNeeded(ctx context.Context) error {
 	// Read the drafts first. In the opposite order, a draft that becomes a manifest between the two
 	// listings would be missed.
 	for _, folder := range []string{drafts, manifests} {
-		if mutation.On(mutation.PrunedInUse) && folder == drafts {
-			continue
-		}
 		files, err := p.files.list(ctx, folder)
 		if err != nil {
 			return err

@@ -3,7 +3,6 @@ package logstore
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Recovery is the state with which a replica restarts (S4).
@@ -48,8 +47,5 @@ func Recover(r base.RangeID, saved replication.HardState, log Extent, applied ba
 		last = applied.Index
 	}
 	rec.HardState.Commit = max(applied.Index, min(saved.Commit, last))
-	if mutation.On(mutation.CommitNotRaised) {
-		rec.HardState.Commit = saved.Commit
-	}
 	return rec, nil
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // FileBytes is the target size of a snapshot file. A file can exceed it by one record and the
@@ -215,9 +214,6 @@ func (i *Installer) Install(state []byte) error {
 	}
 	span, err := i.stageState(state)
 	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
-	if n := len(i.staged) - 1; err == nil && mutation.On(mutation.SnapshotIndexFirst) {
-		err, i.staged = i.s.e.Ingest(lower, upper, i.staged[n]), i.staged[:n]
-	}
 	if err == nil {
 		err = i.s.e.Ingest(lower, upper, i.staged...)
 	}

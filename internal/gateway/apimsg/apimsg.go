@@ -9,7 +9,6 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Node converts placement's report about a node to its API message.
@@ -41,7 +40,7 @@ func AsFault(err error) *fault.Error {
 // First returns the first limit elements of list, or the whole list if it is shorter. A limit of 0
 // means no limit.
 func First[T any](list []T, limit uint32) []T {
-	if limit == 0 || mutation.On(mutation.ListsUnbounded) {
+	if limit == 0 {
 		return list
 	}
 	return list[:min(len(list), int(limit))]

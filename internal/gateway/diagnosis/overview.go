@@ -18,7 +18,6 @@ import (
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 const (
@@ -80,7 +79,7 @@ func (s *Inspector) Overview(ctx context.Context) *almanacv1.OverviewResponse {
 	o := &s.overviews
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if !s.Now().Before(o.until) || mutation.On(mutation.OverviewForEach) {
+	if !s.Now().Before(o.until) {
 		// Other callers share the result, so this caller's cancellation must not abort the work.
 		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()

@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // topicRequest is a request that has a topic field.
@@ -348,7 +347,7 @@ func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Rout
 	if err != nil {
 		return nil
 	}
-	if c == nil || mutation.On(mutation.RoutesShowKeys) {
+	if c == nil {
 		return all
 	}
 	for _, r := range all {

@@ -15,7 +15,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // deliveryID identifies a delivery completely, so that any node can accept its ack or nack.
@@ -127,7 +126,7 @@ func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {
 	if err != nil {
 		return err
 	}
-	if (id.partition.Topic != x.topic || id.group != x.group) && !mutation.On(mutation.SettlesForOthers) {
+	if id.partition.Topic != x.topic || id.group != x.group {
 		return fault.New(fault.Invalid, "the delivery ID belongs to a different topic or group").
 			WithRemedy("specify the topic and group from which the event was received")
 	}

@@ -17,7 +17,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // These constants limit the number and total size of the replies in one frame.
@@ -235,7 +234,7 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 		return true
 	}
 	ctx, begun := admission.With(ctx, admitted), false
-	if err := k.kv.authorizeCall(ctx, call); err != nil && !mutation.On(mutation.StreamCallUnauthorized) {
+	if err := k.kv.authorizeCall(ctx, call); err != nil {
 		k.complete(call, admitted, &almanacv1.StreamReply{}, err)
 		return true
 	}

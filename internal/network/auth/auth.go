@@ -16,7 +16,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/audit"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Options configures an Authorizer.
@@ -151,8 +150,8 @@ type authResult struct {
 
 type authResultKey struct{}
 
-// WithCaller authenticates the caller and returns a context that caches the result. Use it for calls
-// that arrived together, so that they are authenticated only once.
+// WithCaller authenticates the caller and returns a context that caches the result. Use it for
+// calls that arrived together, so that they are authenticated only once.
 func (g *Authorizer) WithCaller(ctx context.Context) context.Context {
 	c, err := g.Caller(ctx)
 	if c == nil && err == nil && !g.opts.Encrypted {
@@ -241,7 +240,7 @@ func (g *Authorizer) checkCaller(r *accessState, c *rbac.Caller) error {
 
 // checkStale returns an error if the records may have changed without this node's knowledge.
 func (g *Authorizer) checkStale(r *accessState) error {
-	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !mutation.On(mutation.StalePermissions) {
+	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) {
 		return fault.New(fault.Unavailable,
 			"this node cannot confirm that its cached permissions are current, so it serves only root").
 			WithRemedy("check that a majority of the nodes is running: almanac cluster status")

@@ -11,7 +11,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // loginClaims is the payload of a login token, which is a JWT. The registered claims hold the user
@@ -69,7 +68,7 @@ func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, 
 		jwt.WithTimeFunc(func() time.Time { return time.UnixMilli(g.opts.OracleMS()) }))
 	if err == nil {
 		if u := b.Users[claims.Subject]; u == nil || claims.Password != passwordFingerprint(u.Password) ||
-			claims.Made < u.Since && !mutation.On(mutation.TokenOutlivesUser) {
+			claims.Made < u.Since {
 			err = jwt.ErrTokenInvalidClaims
 		}
 	}

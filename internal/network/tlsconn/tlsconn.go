@@ -16,7 +16,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/network/transport"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ClientAuth specifies which client certificates a port accepts.
@@ -29,14 +28,15 @@ const (
 	Nodes
 )
 
-// HandshakeRecordType is the first byte of a TLS connection: the content type of a handshake record.
+// HandshakeRecordType is the first byte of a TLS connection: the content type of a handshake
+// record.
 const HandshakeRecordType = 0x16
 
 // Layer holds a node's certificates and tracks its open TLS connections. It is safe for concurrent
 // use.
 type Layer struct {
-	// AllowPlaintext enables mixed mode: the node also accepts plaintext connections, and falls back to
-	// plaintext when it dials a peer that does not use TLS.
+	// AllowPlaintext enables mixed mode: the node also accepts plaintext connections, and falls
+	// back to plaintext when it dials a peer that does not use TLS.
 	AllowPlaintext bool
 	// ChecksUsers reports whether the node also authenticates clients by other credentials, such as
 	// tokens. Users then need no client certificate. A nil function counts as false.
@@ -108,7 +108,7 @@ func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*
 // check rejects a user certificate where a node certificate is required, and vice versa.
 func (a ClientAuth) check(chain []*x509.Certificate) error {
 	// crypto/tls has already rejected a missing certificate if one is required
-	if mutation.On(mutation.PeerCertificateUnchecked) || a == AnyClient || len(chain) == 0 {
+	if a == AnyClient || len(chain) == 0 {
 		return nil
 	}
 	name := chain[0].Subject.CommonName

@@ -22,7 +22,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Owner is a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
@@ -473,7 +472,7 @@ func (t *Target) restored() wire.Restored {
 		r.Topic = base.TopicID(t.ID)
 	}
 	for _, g := range t.Owner.Groups {
-		g.Policy.Paused = !mutation.On(mutation.GroupsRun)
+		g.Policy.Paused = true
 		// With a new version, the next request for the group sends its policy to all partitions.
 		g.Policy.Version++
 		g.Ready = false

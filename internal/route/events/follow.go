@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // errNotYet stops a listing at an event that is due by the oracle time but cannot be returned yet,
@@ -43,15 +42,11 @@ func (g *Gateway) Follow(
 	if from.Place.Compare(end) > 0 { // the caller's mark is in the future; do not move it back
 		end = from.Place
 	}
-	settled := now
-	if mutation.On(mutation.FollowsUnsettled) {
-		settled = 0
-	}
 	l := timeline.List{Filter: r.Filter, Events: r.Count}
 	if l.States = timeline.Pending | timeline.Due; l.ToMS == 0 || l.ToMS > now.Millis() {
 		l.ToMS = now.Millis()
 	}
-	err = g.list(ctx, topic, r.Partition, from, l, settled, func(events []timeline.Listed, next Mark) error {
+	err = g.list(ctx, topic, r.Partition, from, l, now, func(events []timeline.Listed, next Mark) error {
 		if next.Place == timeline.EndOfList {
 			next.Place = end
 		}

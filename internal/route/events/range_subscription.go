@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // rangeSubscription is the part of a Subscription that covers one range. It maintains a session
@@ -97,9 +96,7 @@ func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 // treated as lost and returned to the group. The caller holds sub.mu.
 func (l *rangeSubscription) missed(next uint64) {
 	if next > l.received {
-		if !mutation.On(mutation.LostDeliveriesUndetected) {
-			l.giveBack(l.received, next)
-		}
+		l.giveBack(l.received, next)
 		l.received = next
 	}
 }
@@ -174,7 +171,6 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	l.memory = memoryAvailable
 	if n < len(deliveries) {
 		l.memory = memoryExhausted
-		l.over = mutation.On(mutation.SessionReopenSpins)
 		l.missed(first + uint64(len(deliveries)))
 	}
 	if s.credit == 0 {

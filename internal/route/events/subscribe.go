@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Subscription receives a topic's due events as one member of a consumer group. It holds a delivery
@@ -342,9 +341,6 @@ func (s *Subscription) giveBack() {
 		if s.starved < len(s.owed) {
 			s.owed[s.starved] = q.from
 			s.starved++
-		}
-		if mutation.On(mutation.SessionOfOneEvent) {
-			q.from.over = true
 		}
 	}
 	clear(s.queue[:n])

@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // topicCache caches topics by name for topicCacheTTL. This is safe because a topic's partitions
@@ -80,9 +79,6 @@ func (g *Gateway) KnownTopic(id base.TopicID) catalogue.Topic { return g.topics.
 // Topic reads the named topic from the catalogue. It fails with fault.NotFound if there is none.
 func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, error) {
 	known, cached := g.topics.get(name, g.store.Clock().Mono())
-	if cached && mutation.On(mutation.TopicsFromMemory) {
-		return known, nil
-	}
 	t, ok, err := router.Record(ctx, g.router, &catalogue.TopicTable, catalogue.TopicKey(name))
 	if err != nil {
 		return t, err
@@ -128,9 +124,6 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (c
 		return *t, cause
 	}
 	now, err := g.Topic(ctx, t.Name)
-	if mutation.On(mutation.TopicsUncorrected) && err == nil && now.ID != t.ID {
-		return now, catalogue.UnknownTopic(t.Name)
-	}
 	switch {
 	case fault.KindOf(err) == fault.NotFound:
 		g.forget(*t)
@@ -172,11 +165,6 @@ func (g *Gateway) Topics(ctx context.Context) ([]catalogue.Topic, error) {
 // CreateTopic creates a topic. The reply reports whether the topic is new, and describes any work
 // that is still pending.
 func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error) {
-	if mutation.On(mutation.TopicsFromMemory) && req.IfNotExists {
-		if t, err := g.topic(ctx, req.Name); err == nil {
-			return &wire.PlacementReply{Topic: &t}, nil
-		}
-	}
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateTopic: &req})
 	if err == nil && reply.Pending == "" {
 		if err := g.spreadLimits(ctx, reply.Topic); err != nil { // the first publish retries this

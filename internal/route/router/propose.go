@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // MinAsyncTimeout is the minimum timeout of an asynchronous request (see Begin). Such a request
@@ -137,7 +136,7 @@ func (r *Router) ProposeEach(
 		if err := r.do(ctx, each); err != nil {
 			return err
 		}
-		if len(end) == 0 || h.Kind == command.KindSetGCThreshold && mutation.On(mutation.CompactionHalf) {
+		if len(end) == 0 {
 			return nil
 		}
 		span.Start = end
@@ -205,8 +204,8 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 }
 
 // BeginTxn is the asynchronous form of Txn. done is called once, within timeout, and must not
-// block. timeout must be at least MinAsyncTimeout. If BeginTxn returns false, it has started nothing,
-// and the caller should fall back to Txn.
+// block. timeout must be at least MinAsyncTimeout. If BeginTxn returns false, it has started
+// nothing, and the caller should fall back to Txn.
 func (r *Router) BeginTxn(
 	ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
 	done func(*mvcc.TxnResult, base.Timestamp, error),
@@ -247,9 +246,10 @@ var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier attempt of t
 // until the oracle has caught up.
 const maxRequestTimeLead = 5 * time.Second
 
-// AssignRequestID generates a request ID if the client supplied none. It returns false if this node's
-// estimate of the oracle's time is not sufficient to generate the ID, or to confirm that the time
-// in the ID is not too far ahead. The caller must then call CheckRequest, which asks the oracle.
+// AssignRequestID generates a request ID if the client supplied none. It returns false if this
+// node's estimate of the oracle's time is not sufficient to generate the ID, or to confirm that the
+// time in the ID is not too far ahead. The caller must then call CheckRequest, which asks the
+// oracle.
 func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
 		*id = r.store.Timestamps().NewRequest()

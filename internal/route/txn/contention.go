@@ -6,7 +6,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 const (
@@ -32,7 +31,7 @@ func (t *Transactions) contend(
 		touched, retry, err := attempt()
 		if retry {
 			reservation = &Reservation{First: id, Request: id, Spans: base.Union(append(touched, reservation.Spans...))}
-			reserve := failures >= reserveAfter && len(reservation.Spans) > 0 && !mutation.On(mutation.NeverReserves)
+			reserve := failures >= reserveAfter && len(reservation.Spans) > 0
 			reserved = reserved || reserve
 			if reserve && r.Reserve(ctx, reservation) == nil || r.Pause(ctx, pause) {
 				continue

@@ -12,7 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Txn executes a compare/then/else transaction and returns its result and commit timestamp. If all
@@ -125,10 +124,7 @@ type oneShot struct {
 // commitAttempt evaluates the transaction at a fresh snapshot and commits it. Its results are those
 // that contend expects of an attempt.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
-	s := &snapshot{r: x.r, ctx: x.ctx}
-	if !mutation.On(mutation.RetryReevaluated) {
-		s.search = searches(x.txn, x.by.Request)
-	}
+	s := &snapshot{r: x.r, ctx: x.ctx, search: searches(x.txn, x.by.Request)}
 	if x.by.IsRetry { // search in a separate read, because the transaction's own reads may fail
 		if _, err = s.read(nil); err == nil && x.legacy {
 			err = fault.New(fault.Unavailable,
@@ -146,7 +142,7 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	case s.failed || err != nil && (x.legacy || !x.by.IsRetry):
 		return nil, s.compacted, err
 	case err == nil && len(u.Writes) > 0:
-	case x.by.IsRetry && !mutation.On(mutation.RetryMarkerOmitted):
+	case x.by.IsRetry:
 		// The client will be told that nothing was written, so a delayed attempt must not write
 		// either. Commit a trace: an unchanged version with the request ID, which that attempt will
 		// find.

@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Chain is the input for decisions about one replication chain: its current configuration record in
@@ -48,8 +47,8 @@ type Member struct {
 	LowDisk   bool       // its node is low on disk space, so it should not be the head
 	Leaves    string     // if not empty, why it should be replaced by a replica on another node
 	Fenced    bool       // it has confirmed that it is inactive in the chain's epoch and all earlier ones
-	// RejoinDelayed is set if the replica was evicted several times recently. It then waits before it
-	// rejoins the write path, unless the chain would otherwise have only one copy of new writes.
+	// RejoinDelayed is set if the replica was evicted several times recently. It then waits before
+	// it rejoins the write path, unless the chain would otherwise have only one copy of new writes.
 	RejoinDelayed bool
 }
 
@@ -155,7 +154,7 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	slices.SortStableFunc(to, func(a, b base.ReplicaDescriptor) int { return rank(a) - rank(b) })
 	next := c.nextRecord(to, c.Orphans)
 	was := c.head()
-	if head.Replica == was.Replica && was.Report.Active && was.Report.ConfigEpoch >= c.Term || mutation.On(mutation.HeadKeepsTerm) {
+	if head.Replica == was.Replica && was.Report.Active && was.Report.ConfigEpoch >= c.Term {
 		next.Term = c.Term
 	}
 	return c.afterRelease(next, cause)
@@ -371,7 +370,7 @@ func (c *Chain) inBackoff(m *Member) bool {
 			copies++
 		}
 	}
-	return m.RejoinDelayed && (copies > 1 || mutation.On(mutation.RejoinDelayedWithOneCopy))
+	return m.RejoinDelayed && copies > 1
 }
 
 // replaced removes a replica that is lost or no longer needed. If there is none and the chain is

@@ -6,7 +6,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Allows returns nil if next may safely follow the chain's current record, and otherwise an error
@@ -49,8 +48,7 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 		return fault.New(fault.Invalid, "the change would leave the chain without a serving replica")
 	}
 	head := path[0]
-	if was := c.member(head.Replica); (was == nil || was.Role != base.RoleServing || head.Role != base.RoleServing) &&
-		!mutation.On(mutation.JoinAsHead) {
+	if was := c.member(head.Replica); was == nil || was.Role != base.RoleServing || head.Role != base.RoleServing {
 		return fault.New(fault.Invalid, "the replica on node %d may lack data, so it cannot be the head", head.Node).
 			WithRemedy("wait until the replica is serving")
 	}
@@ -84,8 +82,7 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	case r.Role == base.RoleSyncing && was.Role == base.RoleOut, r.Role == base.RoleJoining &&
 		was.Role == base.RoleSyncing:
 		return nil
-	case r.Role == base.RoleServing &&
-		(was.Role == base.RoleJoining && was.effective(c.Epoch) || mutation.On(mutation.JoinedServes)):
+	case r.Role == base.RoleServing && was.Role == base.RoleJoining && was.effective(c.Epoch):
 		return nil
 	}
 	return fault.New(fault.Invalid, "the replica on node %d has not caught up yet", r.Node)
@@ -95,9 +92,6 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 // serve local reads, or nil if there is none. A replica that is inactive at an older epoch still
 // counts, because a delayed record could activate it.
 func (c *Chain) blockingReader(next *replication.Configuration) *Member {
-	if mutation.On(mutation.LeaseNotWaited) {
-		return nil
-	}
 	for _, m := range c.leaving(next) {
 		if !m.fenced(c.Epoch) && !m.Lapsed {
 			return m

@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Newer reports whether a descriptor reported by a range's leader (is) supersedes a catalogue
@@ -38,9 +37,6 @@ func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDes
 	old = v.Catalogue.Over(reported.Span)
 	if len(old) == 0 {
 		return nil, nil
-	}
-	if mutation.On(mutation.CatalogueHole) {
-		return old, []*base.RangeDescriptor{reported}
 	}
 	for at := old[0].Span.Start; ; {
 		end := old[len(old)-1].Span.End

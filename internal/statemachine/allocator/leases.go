@@ -5,7 +5,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Leases tracks the read leases that placement grants to nodes during one term. While a node holds
@@ -49,7 +48,7 @@ func NewLeases(length time.Duration, now clock.Mono) *Leases {
 // if so. Call it after the heartbeat arrives and before the response is sent.
 func (l *Leases) Grant(node base.NodeID, instance base.InstanceID, now clock.Mono) bool {
 	h := holder{node, instance}
-	if l.barred[h] > 0 && !mutation.On(mutation.GrantWhileRemoving) {
+	if l.barred[h] > 0 {
 		return false
 	}
 	if now < l.denied[h] {

@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // instance returns the current instance ID of a node, or 0 if the node is not in the catalogue.
@@ -30,7 +29,7 @@ func (v *View) Bind(ranges []base.RangeDescriptor) {
 // as a new instance.
 func (v *View) Lost(r base.ReplicaDescriptor) bool {
 	n := v.Catalogue.Node(r.Node)
-	return n != nil && n.Instance != r.Instance && !mutation.On(mutation.InstanceIgnored)
+	return n != nil && n.Instance != r.Instance
 }
 
 // withoutLost returns a membership change that removes lost replicas from a range, and the reason

@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A range switches between Raft and chain replication in two steps (C7). First, once all replicas
@@ -180,7 +179,7 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 	for i := range c.Members {
 		m := &c.Members[i]
 		next.Epoch = max(next.Epoch, m.Report.ConfigEpoch, m.Report.Term)
-		if m.Report.Next != to && !mutation.On(mutation.SwitchWithLaggard) || m.Lost != "" || m.Report.Replica != m.Replica {
+		if m.Report.Next != to || m.Lost != "" || m.Report.Replica != m.Replica {
 			switch {
 			case m.reporting() && patient:
 				if from == base.ProtocolChain {

@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Review is the result of comparing a node's replicas with the catalogue. It goes into the response
@@ -38,7 +37,7 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		chain := d != nil && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
 		except := held.Active &&
 			(own.Replica != held.Replica || d.Protocol != base.ProtocolChain || d.ConfigEpoch != held.ConfigEpoch)
-		if except && !mutation.On(mutation.GrantToStale) && (own.Replica != 0 || !mutation.On(mutation.GrantToFormer)) {
+		if except {
 			r.Except = append(r.Except, id)
 		}
 		switch {
@@ -55,8 +54,7 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 			r.Create = append(r.Create, *d)
 		// A chain replica follows the record: an existing one installs it, and a missing one is
 		// created empty.
-		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch &&
-			!mutation.On(mutation.GrantToStale):
+		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch:
 			r.Create = append(r.Create, *d)
 		case !except && own.Replica == held.Replica || !holds:
 			delete(node.needsReview, id)

@@ -6,7 +6,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Rebalancing minimizes the sum of the squares of the nodes' replica counts. Moving a replica from
@@ -40,15 +39,8 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 
 // arriving returns the members of a range plus a new learner on h.
 func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
-	id := d.NextReplica
-	if mutation.On(mutation.ReplicaReused) {
-		for id = 1; slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-			return r.Replica == id
-		}); id++ {
-		}
-	}
 	return append(slices.Clone(d.Replicas),
-		base.ReplicaDescriptor{Node: h.id, Instance: h.instance, Replica: id, Role: base.RoleLearner})
+		base.ReplicaDescriptor{Node: h.id, Instance: h.instance, Replica: d.NextReplica, Role: base.RoleLearner})
 }
 
 // unsteady reports whether a range has a pending move, a member that is not a voter, or a member

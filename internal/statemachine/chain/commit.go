@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // saving tracks which part of the log and which epoch the host has persisted or is persisting.
@@ -29,8 +28,7 @@ type save struct {
 // diskStalledSince returns the start time of the oldest in-flight save if it has taken probeTicks
 // or longer, and 0 otherwise.
 func (m *Machine) diskStalledSince() clock.Mono {
-	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick &&
-		!mutation.On(mutation.DiskStallUnreported) {
+	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick {
 		return s.inFlight[0].begun
 	}
 	return 0
@@ -108,7 +106,7 @@ func (m *Machine) durable() uint64 { return m.durableAfter(m.saving.saved) }
 // to saved.
 func (m *Machine) durableAfter(saved uint64) uint64 {
 	p := &m.place
-	if saved = min(saved, p.verified); p.isHead() || mutation.On(mutation.ChainCommitsOnOwnSave) {
+	if saved = min(saved, p.verified); p.isHead() {
 		return saved
 	}
 	return min(saved, p.upstreamSaved)

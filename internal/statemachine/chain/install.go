@@ -4,7 +4,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // place holds all of a replica's state for one epoch: its position in the chain and its progress
@@ -105,7 +104,7 @@ func (m *Machine) install(c replication.Configuration) {
 	}
 	// A term has a single head, and does not survive that head's restart. This guarantees that no
 	// two different entries have the same index and term.
-	if c.Term != c.Epoch && !continues && !mutation.On(mutation.ChainHeadKeepsTerm) {
+	if c.Term != c.Epoch && !continues {
 		p.active = false
 		return
 	}

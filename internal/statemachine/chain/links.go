@@ -6,7 +6,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // link is the replication state for a downstream neighbour: the successor in the write path, or a
@@ -117,9 +116,6 @@ func (m *Machine) feed(l *link, out *replication.Ready) {
 		return
 	}
 	end := p.verified
-	if mutation.On(mutation.ChainForwardUnverified) {
-		end = m.log.last.Index
-	}
 	content := body{kind: kindAppend, saved: m.durable(), commit: m.commit, rounds: p.down, reply: l.probe}
 	for l.next < end && len(l.flights) < m.opts.MaxInflightMessages && l.inFlight < m.opts.MaxInflightBytes {
 		msg := m.message(l.to, &content)

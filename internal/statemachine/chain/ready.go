@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // notePublished tracks when the host has published a status with the replica's durable epoch. The
@@ -36,7 +35,7 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.save(&out)
 	// Send nothing until the epoch is durable. Otherwise a crash could make the replica enter the
 	// same epoch twice.
-	if m.place.active && (m.place.saved || mutation.On(mutation.ChainFenceNotSaved)) {
+	if m.place.active && m.place.saved {
 		m.replyUpstream(&out)
 		for i := range m.place.links {
 			m.feed(&m.place.links[i], &out)

@@ -4,7 +4,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A replica in an old epoch cannot tell that the chain has continued without it. Before the head or
@@ -19,7 +18,7 @@ import (
 // after the next Step.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.now = now
-	return m.place.isHead() && (!byRound && m.leased() || m.confirmed(since) || mutation.On(mutation.ChainHeadWithoutLease))
+	return m.place.isHead() && (!byRound && m.leased() || m.confirmed(since))
 }
 
 // Reads returns how this replica should serve a read of the newest versions that arrived at since.
@@ -37,9 +36,9 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 			return replication.Reads{Way: replication.ReadClean, Replica: p.tail}
 		}
 		return replication.Reads{Way: replication.ReadElsewhere, Replica: p.tail}
-	case !m.effective() && !mutation.On(mutation.ChainTailRespondsEarly):
+	case !m.effective():
 		return replication.Reads{Way: replication.ReadLater} // it may not yet know all commits of earlier epochs
-	case m.leased() || m.confirmed(since) || mutation.On(mutation.ChainTailWithoutLease):
+	case m.leased() || m.confirmed(since):
 		return replication.Reads{Way: replication.ReadHere, Index: m.commit}
 	}
 	return replication.Reads{Way: replication.ReadLater}
@@ -55,9 +54,6 @@ func (m *Machine) leased() bool {
 // leaseAfter returns the time after which a heartbeat must have been sent for the resulting lease
 // to cover this replica. It returns 0 if no lease does yet.
 func (p *place) leaseAfter() clock.Mono {
-	if p.publishedAt != 0 && mutation.On(mutation.ChainLeaseOfOldReport) {
-		return 1
-	}
 	return p.publishedAt
 }
 

@@ -5,7 +5,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Step handles a message from another replica. It returns an error if the message belongs to
@@ -77,8 +76,6 @@ func (m *Machine) accept(msg *received) error {
 		e := &msg.Entries[i]
 		if term, held := m.log.term(e.Index); held && term == e.Term || e.Index <= m.log.before() {
 			continue
-		} else if held && mutation.On(mutation.ChainNotTruncated) {
-			return nil
 		} else if held && e.Index <= max(m.commit, m.place.verified) {
 			return msg.reject(fault.Corrupt, "conflicts with a committed or verified log entry")
 		} else if held {
@@ -142,7 +139,7 @@ func (m *Machine) check(msg *received) error {
 		return msg.reject(fault.Invalid, "is for another range")
 	case msg.To != m.opts.Replica:
 		return msg.reject(fault.Invalid, "is for another replica")
-	case (msg.Epoch != m.epoch || !p.active) && !mutation.On(mutation.ChainEpochUnchecked):
+	case msg.Epoch != m.epoch || !p.active:
 		return msg.reject(fault.Conflict, "belongs to an epoch in which this replica is not active")
 	case msg.Prev.Index >= limit || msg.Prev.Term >= limit || msg.saved >= limit || msg.commit >= limit ||
 		msg.round < 0 || msg.echo < 0:

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // application holds the arguments that the apply function of every command kind receives.
@@ -71,7 +70,7 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 		return reject(st, f), nil
 	}
 	k := c.Kind.row()
-	if st.Restoring() && !k.loads && !mutation.On(mutation.OpenedEarly) {
+	if st.Restoring() && !k.loads {
 		return reject(st, RestoringError(st.Descriptor.Range)), nil
 	}
 	if k.raisesClock {
@@ -109,11 +108,11 @@ func fence(st *State, c *Command) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
 		return fault.New(fault.Invalid, "a command's timestamp or time exceeds the maximum timestamp")
 	}
-	if f := checkSpan(&st.Descriptor, c); f != nil && !mutation.On(mutation.SpanUnchecked) {
+	if f := checkSpan(&st.Descriptor, c); f != nil {
 		return f
 	}
 	switch {
-	case c.Timed && c.Time == 0 && !mutation.On(mutation.NackUsesStaleClock):
+	case c.Timed && c.Time == 0:
 		return fault.New(fault.Invalid, "a command of kind %v requires a time, but the leader did not set one", c.Kind)
 	case !c.Kind.NeedsTimestamp():
 		if c.Timestamp != 0 {
@@ -124,7 +123,7 @@ func fence(st *State, c *Command) *fault.Error {
 		}
 	case c.Timestamp == 0:
 		return fault.New(fault.Invalid, "a command of kind %v must have a timestamp", c.Kind)
-	case c.Timestamp <= st.LastTimestamp && !mutation.On(mutation.ApplyUnchecked):
+	case c.Timestamp <= st.LastTimestamp:
 		return fault.New(fault.Restamp, "commit timestamp %d must be higher than the range's last timestamp, %d",
 			uint64(c.Timestamp), uint64(st.LastTimestamp))
 	}

@@ -6,7 +6,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // An envelope is the encoding of a command. It consists of a header, the read list, the write list
@@ -137,9 +136,6 @@ func Changes(env []byte) (writes []base.Span, all bool) {
 	h, err := DecodeHeader(env)
 	if err != nil || h.Kind == KindSplit {
 		return nil, true
-	}
-	if h.Kind == KindPrewrite && mutation.On(mutation.LocksUnlisted) {
-		return nil, false
 	}
 	_, writes, err = Touches(env)
 	return writes, err != nil

@@ -5,7 +5,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Gap is a period that is missing from the history of a restored range. It covers the timestamps
@@ -18,7 +17,7 @@ type Gaps []Gap
 
 // Around returns the gap that contains a timestamp, if there is one.
 func (g *Gaps) Around(at base.Timestamp) (gap Gap, ok bool) {
-	if g == nil || mutation.On(mutation.GapReadable) {
+	if g == nil {
 		return Gap{}, false
 	}
 	i := slices.IndexFunc(*g, func(gap Gap) bool { return at > gap.After && at < gap.Before })

@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // CountLive is the command that corrects State.Live, which is inexact in a new range and after a
@@ -52,8 +51,5 @@ func (st *State) OldBytes() (n int64, counted bool) {
 // first attempt.
 func Collectable(gcThreshold, clock base.Timestamp) base.Timestamp {
 	kept := base.TimestampAt(HistoryKept.Milliseconds())
-	if mutation.On(mutation.RequestRecordCollected) {
-		kept = 0
-	}
 	return min(gcThreshold, clock-min(clock, kept))
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Split is the command that splits a range in two (R2). The range keeps the keys below Key. The
@@ -26,9 +25,9 @@ type Split struct {
 // so that the initial state of a range cannot be mistaken for an empty log (S3).
 var FirstMark = base.LogMark{Index: 10, Term: base.FirstEpoch - 1}
 
-// IsInitial reports whether a range still has the span and the configuration with which it was created.
-// A new replica of such a range can start from the initial state, and needs no data from other
-// replicas.
+// IsInitial reports whether a range still has the span and the configuration with which it was
+// created. A new replica of such a range can start from the initial state, and needs no data from
+// other replicas.
 func IsInitial(d *base.RangeDescriptor) bool {
 	return d.SpanEpoch <= 1 && (d.ConfigEpoch <= 1 || d.ConfigEpoch == base.FirstEpoch && d.Term == d.ConfigEpoch)
 }
@@ -122,9 +121,6 @@ func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 func (st *State) Inherit(r storage.Reader, right *base.RangeDescriptor) (*State, error) {
 	first := *st
 	first.Descriptor, first.Applied = *right, FirstMark
-	if mutation.On(mutation.SplitForgetsClosing) {
-		first.Closing = false
-	}
 	var err error
 	first.Locks, err = countLocks(r, right.Span)
 	return &first, err

@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Commit holds the parameters with which a transaction is applied.
@@ -44,7 +43,7 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 	a := c.applier(v)
 	defer a.end()
 	a.branches = a.first[:0]
-	if c.Request != (base.RequestID{}) && !mutation.On(mutation.RequestsForgotten) {
+	if c.Request != (base.RequestID{}) {
 		if err := a.findEarlier(txn); err != nil {
 			return nil, 0, err
 		}
@@ -54,14 +53,11 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 	// may be retried and must not be mistaken for a duplicate.
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) {
 		if err := a.checkWritable(); err != nil {
-			if c.IsRetry && mutation.On(mutation.LockedRetryWritesMarker) {
-				_ = a.leaveTrace(txn)
-			}
 			return nil, 0, err
 		}
 	}
 	res, err := a.evaluate(txn)
-	if c.IsRetry && !a.wrote && !mutation.On(mutation.RetryMarkerOmitted) {
+	if c.IsRetry && !a.wrote {
 		if e := a.leaveTrace(txn); e != nil {
 			err = e
 		}
@@ -92,10 +88,10 @@ func (c *Commit) applier(v storage.View) *applier {
 // closed. Locks are checked first: the rejection by a closed range is final, so it may be returned
 // only when no other attempt of the request can still commit.
 func (a *applier) checkWritable() error {
-	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil && !mutation.On(mutation.LocksIgnored) {
+	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil {
 		return err
 	}
-	if a.Closed && !mutation.On(mutation.ClosingIgnored) {
+	if a.Closed {
 		return fault.New(fault.NotFound, "the keyspace is being deleted")
 	}
 	return nil

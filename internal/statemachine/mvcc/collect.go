@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Collection is one pass of MVCC garbage collection over a span. It finds the versions that no read
@@ -120,10 +119,6 @@ func (c *Collection) classify(g *Garbage) error {
 		c.covered = true
 		if !live {
 			c.tombstone = bytes.Clone(k)
-		}
-		if !live && mutation.On(mutation.TombstoneFirst) {
-			g.add(c.tombstone, size)
-			c.tombstone = nil
 		}
 	}
 	return nil

@@ -6,7 +6,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A transaction whose keys are in several ranges cannot be evaluated by any one of them. A gateway
@@ -130,9 +129,7 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 		s, was := &e.steps[i], []KeyValue(nil)
 		if found[i] != nil {
 			was = found[i].KVs
-			if s.Kind == OpPut || !mutation.On(mutation.DeletesUnchecked) {
-				u.Reads = append(u.Reads, s.Span)
-			}
+			u.Reads = append(u.Reads, s.Span)
 		}
 		switch s.Kind {
 		case OpRange:

@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // The prewrite of a two-phase commit locks the keys that it will write. The lock record is a write
@@ -125,9 +124,6 @@ func CountLocks(r storage.Reader, span base.Span) (n uint64, err error) {
 // AlreadyApplied returns the timestamp at which an earlier attempt of the request committed the
 // update, or 0 if none did.
 func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
-	if mutation.On(mutation.PrewriteAppliedTwice) {
-		return 0, nil
-	}
 	a := c.applier(v)
 	defer a.end()
 	return a.alreadyApplied(u)
@@ -138,7 +134,7 @@ func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error)
 func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	a := c.applier(v)
 	defer a.end()
-	if err := a.admit(u); err != nil && !(mutation.On(mutation.PrewriteReadsUnchecked) && fault.KindOf(err) == fault.Conflict) {
+	if err := a.admit(u); err != nil {
 		return err
 	}
 	for i := range u.Writes {
@@ -186,10 +182,7 @@ func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c C
 
 // commitLock writes the version that a lock holds as its intent.
 func commitLock(v storage.View, l *Lock, c Commit) error {
-	if mutation.On(mutation.ResolveOmitsRequestID) {
-		c.Request = base.RequestID{}
-	}
-	if c.Request != (base.RequestID{}) && !mutation.On(mutation.ResolveSkipsRequestLog) {
+	if c.Request != (base.RequestID{}) {
 		c.RequestLog.add(c.Request, c.At)
 	}
 	a := c.applier(v)

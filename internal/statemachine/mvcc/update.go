@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Update is the commit of an optimistic transaction: a set of writes, and the read set on which
@@ -37,18 +36,13 @@ type Write struct {
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
-	if at, err := a.alreadyApplied(u); (at != 0 || err != nil) && !mutation.On(mutation.OnePhaseAppliedTwice) {
+	if at, err := a.alreadyApplied(u); at != 0 || err != nil {
 		return at, err
 	}
 	if c.Request != (base.RequestID{}) {
 		c.RequestLog.add(c.Request, c.At)
 	}
-	err := a.admit(u)
-	if mutation.On(mutation.OnePhaseReadsUnchecked) && fault.KindOf(err) == fault.Conflict ||
-		mutation.On(mutation.OnePhaseIgnoresLocks) && fault.KindOf(err) == fault.Locked {
-		err = nil
-	}
-	if err != nil {
+	if err := a.admit(u); err != nil {
 		return 0, err
 	}
 	for i := range u.Writes {
@@ -63,7 +57,7 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 // none did. Checking one key is enough, because every write stores the request ID, even the delete
 // of a key that does not exist.
 func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
-	if a.Request == (base.RequestID{}) || mutation.On(mutation.RequestsForgotten) {
+	if a.Request == (base.RequestID{}) {
 		return 0, nil
 	}
 	return a.writtenKey(base.PointSpan(u.Writes[0].Key))
@@ -72,7 +66,7 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 // admit checks an update against locks, a closed range and its read set. It returns nil if the
 // update can be applied.
 func (a *applier) admit(u *Update) error {
-	if err := a.checkWritable(); err != nil && !mutation.On(mutation.LocksLast) {
+	if err := a.checkWritable(); err != nil {
 		return err
 	}
 	if len(u.Reads) > 0 {
@@ -85,12 +79,9 @@ func (a *applier) admit(u *Update) error {
 		if err != nil {
 			return err
 		}
-		if key != nil && !mutation.On(mutation.ReadsUnchecked) {
+		if key != nil {
 			return Conflict(key, at, u.Snapshot)
 		}
-	}
-	if mutation.On(mutation.LocksLast) {
-		return a.checkWritable()
 	}
 	return nil
 }
@@ -112,7 +103,7 @@ func (a *applier) setOrDelete(w *Write) error {
 		return a.put(&Op{Kind: OpPut, Span: base.PointSpan(w.Key), Value: w.Value}, &OpResult{})
 	}
 	_, size, err := a.previous(w.Key, false)
-	if err != nil || size == 0 && mutation.On(mutation.DeleteLeavesNothing) {
+	if err != nil {
 		return err
 	}
 	a.key, a.val = keys.AppendVersion(a.key[:0], w.Key, a.At), appendTombstone(a.val[:0], a.Request)

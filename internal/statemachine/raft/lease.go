@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Leader leases. The leader tags each round of appends or heartbeats with its monotonic send time.
@@ -33,9 +32,6 @@ import (
 // leaseDuration returns the length of a leader lease. It is 10 % shorter than a vote lease, to
 // tolerate that much clock drift.
 func leaseDuration(tick time.Duration, electionTicks int) time.Duration {
-	if mutation.On(mutation.LeaseTooLong) {
-		return voteLeaseDuration(tick, electionTicks) * 2
-	}
 	return voteLeaseDuration(tick, electionTicks) / 10 * 9
 }
 
@@ -75,9 +71,6 @@ func (r *rounds) reset(voters quorum.JointConfig) {
 // change switches to a new set of voters. Vote leases already granted still count, including those
 // granted by learners.
 func (r *rounds) change(voters quorum.JointConfig) {
-	if mutation.On(mutation.LeaseOfNewVoters) {
-		voters[1] = nil
-	}
 	r.voters = voters
 	r.count()
 }
@@ -127,7 +120,7 @@ func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 // voter counts from the latest time passed to the Machine.
 func (m *Machine) leaseUntil() clock.Mono {
 	switch {
-	case !m.status.IsLeader || m.rounds.transferred && !mutation.On(mutation.LeaseAfterTransfer) || m.rounds.quorum == 0:
+	case !m.status.IsLeader || m.rounds.transferred || m.rounds.quorum == 0:
 		return 0
 	case m.rounds.quorum == always:
 		return m.now.Add(m.voteLease.leaderLease)
@@ -138,8 +131,7 @@ func (m *Machine) leaseUntil() clock.Mono {
 // leased reports whether this replica holds a valid leader lease, so that no other replica can be
 // the leader.
 func (m *Machine) leased() bool {
-	until := m.leaseUntil()
-	return m.now < until && m.opts.Steady.Since(m.rounds.quorum) || mutation.On(mutation.LeaseExpired) && until != 0
+	return m.now < m.leaseUntil() && m.opts.Steady.Since(m.rounds.quorum)
 }
 
 // Confirm reports whether this replica was certainly the leader at some instant at or after since.
@@ -155,7 +147,7 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 		return false
 	case !byRound && m.leased():
 		return true
-	case r.quorum != 0 && (r.quorum >= since || mutation.On(mutation.OldRound)):
+	case r.quorum != 0 && r.quorum >= since:
 		return true
 	case r.begun == 0 || r.quorum >= r.begun:
 		r.begun = now

@@ -19,7 +19,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Machine is the Raft instance of one replica. Step, Notice and Propose change it. Ready returns
@@ -89,7 +88,7 @@ func New(o Options) (*Machine, error) {
 		logEnd: logEnd{last, last},
 		ballot: ballot{vote, o.HardState.Body},
 	}
-	if o.Restarted && !mutation.On(mutation.RestartIgnoresLease) {
+	if o.Restarted {
 		m.voteLease.withheldUntil = o.Started.Add(m.voteLease.length)
 	}
 	m.node, err = etcdraft.NewRawNode(&etcdraft.Config{
@@ -299,7 +298,8 @@ func (m *Machine) Stop() { m.storage.recent.Forget() }
 // Status returns the state of the replica and its view of the Raft group.
 func (m *Machine) Status() replication.Status {
 	s := m.status
-	s.Epoch, s.Campaigning, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 && s.Leader == 0, m.notices.until
+	s.Epoch, s.Campaigning, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 &&
+		s.Leader == 0, m.notices.until
 	s.Pending = s.Pending || m.notices.due(m.now)
 	return s
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // save is the data that a Ready asked the host to persist, and the messages to deliver to upstream
@@ -149,12 +148,9 @@ func (m *Machine) release(out *replication.Ready) {
 func (m *Machine) saving(msg *pb.Message, rd *etcdraft.Ready, out *replication.Ready) {
 	s := save{entries: rd.Entries, snapshot: out.Snapshot}
 	for _, r := range msg.GetResponses() {
-		switch {
-		case r.GetTo() == uint64(m.opts.Replica):
+		if r.GetTo() == uint64(m.opts.Replica) {
 			s.then = append(s.then, r)
-		case r.GetType() == pb.MsgVoteResp && mutation.On(mutation.VoteBeforeSave):
-			out.Early = append(out.Early, m.message(r))
-		default:
+		} else {
 			out.Late = append(out.Late, m.message(r))
 		}
 	}

@@ -10,7 +10,6 @@ import (
 	"sort"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Action is the operation that a grant allows. The values are stored on disk; never renumber them.
@@ -126,9 +125,6 @@ func (r *Permissions) Allow(need Grant) bool {
 	})
 	if !found {
 		i--
-	}
-	if i >= 0 && mutation.On(mutation.HalfSpanGranted) {
-		return spans[i].ContainsKey(need.Span.Start)
 	}
 	return i >= 0 && spans[i].Contains(need.Span)
 }

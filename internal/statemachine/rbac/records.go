@@ -7,7 +7,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Limits on users, roles and tokens.
@@ -249,7 +248,7 @@ func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	if t == nil {
 		return nil, fault.New(fault.Unauthenticated, "the token is unknown")
 	}
-	if u, ok := b.User(t.User); !ok || t.CreatedAtChange < u.Since && !mutation.On(mutation.TokenOutlivesUser) {
+	if u, ok := b.User(t.User); !ok || t.CreatedAtChange < u.Since {
 		return nil, fault.New(fault.Unauthenticated,
 			"the token's user was deleted, or all of that user's tokens were revoked")
 	}
@@ -260,7 +259,7 @@ func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 // has been revoked.
 func (b *Snapshot) Certified(user string, madeMS int64) error {
 	u := cmp.Or(b.Users[user], b.DeletedUsers[user])
-	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS || mutation.On(mutation.TokenOutlivesUser) {
+	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS {
 		return nil
 	}
 	return fault.New(fault.Unauthenticated, "the certificate of user %s was revoked",

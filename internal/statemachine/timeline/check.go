@@ -3,7 +3,6 @@ package timeline
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Limits of a published event. They bound the length of storage keys and the memory that a reader
@@ -102,8 +101,6 @@ func conflict(expected, last int64) Published {
 // the zero position must sort before every event.
 func dueMS(clockMS int64, e *NewEvent) int64 {
 	switch {
-	case e.DueMS != 0 && mutation.On(mutation.MovedBelowClock):
-		return e.DueMS
 	case e.DueMS != 0:
 		return max(e.DueMS, clockMS, 1)
 	case e.DelayMS > 0:

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // DeadReason is the reason why a group dead-lettered an event. The values are stored on disk; never
@@ -45,21 +44,19 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 		DiedMS:     s.clockMS,
 		Error:      e.Error,
 	}
-	if !mutation.On(mutation.DeadUnwritten) {
-		record := appendDead(nil, &d, e.Position, value)
-		if err := s.v.Set(s.p.deadKey(s.g.Group, d.Number), record); err != nil {
+	record := appendDead(nil, &d, e.Position, value)
+	if err := s.v.Set(s.p.deadKey(s.g.Group, d.Number), record); err != nil {
+		return err
+	}
+	if !s.old {
+		if err := s.p.indexCopy(s.v, s.g.Group, d.Number, event, true); err != nil {
 			return err
 		}
-		if !s.old {
-			if err := s.p.indexCopy(s.v, s.g.Group, d.Number, event, true); err != nil {
-				return err
-			}
-		}
-		s.g.DeadBytes += uint64(len(record))
-		s.g.NextDead++
-		s.g.Dead++
 	}
-	if !listed || mutation.On(mutation.DeadUnsettled) {
+	s.g.DeadBytes += uint64(len(record))
+	s.g.NextDead++
+	s.g.Dead++
+	if !listed {
 		return nil
 	}
 	return s.removeRetry(e.Position)

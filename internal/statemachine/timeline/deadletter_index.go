@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // A dead letter contains a copy of its event, and can outlive the original. A cancel must therefore
@@ -120,9 +119,6 @@ func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn f
 // cancelCopies sets FlagCancelled on the copies of an event in the group's dead letters. The dead
 // letters remain, and their encoded size does not change.
 func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) error {
-	if mutation.On(mutation.CopiesUncancelled) {
-		return nil
-	}
 	return p.eachCopy(v, g, pos, func(d *DeadLetter) error {
 		d.Event.Flags |= FlagCancelled
 		return v.Set(p.deadKey(g.Group, d.Number), appendDead(nil, d, d.Event.Position, appendEvent(nil, &d.Event)))

@@ -7,7 +7,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // StartRule specifies the initial position of a group's cursor. The values are stored on disk;
@@ -188,9 +187,6 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 	families := []keys.Family{keys.FamilyAcked, keys.FamilyRetry}
 	if c.Delete {
 		g, families = Group{}, append(families, keys.FamilyDead)
-		if mutation.On(mutation.DeletedReturns) {
-			return v.Delete(p.groupKey(c.Group))
-		}
 	} else {
 		if g.Cursor, err = p.start(v, clockMS, &c.To); err != nil {
 			return err
@@ -198,15 +194,10 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 		g.Generation++
 		g.Acked, g.Retrying = 0, 0
 	}
-	if !mutation.On(mutation.ResetKeepsAcks) {
-		if err := p.voidAcks(v, c.Group); err != nil {
-			return err
-		}
+	if err := p.voidAcks(v, c.Group); err != nil {
+		return err
 	}
 	for _, f := range families {
-		if mutation.On(mutation.ResetLeavesMarks) {
-			break
-		}
 		lower := bytes.Clone(p.groupPrefix(f, c.Group))
 		if err := v.DeleteRange(lower, base.PrefixEnd(lower)); err != nil {
 			return err

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // An event may have a guard: a condition on keys that a transaction evaluates once the event is
@@ -72,8 +71,8 @@ func (p *partition) guards(r storage.Reader, after, upTo base.Position) (*positi
 	return newPositions(r, p.id, p.prefix(keys.FamilyGuard), after, upTo)
 }
 
-// UndecidedEvents calls fn, in order, for each event of a partition that is due at clockMS and whose
-// guard is undecided. It stops when fn returns false.
+// UndecidedEvents calls fn, in order, for each event of a partition that is due at clockMS and
+// whose guard is undecided. It stops when fn returns false.
 func UndecidedEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*Event) bool) (err error) {
 	p := newPartition(id)
 	w, err := p.guards(r, base.Position{}, endOf(clockMS))
@@ -113,7 +112,7 @@ func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 		return nil, err
 	case !ok:
 		return it.rejection(uint8(ResultNotFound), nil, "the event does not exist"), nil
-	case !ev.Undecided() && !mutation.On(mutation.DecidesTwice), ev.Position.DueMS > a.clockMS:
+	case !ev.Undecided(), ev.Position.DueMS > a.clockMS:
 		return it.rejection(uint8(ResultAlreadyCancelled), nil, "the event is not due or has no undecided guard"), nil
 	}
 	return nil, nil

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Publishes are deduplicated by message ID. An ID is taken until an expiry time on the range clock.
@@ -195,9 +194,6 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		now := bucketAt(level, toMS)
 		if bucketAt(level, fromMS) == now {
 			return nil
-		}
-		if mutation.On(mutation.BucketDroppedEarly) {
-			now = now.next()
 		}
 		lower := bytes.Clone(e.p.bucketKey(bucket{level: level}))
 		if err := e.v.DeleteRange(lower, e.p.bucketKey(now)); err != nil {

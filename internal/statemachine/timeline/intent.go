@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // In two-phase commit, the prewrite leaves an intent in each partition that the transaction
@@ -232,9 +231,6 @@ func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
 // Intended returns a fault.Locked error if a partition in spans has an intent of a transaction that
 // may commit at or below the timestamp at.
 func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
-	if mutation.On(mutation.ListsPassMarks) {
-		return nil
-	}
 	for _, span := range spans {
 		var locked error
 		err := visitIntents(r, span, func(_ *partition, in *intent) (bool, error) {
@@ -258,8 +254,7 @@ func Held(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Positio
 
 func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (bool, error) {
 	_, marked, err := p.readLock(r, p.eventLockKey(pos))
-	marked = marked && !mutation.On(mutation.ChangesPass)
-	if !marked && err == nil && !mutation.On(mutation.AcksPass) {
+	if !marked && err == nil {
 		_, marked, err = p.readLock(r, p.ackLockKey(g, pos))
 	}
 	return marked, err

@@ -5,7 +5,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Move is the command that reschedules a pending event, and optionally replaces its payload.
@@ -93,7 +92,7 @@ func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	}
 	due := dueMS(a.clockMS, to)
 	ev.Revision, ev.Payload = a.revision, to.Payload
-	if err := a.add(due, ev); err != nil || ev.MessageID == "" || mutation.On(mutation.MovedForgetsID) {
+	if err := a.add(due, ev); err != nil || ev.MessageID == "" {
 		return err
 	}
 	if err := a.findTaken([]NewEvent{*to}); err != nil {

@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Preparation is the prewrite of a transaction's items in the partitions of one range. Call
@@ -114,9 +113,7 @@ func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
 // needs.
 func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	if it.Ack != nil {
-		if !mutation.On(mutation.AcksUnmarked) {
-			a.lockKeys = [][]byte{p.ackLockKey(it.Ack.Group, it.Ack.Position)}
-		}
+		a.lockKeys = [][]byte{p.ackLockKey(it.Ack.Group, it.Ack.Position)}
 		return a, nil
 	}
 	if it.Decide != nil {
@@ -124,10 +121,10 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		return a, nil
 	}
 	name := func(id string, key []byte) {
-		if id != "" && !mutation.On(mutation.IDsUnmarked) {
+		if id != "" {
 			a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 		}
-		if len(key) > 0 && !mutation.On(mutation.KeysUnmarked) {
+		if len(key) > 0 {
 			a.lockKeys = append(a.lockKeys, p.orderingLockKey(key))
 		}
 	}
@@ -175,7 +172,7 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 		if err != nil || f == nil {
 			return fatal(err)
 		}
-		if named && !mutation.On(mutation.ItemRejectionForgotten) {
+		if named {
 			if err := t.view.Set(p.requestKey(&Part{Request: id}), appendEnded(nil, 0, f)); err != nil {
 				return fatal(err)
 			}
@@ -228,9 +225,6 @@ func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Erro
 		if f != nil || err != nil {
 			return f, err
 		}
-	}
-	if mutation.On(mutation.AcksUnvalidated) {
-		return nil, nil
 	}
 	return validateAcks(a.v, p.id, a.clockMS, items)
 }
@@ -356,10 +350,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 	err = t.each(func(p *partition, items []Item, targets []target) error {
 		in := intent{by: by, items: make([]intentItem, len(items))}
 		in.by.Key = p.logical
-		var marks [][]byte
-		if !mutation.On(mutation.AttemptsUnmarked) {
-			marks = p.requestLockKeys(by.Request)
-		}
+		marks := p.requestLockKeys(by.Request)
 		shared := len(p.prefix(keys.FamilyIntent))
 		for i := range items {
 			at := targets[i].event
@@ -368,9 +359,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 				continue // no event to lock: a replacement publishes a new one, and a cancel is a no-op
 			}
 			in.items[i].at = at
-			if !mutation.On(mutation.EventsUnmarked) {
-				marks = append(marks, p.eventLockKey(at))
-			}
+			marks = append(marks, p.eventLockKey(at))
 		}
 		slices.SortFunc(marks, bytes.Compare)
 		marks = slices.CompactFunc(marks, bytes.Equal)

@@ -4,7 +4,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // ApplyPublish publishes the events of p and returns one result for each, in order. An invalid
@@ -89,7 +88,7 @@ func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 		_, err := a.unlessLocked(part.Atomic, events)
 		return err
 	}
-	if !part.New && !mutation.On(mutation.PublishesForgotten) {
+	if !part.New {
 		value, ok, err := a.v.Get(a.p.requestKey(part))
 		if err != nil {
 			return err
@@ -251,9 +250,6 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		return nil
 	}
 	free := max(j.dueMS, a.clockMS+a.policy.Window())
-	if mutation.On(mutation.IDFreeWhenDue) {
-		free = j.dueMS
-	}
 	a.take(e.MessageID, free, located{ev.Position, ev.Handle})
 	return nil
 }

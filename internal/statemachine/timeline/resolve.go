@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Ending resolves the intents of one transaction attempt in a range, by committing or aborting
@@ -75,7 +74,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 		}
 		done.Acked = append(done.Acked, b)
 	}
-	if in.by.Request == (base.RequestID{}) || mutation.On(mutation.PublishesForgotten) {
+	if in.by.Request == (base.RequestID{}) {
 		return nil
 	}
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))

@@ -6,7 +6,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Retention deletes the oldest events of a partition with one range delete, and raises the
@@ -241,10 +240,10 @@ func (p *partition) unneeded(
 	last = endOf(clockMS)
 	for i := range groups {
 		g := &groups[i]
-		if g.Cursor.Compare(last) < 0 && !(mutation.On(mutation.RetentionNoCursor) && i == len(groups)-1) {
+		if g.Cursor.Compare(last) < 0 {
 			last = g.Cursor
 		}
-		if g.Retrying == 0 || mutation.On(mutation.RetentionNoRetry) {
+		if g.Retrying == 0 {
 			continue
 		}
 		// Retry entries at or below the floor contain a copy of their event, so they do not hold

@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Retry is an entry in a group's retry list. The entry keeps track of an event that has not been
@@ -66,7 +65,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	reason := entry.add(&s.g.Policy, f, s.clockMS)
 	switch {
 	case reason != 0:
-		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil || mutation.On(mutation.DeadUnsettled) {
+		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil {
 			return Full, err
 		}
 		return Dead, nil
@@ -74,9 +73,6 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return Full, nil
 	case !listed:
 		s.g.Retrying++
-	}
-	if mutation.On(mutation.NackForgets) && f.Kind == FailureNack || mutation.On(mutation.SetAsideForgets) && f.Kind == FailureAside {
-		return Retrying, nil
 	}
 	return Retrying, s.v.Set(s.p.retryKey(s.g.Group, entry.Position), appendRetry(nil, &entry))
 }

@@ -6,7 +6,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Settle is the command that records acks and failed deliveries in partitions of one range (E7).
@@ -137,7 +136,7 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 		return err
 	}
 	known := ok && !g.Deleted()
-	if !known || b.Generation != g.Generation && !mutation.On(mutation.GenerationIgnored) {
+	if !known || b.Generation != g.Generation {
 		cause := Expired
 		if !known {
 			cause = NotFound
@@ -281,9 +280,6 @@ func (s *settler) advance() error {
 		}
 		if !settled {
 			skip, err := s.events.withdrawn()
-			if mutation.On(mutation.CursorPasses) {
-				skip, err = s.p.held(s.v, s.g.Group, pos)
-			}
 			if !skip || err != nil {
 				return err
 			}

@@ -5,7 +5,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Check validates the read set of a transaction: no key in Reads may have a version after Snapshot
@@ -27,7 +26,7 @@ type Check struct {
 // in between.
 func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
-	if legacy || mutation.On(mutation.TombstonesUnchecked) {
+	if legacy {
 		now.Range = mvcc.RangeOptions{MinMod: c.Snapshot + 1, Limit: 1, KeysOnly: true}
 		then.Range = mvcc.RangeOptions{At: c.Snapshot, CountOnly: true}
 		return now, then

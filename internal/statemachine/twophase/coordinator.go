@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // Message is a request that a Coordinator or a Recovery asks its host (package txn) to send. The
@@ -96,7 +95,7 @@ func NewCoordinator(
 	for _, read := range reads {
 		c.divideRead(read)
 	}
-	c.mayCommit = len(c.check.Reads) == 0 || mutation.On(mutation.ParallelCommitWithReads)
+	c.mayCommit = len(c.check.Reads) == 0
 	c.prewrites[0].Implicit, c.prewrites[0].Parts = c.mayCommit, c.parts
 	return c
 }
@@ -204,20 +203,13 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	case a.State != Prepared:
 		return c.abort(errAborted)
 	}
-	if c.at = max(c.at, a.At); mutation.On(mutation.CommitAtPrimaryTimestamp) && a.Primary {
-		c.at = a.At
-	}
-	if a.Primary || !mutation.On(mutation.CheckedAtPrimary) {
-		c.check.At = max(c.check.At, a.At)
-	}
+	c.at = max(c.at, a.At)
+	c.check.At = max(c.check.At, a.At)
 	if c.missing--; c.missing > 0 {
 		return nil
 	}
 	if c.prewrites[0].Implicit {
 		c.setVerdict(Verdict{Committed: c.at}) // parallel commit: the attempt can no longer abort
-		return c.decide(c.at)
-	}
-	if mutation.On(mutation.ReadsNotRepeated) {
 		return c.decide(c.at)
 	}
 	c.step = checking
@@ -258,9 +250,6 @@ func (c *Coordinator) decided(a Response, err error) []Message {
 	case implicit: // a recovery finished the parallel commit and deleted the record
 		return c.conclude(c.at, primary)
 	}
-	if mutation.On(mutation.AbortedIsCommitted) && c.at != 0 {
-		c.setVerdict(Verdict{Committed: c.at})
-	}
 	if Final(c.abortCause) {
 		c.setVerdict(Verdict{Cause: c.abortCause, Final: true})
 	}
@@ -292,9 +281,7 @@ func Final(cause error) bool {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
 		return true
 	case fault.NotFound:
-		return fault.As(cause).Range != 0 || mutation.On(mutation.NotFoundIsFinal)
-	case fault.Locked:
-		return mutation.On(mutation.LockedIsFinal)
+		return fault.As(cause).Range != 0
 	}
 	return false
 }
@@ -314,11 +301,7 @@ type outcome struct {
 // decide asks the primary to record an outcome: commit at the timestamp, or abort if it is 0.
 func (o *outcome) decide(at base.Timestamp) []Message {
 	o.step, o.at = deciding, at
-	send := []Message{o.message(0)}
-	for i := 1; i < len(o.parts) && at != 0 && mutation.On(mutation.OthersFirst); i++ {
-		send = append([]Message{o.message(i)}, send...)
-	}
-	return send
+	return []Message{o.message(0)}
 }
 
 // message returns the message that delivers the outcome to a part.

@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // MaxLocks is the maximum number of locks in one range. A prewrite that would exceed it is rejected
@@ -39,7 +38,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		return Response{}, err
 	}
 	rec, err := read(r.View, part.First, p.Attempt)
-	if err != nil || rec.State != 0 && !(rec.State == Aborted && mutation.On(mutation.AbortRecordIgnored)) {
+	if err != nil || rec.State != 0 {
 		return Response{Record: rec}, err
 	}
 	var in contents = keyed{&mvcc.Update{Snapshot: p.Snapshot, Reads: p.Reads, Writes: p.Writes}}
@@ -56,8 +55,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		return Response{}, err
 	case at != 0:
 		return Response{Record: Record{At: at}, Done: true}, nil
-	case r.Clock > p.Attempt.Expires && !mutation.On(mutation.ExpiryIgnored) &&
-		!(mutation.On(mutation.ExpiryByTimestamp) && r.At <= p.Attempt.Expires):
+	case r.Clock > p.Attempt.Expires:
 		return Response{Record: Record{State: Aborted}}, nil
 	case *r.Locks+uint64(len(p.Writes)+len(p.Items)) > MaxLocks:
 		return Response{}, fault.New(fault.Busy,
@@ -129,14 +127,10 @@ func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 			return 0, err
 		}
 	}
-	if r.Closed && !mutation.On(mutation.ClosingIgnored) {
+	if r.Closed {
 		return 0, fault.New(fault.NotFound, "the topic is being deleted")
 	}
-	id := r.Request
-	if mutation.On(mutation.FirstRejectionForgotten) && !r.IsRetry {
-		id = base.RequestID{}
-	}
-	if err := p.Rejected(id); err != nil {
+	if err := p.Rejected(r.Request); err != nil {
 		return 0, err
 	}
 	return p.Mark(by)
@@ -181,7 +175,7 @@ func (r *Range) drop(anchor []byte, of base.Attempt) error {
 // also stores an abort record, so that a delayed prewrite cannot prepare the part afterwards.
 func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
-	if r.Clock > of.Expires || mutation.On(mutation.ProbeLeavesNothing) {
+	if r.Clock > of.Expires {
 		return Response{Record: rec}, nil
 	}
 	return r.write(anchor, of, rec)
@@ -246,8 +240,7 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 		rec.At = o.Committed
 	}
 	switch {
-	case rec.State == Committed && (!rec.Primary || o.Last || mutation.On(mutation.PrimaryDroppedEarly)),
-		rec.State == Aborted && mutation.On(mutation.AbortForgotten):
+	case rec.State == Committed && (!rec.Primary || o.Last):
 		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt) // the new versions carry the request ID
 	case was.State == rec.State:
 		return Response{Record: rec}, nil
@@ -268,9 +261,7 @@ func (o *Outcome) unlock(r *Range) error {
 		*r.Locks -= n
 		r.TxnTable.unlock(o.Attempt, int(n))
 	}
-	if !mutation.On(mutation.ResolveKeepsTimestamp) {
-		*r.LastTimestamp = max(*r.LastTimestamp, o.Committed)
-	}
+	*r.LastTimestamp = max(*r.LastTimestamp, o.Committed)
 	return nil
 }
 
@@ -294,7 +285,7 @@ func (*Sweep) Apply(r *Range) error {
 	var old []record
 	r.TxnTable.resetSweep()
 	err := visit(r.View, r.Span, func(of base.Attempt, anchor []byte, rec *Record) {
-		if (rec.State == Aborted || mutation.On(mutation.SweptUnfinished)) && r.Clock > of.Expires {
+		if rec.State == Aborted && r.Clock > of.Expires {
 			old = append(old, record{of, anchor})
 		} else {
 			r.TxnTable.record(of, anchor, rec)
@@ -310,10 +301,9 @@ func (*Sweep) Apply(r *Range) error {
 // a record from which other ranges learn an outcome. The caller has already marked the range as
 // closed.
 func (*Close) Apply(r *Range) (Response, error) {
-	a := Response{InUse: *r.Locks > 0 && !mutation.On(mutation.DestroyedLocked)}
+	a := Response{InUse: *r.Locks > 0}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {
-		a.InUse = a.InUse || rec.State != Aborted && !mutation.On(mutation.DestroyedEarly) &&
-			!(rec.State == Prepared && mutation.On(mutation.DestroyedLocked))
+		a.InUse = a.InUse || rec.State != Aborted
 	})
 	return a, err
 }

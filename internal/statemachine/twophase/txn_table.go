@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
-	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
 // TxnTable is a replica's in-memory index of the transaction attempts in its range: those that hold
@@ -109,8 +108,9 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	return visit(r, span, b.record)
 }
 
-// PreparedBefore returns the attempts that were prepared in this range before a timestamp, oldest first. A
-// holder without a Key has no locks left here, but its primary record still has to be cleaned up.
+// PreparedBefore returns the attempts that were prepared in this range before a timestamp, oldest
+// first. A holder without a Key has no locks left here, but its primary record still has to be
+// cleaned up.
 func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.entries) {
@@ -124,13 +124,10 @@ func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	return old
 }
 
-// ClosedTimestamp returns the range's closed timestamp: nothing will be written at or below it any more.
-// last is the highest timestamp that the range has applied. The result is lower if the range has
-// locks, because their transactions may still commit at the timestamp of the lock.
+// ClosedTimestamp returns the range's closed timestamp: nothing will be written at or below it any
+// more. last is the highest timestamp that the range has applied. The result is lower if the range
+// has locks, because their transactions may still commit at the timestamp of the lock.
 func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
-	if mutation.On(mutation.LocalReadIgnoresLocks) {
-		return last
-	}
 	if b.lowest == 0 {
 		b.lowest = base.MaxTimestamp
 		for _, h := range b.entries {

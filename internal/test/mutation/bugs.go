@@ -1,237 +1,455 @@
-// Package mutation lets tests break the product on purpose, to see whether their checks notice.
-// Product code has hooks such as `if plant.On(plant.LeaseTooLong)` at the places where such a
-// bug could be. Bugs can be switched on only in a build with the tag "plant". In all other
-// builds On is the constant false, and the compiler removes the hooks. The package only names
-// the bugs; the hooks contain them.
 package mutation
 
-// Bug is a mistake that a hook in product code can make.
-type Bug uint8
+// Bug identifies a mistake that a mutation injects. The numbers have a meaning only within one
+// version of the repository, so a new bug can be added anywhere in the list.
+type Bug uint16
 
-// These are the bugs. Each comment names the rule or invariant that the bug breaks.
+// These are the bugs. A comment starts with the rule or invariant of docs/internals/design.md that
+// the bug violates, if there is one.
 const (
-	LeaseTooLong             Bug = iota // 9: a lease lasts longer than the promises behind it
-	LeaseAfterTransfer                  // 9: a leader keeps its lease although it has started to hand over
-	LeaseExpired                        // 9: the leader uses a lease that has run out
-	OldRound                            // K4: a quorum round confirms a request that arrived after the round began
-	TimestampUnchecked                  // K3: the orderer appends a stamp that is not above the last one
-	ApplyUnchecked                      // K3: apply accepts a stamp that is not above the last one
-	ReadWatermarkIgnored                // K4: the orderer appends a stamp that is not above promised
-	VoteBeforeSave                      // S1: a replica sends a vote before it has saved it
-	CommitNotRaised                     // S4: a replica starts with the saved commit index, although it has applied more
-	SnapshotIndexFirst                  // S2: the state record of a snapshot is durable before its data
-	TruncatedTooFar                     // S1: a log is truncated above the flushed mark
-	OracleWithoutLease                  // T1: the oracle answers without a lease or a quorum round
-	OracleJumps                         // T3: a new oracle continues from the bound without waiting
-	FiresEarly                          // 3: the time of an advance is two seconds ahead of the oracle
-	EventsForgotten                     // E7: a new orderer continues above the highest acked event and skips others
-	RestartIgnoresLease                 // 9: a restarted replica votes and campaigns at once
-	AcksForgotten                       // E6: a new orderer hands out events again that were acked above the cursor
-	AcksStarve                          // a write asks for its stamp only when the orderer saves nothing
-	ClaimsIgnored                       // E7: the time to ack runs while the event still waits for the application
-	SessionOfOneEvent                   // E7: one event without a credit ends the whole session
-	SessionReopenSpins                  // E7: a lane without memory opens its session again at once
-	LostDeliveriesUndetected            // E7: a gateway does not notice lost deliveries
-	TopicsFromMemory                    // a gateway answers questions about a topic from its cache
-	TopicsUncorrected                   // a gateway whose cached topic is gone says that no topic has the name
-	// the creation of a topic blocks other changes while it waits for the topic's nodes
-	CatalogueHeld
-	DeleteUnsealed         // a delete returns while the topic's ranges still accept events
-	RequestsForgotten      // K10: apply does not look for an earlier try of a transaction
-	ReadsUnchecked         // K11: an update is done although somebody has written what it had read
-	ItemRejectionForgotten // K11: a later attempt of a request does not know that an item was refused
-	EventsUnmarked         // K11: transactions do not mark the events that they cancel or move
-	AcksUnmarked           // K11: transactions do not mark the events that a group acks
-	KeysUnmarked           // K11: transactions do not mark ordering keys
-	IDsUnmarked            // K11: transactions do not mark message ids
-	MarkedEventDelivered   // K11: the dispatcher hands out events that a transaction acks, cancels or moves
-	DecidesTwice           // E9: the guard of an event is decided although that was done before
-	AttemptsUnmarked       // K11: two attempts of a request may be prepared in one partition
-	ResetKeepsAcks         // K11: acks in a transaction count although their group was reset meanwhile
-	PublishesForgotten     // K10: apply does not look for an earlier try of a publish
-	RetryMarkerOmitted     // K10: a later try of a request that changes nothing leaves no trace
-	SplitOverwrites        // R4: the replay of a split overwrites a new range that has gone on since
-	// R2: the replay of a split makes the new range's log anew, with its vote and entries
-	SplitForgetsVote
-	SplitIgnoresLease // R2: a range that the replay of a split makes again votes at once
-	// R2: the orderer hands out events of a range that it is splitting, and goes on afterwards
-	SplitServed
-	SpanUnchecked     // R2: commands have an effect outside of the range's span and span epoch
-	SnapshotOverRange // R4: a snapshot is installed over keys that another range here still owns
-	// R7: a node and placement take replicas of an earlier instance for those of the present one
-	InstanceIgnored
-	// placement chooses a topic's nodes before it knows the nodes that formed the cluster
-	CatalogueUnwritten
-	CatalogueHole // R1: one half of a split range replaces the record of the whole
-	// R8: a replica applies a change of members before it has saved that it was committed
-	MembersEarly
-	LeaseOfNewVoters // R8: in a joint configuration, a lease counts the new voters only
-	ReplicaReused    // R4: a new replica gets the lowest id that no present one has
-	TombstoneEarly   // S3: a tombstone is durable before the last split of its range
-	// S3: the log of a removed replica is deleted after its state, and a start takes the log's
-	// first state for what the replica owned
-	LogOutlivesState
-	RemovalTooWide   // R4: a removal also deletes what the range lost in its last split
-	ReadOvertaken    // R2: a local read answers although its range was split or removed meanwhile
-	NackForgets      // E6: a nack settles the event without an entry in the retry list
-	SetAsideForgets  // E6: an event that is set aside is settled without such an entry
-	RetriesForgotten // E6: a new orderer does not look at the retry list
-	// E2: the pause after a failure begins at a clock that stands still in an idle range
-	NackUsesStaleClock
-	GenerationIgnored       // E7: an ack of an earlier generation of a group counts
-	DeadUnsettled           // 12: an event is written to the dead letters and stays where it was
-	DeadUnwritten           // 12: an event that is given up is settled and not written to the dead letters
-	CancelledEventDelivered // 4: the dispatcher hands out events that were cancelled when they were due
-	CopiesUncancelled       // 4: a cancel does not reach the copies of an event in dead letters
-	// E8: an event that fell due in this term counts as withdrawn although it was handed out
-	WithdrawnBlindly
-	MovedBelowClock    // E3: an event that moves to a time that has passed stands there
-	MovedForgetsID     // E4: the id of an event that was moved is free once the old time has passed
-	IDFreeWhenDue      // E4: a message id is free once its event is due
-	BucketDroppedEarly // E4: a bucket of message ids is deleted while some are taken
-	ResetLeavesMarks   // E6: a group that was reset keeps its acks above the cursor
-	DeletedReturns     // E6: a late command brings back the cursor of a deleted group
-	// 6: an ordered group gets the next event of a key while an earlier one is to be tried again
-	KeysOvertake
-	// R1: a node obeys an old order of placement and makes a replica again that was removed
-	StaleCreateAccepted
-	RetentionNoRetry  // E10: retention deletes events that are in a retry list
-	RetentionNoCursor // E10: retention does not look at the cursor of one group
-	CompactionHalf    // K8: a compaction ends after the first range of a keyspace
-	JoinAsHead        // C3: a replica that may lack data becomes the head of a chain
-	JoinedServes      // C5: a replica serves as soon as it is in the write path
-	HeadKeepsTerm     // C5: a new head orders in the term of the one before
-	LeaseNotWaited    // C3: a record leaves out a replica that may still hold a lease
-	// C4: a node gets a lease while a record that relies on its having none is written
-	GrantWhileRemoving
-	GrantToStale           // C4: a lease counts for a replica that the record has left behind
-	StalePlacement         // C3: a record that an earlier placement decided is written
-	ChainEpochUnchecked    // C3: a chain's replica takes messages of other epochs
-	ChainFenceNotSaved     // C3: a chain's replica speaks of an epoch before it has saved it
-	ChainHeadKeepsTerm     // C5: a head that restarted goes on in its term
-	ChainForwardUnverified // C5: a chain's replica forwards what it has not compared with the head's log
-	ChainNotTruncated      // C5: a chain's replica keeps entries that contradict the head's log
-	ChainCommitsOnOwnSave  // C1: the tail commits what it has saved, whatever the others have
-	ChainTailRespondsEarly // C2: the tail answers before it is effective
-	ChainTailWithoutLease  // 9: the tail answers without a lease or a round
-	ChainHeadWithoutLease  // K4: the head allows reads without a lease or a round
-	ChainLeaseOfOldReport  // C4: a lease counts that answers a report of an earlier epoch
-	// 9: a chain's replica knows only from the save of a write on that it is under way
-	SuffixFromSaved
-	OldProtocolEpochAccepted // C7: a replica takes messages from before its range changed its protocol
-	// C7: a replica that lacks the end of a range's log is a member after the change of protocol
-	SwitchWithLaggard
-	// K7: a replica that ever asked what is committed serves reads however old they may be
-	AgeUnchecked
-	MissingUncounted  // K7: a read that may lack some writes lacks any number
-	SuffixPrunedEarly // 9: a chain's replica forgets that a write is under way before it has applied it
-	// C2: a chain's replica serves keys that are being written without a question to the tail
-	DirtyReadSkipsTail
-	// C4: a lease counts for a replica that its range has left behind, and that is told nothing
-	GrantToFormer
-	// C3: a chain's replica that is about to take part in an epoch seems to take no part in it
-	EpochNotBegun
-	// C3: a replica that was put out often rests although its chain has one copy of its data
-	RejoinDelayedWithOneCopy
-	DiskStallUnreported // liveness: a chain's replica whose disk saves nothing does not say so
-	// K4: the orderer allows reads up to what it knows to be committed, and not up to its last
-	// entry
+	// Raft and leader leases.
+
+	// Invariant 9: a leader lease outlasts the vote leases that back it.
+	LeaseTooLong Bug = iota
+	// Invariant 9: a leader keeps its lease after it has started a leadership transfer.
+	LeaseAfterTransfer
+	// Invariant 9: a leader uses an expired lease.
+	LeaseExpired
+	// Invariant 9: a restarted replica votes and campaigns immediately, although it may have
+	// granted a vote lease before the restart.
+	RestartIgnoresLease
+	// Invariant 9: leases stay valid although the clock stopped while the machine was paused.
+	PauseIgnored
+	// R8: in a joint configuration, a lease needs a quorum of the new voters only.
+	LeaseOfNewVoters
+	// K4: a quorum round confirms a request that arrived after the round began.
+	OldRound
+	// S1: a replica sends a vote before it has persisted it.
+	VoteBeforeSave
+
+	// Timestamps and reads.
+
+	// T1: the oracle issues timestamps without a lease or a quorum round.
+	OracleWithoutLease
+	// T3: a new oracle continues from the persisted bound without waiting for it.
+	OracleJumps
+	// K3: the leader appends a write whose timestamp is not above the last one.
+	TimestampUnchecked
+	// K3: apply accepts a timestamp that is not above the last one.
+	ApplyUnchecked
+	// K4: the leader appends a write whose timestamp is not above the read watermark.
+	ReadWatermarkIgnored
+	// K4: the leader uses its commit index as the read index, instead of its last entry.
 	ReadsAtCommit
-	PauseIgnored // 9: leases count although the clock stood still while the machine was paused
-	// R1: an outdated request to split an owner's first range at its start counts as done before
-	StaleFirstSplitAccepted
-	// R1: a deleted topic counts as sealed once most of the replicas are gone that the catalogue
-	// names
-	DeleteByRecords
-	NumberRepeats         // 6: the next delivery has the number of one whose member left an ordered group
-	HungMemberKeepsEvents // E7: what waits for an application that hangs stays with it
-	GCUsesLeaderThreshold // K8: a replica that lags collects old versions up to its leader's limit
-	TombstoneFirst        // K8: a tombstone is collected before the versions that it hides
-	// K8: versions are collected by which a later try of a request would find an earlier one
+	// K7: a replica that has ever obtained a read index serves bounded reads, however old that
+	// index is.
+	AgeUnchecked
+	// K7: a read that may miss a few writes misses any number of them.
+	MissingUncounted
+	// Liveness: a write fetches its timestamp only while the leader has no log write in flight, so
+	// a stream of acks starves it.
+	AcksStarve
+
+	// Storage and MVCC garbage collection.
+
+	// S4: a replica starts with its persisted commit index, although it has applied later entries.
+	CommitNotRaised
+	// S2: the state record of a snapshot is durable before its data.
+	SnapshotIndexFirst
+	// S1: a log is truncated above the index that the state store has flushed.
+	TruncatedTooFar
+	// S3: the tombstone of a replica is durable before the last split of its range.
+	TombstoneEarly
+	// S3: the log of a removed replica is deleted after its state, and recovery erases the span of
+	// the first state record in that log.
+	LogOutlivesState
+	// K8: a compaction ends after the first range of a keyspace.
+	CompactionHalf
+	// K8: a lagging replica collects old versions by oracle time instead of its own range clock.
+	GCUsesLeaderThreshold
+	// K8: a tombstone is collected before the versions that it hides.
+	TombstoneFirst
+	// K8: garbage collection deletes the versions by which a retry would find an earlier attempt.
 	RequestRecordCollected
-	PeerCertificateUnchecked // the peer port takes any certificate of the cluster's CA for one of a node
-	// K8: the collection of old versions goes on after a snapshot has brought some back
+	// K8: a garbage collection pass continues after a snapshot has restored versions that it had
+	// deleted.
 	PassOutlivesSnapshot
-	SettlesForOthers // E6: an ack counts although it is of another group than it says
-	OverviewForEach  // each viewer has the node look at the cluster anew
-	ListsUnbounded   // a page of a list has all that follows
-	// K4: a tail passes a time before the ranges have promised that nothing due earlier is added
-	FollowsUnsettled
-	HalfSpanGranted            // a call may read or write a span of which its user was granted only the start
-	StreamCallUnauthorized     // calls that a KV stream begins without a worker are not judged
-	TokenOutlivesUser          // a token of a deleted user counts for a later one of that name
-	StalePermissions           // a node goes by rights however long ago it heard that they are the latest ones
-	RoutesShowKeys             // everybody gets all routes, whose ends are keys
-	BackupBeforeApply          // S7: a range counts as still before its log is applied
-	HolderUnconfirmed          // S7: nobody asks whether the replica that held a range still orders it
-	HoldOutlived               // S7: a range is saved although its hold has ended
-	LockSaved                  // S7: a range counts as still although a transaction has locks there
-	SettleNotHeld              // S7: acks go on while a backup holds their range
-	GapReadable                // K8: a restored range answers reads of the time that it has missed
-	ChunkReusedWrongly         // S7: a node takes records for known ones without comparing them
-	PrunedInUse                // S7: records are deleted that a backup under way counts on
-	OpenedEarly                // S7: a range takes writes before all records of a backup are there
-	GroupsRun                  // S7: the groups of a restored topic go on by themselves
-	LocksIgnored               // K11: writes take no notice of the locks of transactions over several ranges
-	LockedRetryWritesMarker    // K10: a later try that meets a lock leaves a trace, as if it had been done
-	LocksPassed                // K11: reads of the newest versions pass locks
-	LocksUnlisted              // 9: a chain's replica serves keys that a transaction is locking
-	TxnTableNotSplit           // K11: after a split, the lock book has the locks of the new range too
-	TxnTableStaleAfterSnapshot // K11: the lock book stays as it was when a snapshot brings other locks
-	MarkBlocksDelivery         // K11: nobody gets an event that a transaction had marked, even once that is over
-	ResolveOmitsRequestID      // K10: the versions of a transaction over several ranges do not name its request
-	ResolveSkipsRequestLog     // K10: mvcc.Tries does not learn of the requests that a Resolve lets take effect
-	ResolveKeepsTimestamp      // K3: a range's last stamp stays below what a Resolve has written
-	AbortRecordIgnored         // K11: a part is prepared although its attempt was aborted there
-	ExpiryIgnored              // K11: a part is prepared although its abort may be forgotten already
-	ProbeLeavesNothing         // K11: a Probe that finds no record does not keep a late Prewrite out
-	PrimaryDroppedEarly        // K11: the primary forgets a committed attempt before all parts know of it
-	AbortForgotten             // K11: a range forgets an aborted attempt at once
-	ClosingIgnored             // K11: a closed range takes new writes
-	DestroyedEarly             // K11: a range is destroyed with the record of an attempt that others need
-	// K11: a transaction counts as committed before what it read elsewhere was checked
-	ParallelCommitWithReads
-	// K11: a transaction commits at the stamp of its primary, which may not be the highest
-	CommitAtPrimaryTimestamp
-	ReadsNotRepeated // K11: what a transaction read elsewhere than it writes is not checked
-	// K11: a client is told that its transaction has committed although the primary's record says
-	// no
-	AbortedIsCommitted
-	NotFoundIsFinal     // K10: a range that is gone speaks for earlier attempts, which it has forgotten
-	LockedIsFinal       // K10: a client is refused for a lock that may be that of an earlier attempt
-	LocksLast           // K10: a range refuses for good what another attempt has prepared there
-	DeleteLeavesNothing // K10: a delete of a key that does not exist does not name its request
-	SplitForgetsClosing // K11: what splits from a closed range takes new writes
-	DestroyedLocked     // K11: a range is destroyed while keys are locked there
-	// K11: a part is prepared by its stamp although the range's clock is past the attempt's end
-	ExpiryByTimestamp
-	LocalReadIgnoresLocks // K11: a local read takes what is below a lock for final
-	// K11: a delete over several ranges misses a key that came after it had looked for keys
-	DeletesUnchecked
-	RetryReevaluated // K10: a later try over several ranges is evaluated anew
-	OthersFirst      // K11: other parts hear of a commit before the primary has recorded it
-	SweptUnfinished  // K11: a sweep removes records of attempts that others still need
-	// K11: what a transaction read elsewhere is checked up to the stamp of its primary alone
-	CheckedAtPrimary
-	VersionsFirst // K4: a read at a timestamp looks for versions before it looks for locks
-	// K4: a read of the newest versions takes the range's last stamp before it looks for locks
-	NewestInSteps
-	ChangesPass             // K11: groups get events that a transaction cancels or moves
-	AcksPass                // K11: groups get events that a transaction acks for them
-	CursorPasses            // K11: cursors pass events that a transaction has marked, or whose guard is open
-	AcksUnvalidated         // K11: a transaction is prepared although its acks cannot be done
-	FirstRejectionForgotten // K11: a later attempt does not know that the first one was refused for an item
-	// E2: events are handed out once the range's clock has reached them, which is ahead of the
-	// oracle
-	DeliveredByRangeClock
-	GuardIgnored         // E9: groups get events whose guard nobody has evaluated
-	ListsPassMarks       // K11: lists of events do not wait for transactions
-	OnePhaseAppliedTwice // K10: an update in one range is done although an earlier try did it
-	// K11: an update in one range is done although somebody has written what it had read
+
+	// Ranges and placement.
+
+	// R4: the replay of a split overwrites the new range, which has advanced since.
+	SplitOverwrites
+	// R2: the replay of a split deletes the log of the new range, including its vote.
+	SplitForgetsVote
+	// R2: a range that the replay of a split recreates votes immediately, although it may have
+	// granted a vote lease.
+	SplitIgnoresLease
+	// R2: the leader delivers events of a range that it is splitting, and its sessions survive the
+	// split.
+	SplitServed
+	// R2: apply does not check commands against the range's span and span epoch.
+	SpanUnchecked
+	// R2: a local read succeeds although its range was split or removed during the read.
+	ReadOvertaken
+	// R4: a snapshot is installed over keys that another range on the node still owns.
+	SnapshotOverRange
+	// R4: a new replica gets the lowest ID that no current replica has.
+	ReplicaReused
+	// R4: removing a replica also deletes the keys that its range lost in its last split.
+	RemovalTooWide
+	// R7: a node and placement treat the replicas of an earlier instance as those of the current
+	// one.
+	InstanceIgnored
+	// R8: a replica applies a membership change before it has persisted a commit index that covers
+	// it.
+	MembersEarly
+	// R1: the record of one half of a split range replaces the record of the original range.
+	CatalogueHole
+	// R1: a node obeys a stale request of placement, and recreates a removed replica.
+	StaleCreateAccepted
+	// R1: a stale request to split the first range of a keyspace or topic at its start is reported
+	// as already done.
+	StaleFirstSplitAccepted
+
+	// The catalogue of topics.
+
+	// A gateway looks topics up in its cache instead of the catalogue.
+	TopicsFromMemory
+	// A gateway whose cached topic was deleted and recreated reports that no topic has the name.
+	TopicsUncorrected
+	// The creation of a topic blocks other changes while it waits for the topic's nodes.
+	CatalogueHeld
+	// Placement chooses the nodes of a topic before it knows the nodes that formed the cluster.
+	CatalogueUnwritten
+	// The deletion of a topic returns while its ranges still accept events.
+	DeleteUnsealed
+	// R1: a deleted topic counts as sealed once a majority of the replicas that the catalogue lists
+	// are gone.
+	DeleteByRecords
+
+	// Request deduplication and optimistic transactions.
+
+	// K10: apply does not search for an earlier attempt of a transaction.
+	RequestsForgotten
+	// K10: apply does not search for an earlier attempt of a publish.
+	PublishesForgotten
+	// K10: a retry that changes nothing writes no marker version, so a delayed attempt can still
+	// take effect.
+	RetryMarkerOmitted
+	// K10: the delete of a key that does not exist does not record its request ID.
+	DeleteLeavesNothing
+	// K10: a one-phase commit is applied although an earlier attempt was.
+	OnePhaseAppliedTwice
+	// K11: an update is applied although another transaction has written to its read set.
+	ReadsUnchecked
+	// K11: like ReadsUnchecked, but only in a one-phase commit.
 	OnePhaseReadsUnchecked
-	OnePhaseIgnoresLocks   // K11: an update in one range takes no notice of locks
-	PrewriteAppliedTwice   // K10: a part is prepared although an earlier attempt of the request took effect
-	PrewriteReadsUnchecked // K11: a part is prepared although somebody has written what it had read
-	TombstonesUnchecked    // K10: the validation of reads misses a key that was created and deleted again
-	NeverReserves          // K11: a node retries a transaction that it evaluates without reserving its keys
+	// K13: a gateway retries a compare-and-swap transaction without ever reserving its keys.
+	NeverReserves
+
+	// Two-phase commit.
+
+	// K13: writes ignore the locks of transactions.
+	LocksIgnored
+	// K13: a one-phase commit ignores locks.
+	OnePhaseIgnoresLocks
+	// K13: reads of the newest versions ignore locks.
+	LocksPassed
+	// K13: a local read treats the versions up to the range's last timestamp as final, although a
+	// lock may still commit below it.
+	LocalReadIgnoresLocks
+	// K4: a read at a timestamp reads the versions before it checks for locks.
+	VersionsFirst
+	// K4: a read of the newest versions takes the range's last timestamp before it checks for
+	// locks, and not from the same engine snapshot.
+	NewestInSteps
+	// K13: after a split, the transaction table still has the locks of the new range.
+	TxnTableNotSplit
+	// K13: the transaction table is not rebuilt after a snapshot.
+	TxnTableStaleAfterSnapshot
+	// K13: a prewrite succeeds although another transaction has written to its read set.
+	PrewriteReadsUnchecked
+	// K10: a prewrite succeeds although an earlier attempt of the request took effect.
+	PrewriteAppliedTwice
+	// K13: a prewrite succeeds although its range has an abort record for the attempt.
+	AbortRecordIgnored
+	// K13: a prewrite succeeds although the attempt has expired, so its abort record may be gone.
+	ExpiryIgnored
+	// K13: a prewrite checks the attempt's expiry against its own timestamp instead of the range
+	// clock.
+	ExpiryByTimestamp
+	// K13: a Probe that finds no record writes no abort record, so a delayed prewrite succeeds.
+	ProbeLeavesNothing
+	// K13: a transaction uses a parallel commit, although its reads in other ranges are not
+	// validated yet.
+	ParallelCommitWithReads
+	// K13: a transaction commits at the timestamp of its primary, which may not be the highest.
+	CommitAtPrimaryTimestamp
+	// K13: reads in ranges that the transaction does not write are not validated.
+	ReadsNotRepeated
+	// K13: reads in other ranges are validated only up to the timestamp of the primary.
+	CheckedAtPrimary
+	// K10: the validation of reads misses a key that was created and deleted again.
+	TombstonesUnchecked
+	// K13: a delete over several ranges misses a key that was inserted after the delete listed its
+	// keys.
+	DeletesUnchecked
+	// K13: the other ranges learn of a commit before the primary has recorded it.
+	OthersFirst
+	// K13: the client is told that its transaction committed, although the primary recorded an
+	// abort.
+	AbortedIsCommitted
+	// K10: the versions that a Resolve writes do not record their request ID.
+	ResolveOmitsRequestID
+	// K10: a Resolve does not add its request to the mvcc.RequestLog.
+	ResolveSkipsRequestLog
+	// K3: a range's last timestamp stays below the versions that a Resolve has written.
+	ResolveKeepsTimestamp
+	// K13: the primary deletes the record of a committed attempt before all ranges know the
+	// outcome.
+	PrimaryDroppedEarly
+	// K13: a range deletes the record of an aborted attempt immediately.
+	AbortForgotten
+	// K13: a sweep deletes records of attempts that other ranges still need.
+	SweptUnfinished
+	// K13: a closed range accepts new writes.
+	ClosingIgnored
+	// K13: a range that splits from a closed range accepts new writes.
+	SplitForgetsClosing
+	// K13: a range is destroyed while it has a transaction record that other ranges need.
+	DestroyedEarly
+	// K13: a range is destroyed while it has locks.
+	DestroyedLocked
+	// K10: a retry that is rejected for a lock writes a marker version, as if it had been applied.
+	LockedRetryWritesMarker
+	// K10: the error of a deleted range counts for all attempts, although the range can no longer
+	// search for earlier ones.
+	NotFoundIsFinal
+	// K10: a request is rejected permanently for a lock that may belong to one of its own earlier
+	// attempts.
+	LockedIsFinal
+	// K10: a range validates reads before it checks locks, so it permanently rejects a request for
+	// which another attempt holds locks.
+	LocksLast
+	// K10: the retry of a transaction over several ranges is evaluated again, without a search for
+	// earlier attempts.
+	RetryReevaluated
+
+	// Transactions on events.
+
+	// K13: transactions do not lock the events that they cancel or reschedule.
+	EventsUnmarked
+	// K13: transactions do not lock the events that they ack.
+	AcksUnmarked
+	// K13: transactions do not lock ordering keys.
+	KeysUnmarked
+	// K13: transactions do not lock message IDs.
+	IDsUnmarked
+	// K13: transactions do not lock their request ID, so two attempts can be prepared in one
+	// partition.
+	AttemptsUnmarked
+	// K13: a transaction is prepared although its acks cannot be applied.
+	AcksUnvalidated
+	// K13: the prepared acks of a transaction take effect although their group has been reset.
+	ResetKeepsAcks
+	// K13: a retry does not learn that an item of an earlier attempt was rejected.
+	ItemRejectionForgotten
+	// K13: like ItemRejectionForgotten, but only for the rejection of the first attempt.
+	FirstRejectionForgotten
+	// K13: the dispatcher delivers events that a transaction is acking, cancelling or rescheduling.
+	MarkedEventDelivered
+	// K13: an event that a transaction locked is not delivered, even after the transaction has
+	// ended.
+	MarkBlocksDelivery
+	// K13: groups receive events that a transaction is cancelling or rescheduling.
+	ChangesPass
+	// K13: a group receives events that a transaction is acking for it.
+	AcksPass
+	// K13: cursors pass events that a transaction has locked, or whose guard is undecided.
+	CursorPasses
+	// K13: listings of events do not wait for transactions.
+	ListsPassMarks
+	// E9: the guard of an event is decided again.
+	DecidesTwice
+	// E9: groups receive events whose guard is undecided.
+	GuardIgnored
+
+	// Timelines and consumer groups.
+
+	// Invariant 3: the time of an advance command is two seconds ahead of the oracle.
+	FiresEarly
+	// E2: events are delivered as soon as the range clock reaches them, although it is ahead of the
+	// oracle.
+	DeliveredByRangeClock
+	// E2: the retry delay after a failure starts at the range clock, which does not advance in an
+	// idle range.
+	NackUsesStaleClock
+	// E3: an event that is rescheduled to a past time is inserted below the range clock.
+	MovedBelowClock
+	// E4: the message ID of a rescheduled event is released by its old due time.
+	MovedForgetsID
+	// E4: a message ID is released as soon as its event is due.
+	IDFreeWhenDue
+	// E4: a bucket of message IDs is deleted while some of them are still reserved.
+	BucketDroppedEarly
+	// E6: a nack settles the event without adding it to the retry list.
+	NackForgets
+	// E6: an event that is set aside is settled without being added to the retry list.
+	SetAsideForgets
+	// E6: a group that was reset keeps its acks above the cursor.
+	ResetLeavesMarks
+	// E6: a delayed command recreates the cursor of a deleted group.
+	DeletedReturns
+	// E6: an ack is accepted although its delivery ID belongs to another topic or group.
+	SettlesForOthers
+	// E7: an ack from an earlier generation of the group is accepted.
+	GenerationIgnored
+	// Invariant 12: an event is written to the dead-letter queue, but is not settled.
+	DeadUnsettled
+	// Invariant 12: a dead-lettered event is settled, but is not written to the dead-letter queue.
+	DeadUnwritten
+	// Invariant 4: a cancellation does not reach the copies of the event in dead-letter queues.
+	CopiesUncancelled
+	// E8: an event that fell due in the leader's term is reported as withdrawn, although it was
+	// delivered.
+	WithdrawnBlindly
+	// E10: retention deletes events that are in a retry list.
+	RetentionNoRetry
+	// E10: retention ignores the cursor of one group.
+	RetentionNoCursor
+	// K4: a client that follows a topic passes a time although the ranges may still add events that
+	// are due earlier.
+	FollowsUnsettled
+
+	// Event dispatch and flow control.
+
+	// E7: a new leader resumes above the highest acked event, and skips the unacked ones below it.
+	EventsForgotten
+	// E6: a new leader redelivers events that were acked above the cursor.
+	AcksForgotten
+	// E6: a new leader does not read the retry list.
+	RetriesForgotten
+	// Invariant 4: the dispatcher delivers events that were cancelled after they fell due.
+	CancelledEventDelivered
+	// Invariant 6: an ordered group receives the next event of an ordering key while an earlier one
+	// awaits its retry.
+	KeysOvertake
+	// Invariant 6: after a member has left an ordered group, a redelivery reuses the attempt number
+	// of that member's delivery.
+	NumberRepeats
+	// E7: the ack deadline starts before the application has taken the event.
+	ClaimsIgnored
+	// E7: events that wait for a stalled application are not reassigned to other members.
+	HungMemberKeepsEvents
+	// E7: one event without a credit ends the whole session.
+	SessionOfOneEvent
+	// E7: a gateway that has no memory for deliveries reopens its session immediately.
+	SessionReopenSpins
+	// E7: a gateway does not return lost deliveries to the group.
+	LostDeliveriesUndetected
+
+	// Chain replication.
+
+	// C1: the tail commits the entries that it has persisted, whether or not the other replicas
+	// have.
+	ChainCommitsOnOwnSave
+	// C2: the tail serves reads before it is sure to know all commits of earlier epochs.
+	ChainTailRespondsEarly
+	// C2: a replica serves dirty keys without querying the tail.
+	DirtyReadSkipsTail
+	// Invariant 9: the tail serves reads without a lease or a confirmation round.
+	ChainTailWithoutLease
+	// K4: the head allows reads without a lease or a confirmation round.
+	ChainHeadWithoutLease
+	// Invariant 9: a key becomes dirty only once the replica has persisted the write.
+	SuffixFromSaved
+	// Invariant 9: a key becomes clean before the replica has applied the write.
+	SuffixPrunedEarly
+	// Invariant 9: keys that a prewrite is locking stay clean.
+	LocksUnlisted
+	// C3: a replica that may lack data becomes the head.
+	JoinAsHead
+	// C3: a chain record removes a replica that may still hold a lease.
+	LeaseNotWaited
+	// C3: a record that an earlier placement leader decided on is written.
+	StalePlacement
+	// C3: a replica accepts messages from other epochs.
+	ChainEpochUnchecked
+	// C3: a replica sends messages in an epoch before it has persisted that epoch.
+	ChainFenceNotSaved
+	// C3: a replica reports an epoch before it has started it, and so appears not to participate in
+	// it.
+	EpochNotBegun
+	// C3: the rejoin of a frequently removed replica is delayed although the chain has only one
+	// copy of its data.
+	RejoinDelayedWithOneCopy
+	// C4: a node gets a lease while placement writes a record that assumes that the node has none.
+	GrantWhileRemoving
+	// C4: a lease covers a replica that is active in an older epoch than the chain record.
+	GrantToStale
+	// C4: a lease covers a replica that is no longer a member of its range and has not been
+	// notified.
+	GrantToFormer
+	// C4: a replica uses a lease that was granted in response to a report from an earlier epoch.
+	ChainLeaseOfOldReport
+	// C5: a replica serves as soon as it is in the write path.
+	JoinedServes
+	// C5: a new head continues in the term of its predecessor.
+	HeadKeepsTerm
+	// C5: a restarted head continues in its old term.
+	ChainHeadKeepsTerm
+	// C5: a replica forwards entries that it has not compared with the head's log.
+	ChainForwardUnverified
+	// C5: a replica keeps entries that conflict with the head's log.
+	ChainNotTruncated
+	// C7: a replica accepts messages from before its range changed its protocol.
+	OldProtocolEpochAccepted
+	// C7: a replica that has not applied the seal stays a member after the change of protocol.
+	SwitchWithLaggard
+	// Liveness: a replica whose disk has stalled does not report that.
+	DiskStallUnreported
+
+	// Backup and restore.
+
+	// S7: a held range counts as drained before its whole log is applied.
+	BackupBeforeApply
+	// S7: a held range counts as drained although it has locks.
+	LockSaved
+	// S7: acks are applied while a backup holds their range.
+	SettleNotHeld
+	// S7: the replica that held a range does not confirm that it is still the leader.
+	HolderUnconfirmed
+	// S7: a range is backed up although its hold has ended.
+	HoldOutlived
+	// S8: a node reports records as unchanged without comparing their hash.
+	ChunkReusedWrongly
+	// S8: prune deletes chunks that a backup in progress refers to.
+	PrunedInUse
+	// S9: a range accepts writes before it has all records of the backup.
+	OpenedEarly
+	// S9: a restored range serves reads at timestamps between the backup and the restore.
+	GapReadable
+	// S9: the groups of a restored topic are not paused.
+	GroupsRun
+
+	// Security and API servers.
+
+	// The peer port accepts any certificate of the cluster's CA as a node certificate.
+	PeerCertificateUnchecked
+	// A call may access a span although its user has a grant only for the start of the span.
+	HalfSpanGranted
+	// Calls that a KV stream starts without a worker are not authorized.
+	StreamCallUnauthorized
+	// The credentials of a deleted user are valid for a later user with the same name.
+	TokenOutlivesUser
+	// A node uses its cached permissions however long ago they were confirmed as current.
+	StalePermissions
+	// Every caller receives all routes, whose bounds reveal keys.
+	RoutesShowKeys
+	// The node inspects the cluster again for each viewer of the dashboard.
+	OverviewForEach
+	// A page of a list contains all remaining items.
+	ListsUnbounded
+
+	bugCount // the number of bugs; must be last
 )

@@ -11,11 +11,11 @@ import (
 	"testing"
 )
 
-// Some bugs need an order of events that whole clusters hardly ever come to, or another check hides
-// them there. Tests of single packages create that order, and must fail with the bug.
-func TestPlanted(t *testing.T) {
+// Some bugs need an order of events that a whole cluster rarely reaches, or are masked there by a
+// second check. The tests of single packages create that order, and must fail with the bug.
+func TestMutationsFailUnitTests(t *testing.T) {
 	if !Built {
-		t.Skip("needs the build tag plant")
+		t.Skip(NotBuilt)
 	}
 	rows := []struct {
 		bug       Bug
@@ -91,8 +91,12 @@ func TestPlanted(t *testing.T) {
 		{TombstonesUnchecked, "route/txn", "TestUpdateConflictIsFinal"},
 		{NeverReserves, "route/txn", "TestDecideFinishesOnBusyKey"},
 	}
-	programs := t.TempDir()
-	build := []string{"test", "-c", "-tags", "plant", "-o", programs + "/"}
+	overlay, err := Overlay(root, t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	programs, names := t.TempDir(), bugNames(t)
+	build := []string{"test", "-c", "-overlay", overlay, "-vet=off", "-o", programs + "/"}
 	for _, x := range rows {
 		if pkg := "../../" + x.pkg; !slices.Contains(build, pkg) {
 			build = append(build, pkg)
@@ -102,18 +106,18 @@ func TestPlanted(t *testing.T) {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	for _, x := range rows {
-		t.Run(fmt.Sprintf("%d %s", x.bug, x.test), func(t *testing.T) {
+		t.Run(names[x.bug], func(t *testing.T) {
 			t.Parallel()
 			args := []string{"-test.run", "^" + x.test + "$", "-test.timeout", "10m"}
-			if x.test == "TestModel" { // any failure will do, so it need not look for a short one
+			if x.test == "TestModel" { // any failure will do, so skip shrinking
 				args = append(args, "-rapid.shrinktime=0s", "-rapid.nofailfile", "-rapid.checks=10000")
 			}
 			run := exec.Command(filepath.Join(programs, path.Base(x.pkg)+".test"), args...)
-			run.Dir, run.Env = "../../"+x.pkg, append(os.Environ(), fmt.Sprintf("ALMANAC_PLANT=%d", x.bug))
+			run.Dir, run.Env = "../../"+x.pkg, append(os.Environ(), fmt.Sprintf("%s=%d", Env, x.bug))
 			out, err := run.CombinedOutput()
 			if err == nil || !strings.Contains(string(out), "--- FAIL: "+x.test) &&
 				!strings.Contains(string(out), "panic: ") {
-				t.Errorf("it does not find the bug: %v\n%s", err, out)
+				t.Errorf("%s does not detect the bug: %v\n%s", x.test, err, out)
 			}
 		})
 	}
