@@ -472,9 +472,9 @@ func TestFlow(t *testing.T) {
 }
 
 // Each injected bug is detected within a few seeds, by the check that is meant for it.
-func TestPlantedFlow(t *testing.T) {
+func TestFlowMutationsAreDetected(t *testing.T) {
 	if !mutation.Built {
-		t.Skip("needs the build tag plant")
+		t.Skip(mutation.NotBuilt)
 	}
 	defer mutation.Set()
 	for _, p := range []struct {

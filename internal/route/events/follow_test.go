@@ -28,9 +28,9 @@ func TestFollowUnderFaults(t *testing.T) {
 
 // The injected bug, in which Follow skips events that are still being published, is detected within
 // a few seeds.
-func TestPlantedFollow(t *testing.T) {
+func TestFollowMutationIsDetected(t *testing.T) {
 	if !mutation.Built {
-		t.Skip("needs the build tag plant")
+		t.Skip(mutation.NotBuilt)
 	}
 	defer mutation.Set()
 	for seed := uint64(1); seed <= 40; seed++ {

@@ -632,9 +632,9 @@ func longest(info porcupine.LinearizationInfo, ops []porcupine.Operation) string
 }
 
 // The suite detects injected bugs that the product has had or could have.
-func TestPlantedInTheCatalogue(t *testing.T) {
+func TestCatalogueMutationsAreDetected(t *testing.T) {
 	if !mutation.Built {
-		t.Skip(`needs a build with -tags plant`)
+		t.Skip(mutation.NotBuilt)
 	}
 	defer mutation.Set()
 	for _, x := range []struct {

@@ -140,8 +140,9 @@ func (w *world) decide() {
 // chain returns what placement knows of the chain.
 func (w *world) chain() *allocator.Chain {
 	c := &allocator.Chain{
-		Epoch: w.latest().Epoch, Term: w.latest().Term, Wanted: len(w.peers), NextReplica: base.ReplicaID(len(w.peers) + 1),
-		Spare: func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false },
+		Epoch: w.latest().Epoch, Term: w.latest().Term, Wanted: len(w.peers),
+		NextReplica: base.ReplicaID(len(w.peers) + 1),
+		Spare:       func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false },
 	}
 	for _, r := range w.latest().Members {
 		heard := w.heard[r.Replica]

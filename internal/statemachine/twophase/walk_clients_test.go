@@ -348,7 +348,8 @@ func (w *world) look(k string) {
 	}
 	switch w.r.IntN(3) {
 	case 0: // what is final here
-		if found.at, found.linearized = r.book.ClosedTimestamp(r.state.LastTimestamp), false; found.at >= r.state.GCThreshold {
+		if found.at, found.linearized = r.book.ClosedTimestamp(r.state.LastTimestamp),
+			false; found.at >= r.state.GCThreshold {
 			done(w.value(k, found.at), nil)
 		}
 	case 1: // the newest version

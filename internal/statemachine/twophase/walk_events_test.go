@@ -234,7 +234,8 @@ func (w *world) handOut() {
 		_, works := w.seen.working[at]
 		key := string(e.OrderingKey)
 		switch {
-		case held && !mutation.On(mutation.MarkedEventDelivered), e.Undecided() && !mutation.On(mutation.GuardIgnored), w.ordered &&
+		case held && !mutation.On(mutation.MarkedEventDelivered), e.Undecided() &&
+			!mutation.On(mutation.GuardIgnored), w.ordered &&
 			waits[key]:
 		case works && w.r.IntN(4) == 0:
 			w.failedDelivery(at, timeline.FailureLost)

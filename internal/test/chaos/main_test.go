@@ -37,19 +37,20 @@ var (
 
 // bug breaks the program on purpose, to see whether the run notices.
 var bug = flag.String("bug", "",
-	"run a program with a planted bug: "+strings.Join(slices.Sorted(maps.Keys(bugs)), ", "))
+	"run the nodes with an injected bug: "+strings.Join(slices.Sorted(maps.Keys(bugs)), ", "))
 
-// bugs are those that TestChaos finds, and RightsStale, which
+// bugs are those that TestChaos finds, and StalePermissions, which
 // TestRevokedPermissionIsEnforcedEverywhere finds.
 var bugs = map[string]mutation.Bug{
-	"KeysOvertake": mutation.KeysOvertake, "CancelledHandedOut": mutation.CancelledEventDelivered,
-	"NackForgets": mutation.NackForgets,
-	"RightsStale": mutation.StalePermissions,
+	"KeysOvertake": mutation.KeysOvertake, "CancelledEventDelivered": mutation.CancelledEventDelivered,
+	"NackForgets":      mutation.NackForgets,
+	"StalePermissions": mutation.StalePermissions,
 }
 
 // buildFlags returns the flags for go build. They limit the validity of cached permissions to 10 s,
-// and plant the bug. An environment variable selects the bug in the nodes.
-func buildFlags() ([]string, error) {
+// and apply the mutations, whose files are written below dir, if -bug is set. An environment
+// variable selects the bug in the nodes.
+func buildFlags(dir string) ([]string, error) {
 	flags := []string{"-ldflags", "-X github.com/almanacdb/almanac/internal/network/wire.permissionsValidity=10s"}
 	if *bug == "" {
 		return flags, nil
@@ -58,7 +59,11 @@ func buildFlags() ([]string, error) {
 	if !ok {
 		return nil, fmt.Errorf("there is no bug %q; see -help", *bug)
 	}
-	return append(flags, "-tags", "plant"), os.Setenv("ALMANAC_PLANT", strconv.Itoa(int(b)))
+	overlay, err := mutation.Overlay("../../..", filepath.Join(dir, "overlay"))
+	if err != nil {
+		return nil, err
+	}
+	return append(flags, "-overlay", overlay), os.Setenv(mutation.Env, strconv.Itoa(int(b)))
 }
 
 // workVar is the environment variable that tells processes in the namespace the directory of
@@ -126,11 +131,11 @@ func prepare() error {
 	if _, err := lock(dir); err != nil {
 		return err
 	}
-	planted, err := buildFlags()
+	flags, err := buildFlags(dir)
 	if err != nil {
 		return errors.Join(err, os.RemoveAll(dir))
 	}
-	if _, err := proctest.Build(dir, planted...); err != nil {
+	if _, err := proctest.Build(dir, flags...); err != nil {
 		return errors.Join(err, os.RemoveAll(dir))
 	}
 	self, err := os.Executable()

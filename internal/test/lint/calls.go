@@ -32,7 +32,6 @@ var impureAllowed = map[string]string{
 	"internal/core/clock sync/atomic":     "all goroutines of a node read its clock",
 	"internal/core/clock time.Now":        "this package implements the system clock",
 	"internal/core/clock time.Since":      "this package implements the system clock",
-	"internal/core/plant os":              "only test builds read which injected bug is enabled",
 	"internal/statemachine/raft log/slog": "the Raft library logs to the host's logger, which cannot affect state",
 	"internal/statemachine/raft context":  "slog requires a context argument",
 }

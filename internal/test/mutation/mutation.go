@@ -31,7 +31,8 @@ import (
 )
 
 // Env is the environment variable that enables a bug when a process starts. Its value is the
-// number of the Bug.
+// number of the Bug. A build without the overlay ignores it, so that such a process can pass it on
+// to a mutated one.
 const Env = "ALMANAC_MUTATION"
 
 // NotBuilt explains how to run a test that needs the mutations. Such a test skips itself with this
@@ -42,7 +43,7 @@ var enabled [bugCount]bool
 
 func init() {
 	value := os.Getenv(Env)
-	if value == "" {
+	if value == "" || !Built {
 		return
 	}
 	n, err := strconv.ParseUint(value, 10, 16)

@@ -79,7 +79,7 @@ func TestEveryBugHasASwitch(t *testing.T) {
 	}
 }
 
-func TestProductDoesNotImportMutation(t *testing.T) {
+func TestProductDoesNotImportThisPackage(t *testing.T) {
 	eachGoFile(t, func(file, source string) {
 		product := !strings.HasSuffix(file, "_test.go") && !strings.HasPrefix(file, "internal/test/")
 		if product && strings.Contains(source, `"`+selfImport+`"`) {

@@ -22,10 +22,10 @@ import (
 // the catalogue follows the ranges, which split without asking placement.
 
 // openPlacement makes the parts of a process that placement needs. Scripts without chains and most
-// planted bugs leave it out, because it would move leaders there.
+// mutations leave it out, because it would move leaders there.
 func (n *node) openPlacement() {
 	n.placement = nil
-	if c := &n.w.cfg; c.Small && !n.w.chained() || c.Plant != nil && !c.Plant.placed && !c.Grow {
+	if c := &n.w.cfg; c.Small && !n.w.chained() || c.Mutation != nil && !c.Mutation.placed && !c.Grow {
 		return
 	}
 	n.placement = placement.New(placement.Options{

@@ -137,7 +137,7 @@ func TestChainsSurviveSuccessiveFaults(t *testing.T) {
 	for _, focus := range []*focus{freezes, hungDisks} {
 		cfg := Config{
 			Seed: 1, Faults: time.Minute, Nodes: 5, Protocol: base.ProtocolChain, KeysOnly: true,
-			Plant: &Plant{name: "none", focus: focus, placed: true},
+			Mutation: &Mutation{name: "none", focus: focus, placed: true},
 		}
 		report(t, cfg, simulate(t, cfg))
 	}

@@ -29,7 +29,7 @@ func protocolOf(c *Config) base.Protocol {
 	switch {
 	case c.Protocol != 0:
 		return c.Protocol
-	case c.Seed%3 == 2 && !c.Grow && !c.Small && !c.LoseDisks && c.Nodes == 0 && c.Plant == nil:
+	case c.Seed%3 == 2 && !c.Grow && !c.Small && !c.LoseDisks && c.Nodes == 0 && c.Mutation == nil:
 		return base.ProtocolChain
 	}
 	return base.ProtocolRaft
@@ -313,7 +313,9 @@ func (s *script) changeChain(a args) (string, error) {
 		return "", err
 	}
 	do := map[string]allocator.ChainVerb{"recover": allocator.RecoverChain, "discard": allocator.DiscardChain}[a.at(0)]
-	order := &allocator.ChainOrder{Range: s.w.owner(logical("")).Range, Do: do, Nodes: []base.NodeID{n.id}, AcceptDataLoss: true}
+	order := &allocator.ChainOrder{
+		Range: s.w.owner(logical("")).Range, Do: do, Nodes: []base.NodeID{n.id}, AcceptDataLoss: true,
+	}
 	if do == allocator.RecoverChain { // what others applied need not be what the chain applies from now on
 		delete(s.w.watch.entries, order.Range)
 	}

@@ -110,13 +110,13 @@
 // message of that node. TestEveryPointOfAChange does the same while a keyspace switches its
 // replication protocol.
 //
-// # Planted bugs
+// # Mutation tests
 //
-//	go test -tags plant ./internal/test/simtest -run Planted                  each must be found
-//	go test -tags plant ./internal/test/simtest -run Planted -plantseeds 20   how often, how soon
+//	go run ./internal/test/mutation/gotest ./internal/test/simtest -run Mutation
 //
-// A check that finds nothing proves little. So TestPlanted breaks the cluster on purpose and
-// requires that the checks notice within a few seeds. The table in plant_test.go lists the
-// bugs. Most are hooks in the product's code (package plant), which need the build tag. Others
-// are in the engines, clocks and messages around it, and run without the tag too.
+// A check is only useful if it can fail. TestMutationsAreDetected therefore injects bugs into the
+// cluster, and requires that the checks detect each one within a limited number of seeds. With
+// -mutationseeds 20, it prints how often and how soon they do. The table in mutation_test.go lists
+// the bugs. Most are mutations of the product (package mutation), which need the command above. The
+// others are in the simulated engines, clocks and network, and also run under plain `go test`.
 package simtest

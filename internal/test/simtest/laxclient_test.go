@@ -17,10 +17,10 @@ type laxClient struct {
 func (c *laxClient) idle() bool     { return c.finished }
 func (c *laxClient) String() string { return "the client whose reads may be old" }
 
-// startLax starts a client whose reads may be old. Planted bugs that have nothing to do with it are
+// startLax starts a client whose reads may be old. Mutations that have nothing to do with it are
 // found without it, by the seeds that always found them.
 func (l *load) startLax(w *World) {
-	if w.cfg.Plant == nil || w.cfg.Plant.lax {
+	if w.cfg.Mutation == nil || w.cfg.Mutation.lax {
 		c := &laxClient{w: w}
 		l.clients = append(l.clients, c)
 		w.after(w.between(500*time.Millisecond, time.Second), c.next)

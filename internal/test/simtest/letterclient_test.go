@@ -29,10 +29,10 @@ func (b *letterBook) init() {
 	b.cancelled, b.strayed = make(map[eventFor]bool), make(map[string]bool)
 }
 
-// startLetters starts the client. Planted bugs that have nothing to do with it are found without
+// startLetters starts the client. Mutations that have nothing to do with it are found without
 // it, by the seeds that always found them.
 func (l *load) startLetters(w *World) {
-	if w.cfg.Plant == nil || w.cfg.Plant.letters {
+	if w.cfg.Mutation == nil || w.cfg.Mutation.letters {
 		c := &letterClient{w: w, leader: make(leaders)}
 		l.clients = append(l.clients, c)
 		w.after(w.between(0, time.Second), c.next)

@@ -38,7 +38,7 @@ func (m *nemesis) lose(n *node) {
 		n.restartLater()
 	}
 	n.freshDisks()
-	if !w.cfg.Plant.is(startsEmpty) {
+	if !w.cfg.Mutation.is(startsEmpty) {
 		n.instance++
 	}
 }

@@ -55,7 +55,7 @@ func (m *nemesis) start() {
 	if w.cfg.Transfers {
 		m.faults = append(m.faults, m.amidDecision, m.amidDecision)
 	}
-	if p := w.cfg.Plant; p != nil && p.focus != nil {
+	if p := w.cfg.Mutation; p != nil && p.focus != nil {
 		m.pace, m.faults = time.Second, p.focus.faults(m)
 	}
 	w.after(w.between(2*time.Second, 3*time.Second), m.strike)
@@ -67,7 +67,7 @@ func (m *nemesis) start() {
 	if w.cfg.Switch {
 		m.switchLater()
 	}
-	if w.chance(0.8) && w.cfg.Plant == nil || w.cfg.Grow {
+	if w.chance(0.8) && w.cfg.Mutation == nil || w.cfg.Grow {
 		m.splitLater()
 	}
 }

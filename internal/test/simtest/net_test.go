@@ -102,7 +102,7 @@ func (w *World) badNetwork() simnet.Faults {
 func (w *World) partition(part []base.NodeID) {
 	w.repl.Partition(part)
 	w.calls.Partition(part)
-	w.cfg.Plant.partitioned(w, part)
+	w.cfg.Mutation.partitioned(w, part)
 }
 
 func (w *World) cut(from, to base.NodeID) {

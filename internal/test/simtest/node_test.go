@@ -176,7 +176,7 @@ func (n *node) start() {
 }
 
 func (n *node) open() error {
-	logs, err := logstore.Open(n.w.cfg.Plant.logEngine(n))
+	logs, err := logstore.Open(n.w.cfg.Mutation.logEngine(n))
 	if err != nil {
 		return err
 	}
@@ -191,7 +191,7 @@ func (n *node) open() error {
 		}, base.ProtocolChain: n.w.chain},
 		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers, Tick: tick,
 		ElectionTicks: electionTicks,
-		Workers:       1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Plant.stateEngine(n), Transport: n.net,
+		Workers:       1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.net,
 		Oracle:      oracle.Options{MaxClockOffsetMS: 500},
 		Dispatch:    dispatch.Options{SessionTimeout: sessionSilent, Memory: admission.NewPool(handOutShare)},
 		Unsaved:     admission.NewPool(int64(n.w.unsaved)),
@@ -229,8 +229,9 @@ func (n *node) collect() store.Collect {
 	}
 	own := rand.New(rand.NewPCG(n.w.cfg.Seed, uint64(n.life)<<8|uint64(n.id)))
 	return store.Collect{
-		Interval: time.Millisecond << own.IntN(12), MinBytes: 1, VersionsPerStep: 1 << own.IntN(6), PieceBytes: 1 << own.IntN(12),
-		Pause: time.Millisecond << own.IntN(8),
+		Interval: time.Millisecond << own.IntN(12), MinBytes: 1, VersionsPerStep: 1 << own.IntN(6),
+		PieceBytes: 1 << own.IntN(12),
+		Pause:      time.Millisecond << own.IntN(8),
 	}
 }
 
@@ -315,7 +316,7 @@ func (n *node) dropInbox() {
 
 // receive implements transport.Handler for the networks.
 func (n *node) receive(from base.NodeID, msgs []wire.Message) {
-	msgs = n.w.cfg.Plant.received(n, msgs)
+	msgs = n.w.cfg.Mutation.received(n, msgs)
 	n.w.spring(n, from, msgs)
 	n.deliver(func() { n.peers.Receive(from, msgs) })
 }

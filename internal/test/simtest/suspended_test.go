@@ -11,7 +11,7 @@ import (
 
 // trusts says whether nodes trust their clocks, and hold leases. In every eighth random run they
 // don't, and then a pause may leave both clocks behind.
-func (w *World) trusts() bool { return w.cfg.Seed%8 != 5 || w.cfg.Plant != nil || w.manual }
+func (w *World) trusts() bool { return w.cfg.Seed%8 != 5 || w.cfg.Mutation != nil || w.manual }
 
 // steady judges the node's clock at each use of a lease.
 func (n *node) steady() clock.Steady {

@@ -20,11 +20,11 @@ import (
 
 // Config says what to simulate.
 type Config struct {
-	Seed   uint64
-	Faults time.Duration // how long clients run under faults; default 30 s
-	Nodes  int           // by default the seed decides
-	Small  bool          // use few clients that do little
-	Plant  *Plant
+	Seed     uint64
+	Faults   time.Duration // how long clients run under faults; default 30 s
+	Nodes    int           // by default the seed decides
+	Small    bool          // use few clients that do little
+	Mutation *Mutation
 	// LoseDisks makes nodes lose their disks more often than other faults happen.
 	LoseDisks bool
 	// Grow makes ranges split more often, replicas move, and nodes join and leave. Every sixth seed
@@ -174,7 +174,7 @@ func newWorld(cfg Config) *World {
 	if cfg.Faults == 0 {
 		cfg.Faults = 30 * time.Second
 	}
-	cfg.Grow = cfg.Grow || cfg.Seed%6 == 0 && cfg.Nodes == 0 && !cfg.Small && !cfg.LoseDisks && cfg.Plant == nil
+	cfg.Grow = cfg.Grow || cfg.Seed%6 == 0 && cfg.Nodes == 0 && !cfg.Small && !cfg.LoseDisks && cfg.Mutation == nil
 	cfg.Protocol = protocolOf(&cfg)
 	w := &World{
 		cfg: cfg,
@@ -211,11 +211,11 @@ func newWorld(cfg Config) *World {
 		PieceBytes: 1 << (random % 12),
 	}
 	own := rand.New(rand.NewPCG(cfg.Seed, 2))
-	if w.forgets = cfg.Plant.compacts() ||
-		own.IntN(4) == 0 && !cfg.Small && cfg.Plant == nil; w.forgets && own.IntN(2) == 0 {
+	if w.forgets = cfg.Mutation.compacts() ||
+		own.IntN(4) == 0 && !cfg.Small && cfg.Mutation == nil; w.forgets && own.IntN(2) == 0 {
 		w.keepEntries = 1024 // a replica that lags catches up without a snapshot
 	}
-	w.updates = cfg.Plant.updating() || cfg.Plant == nil && cfg.Seed%3 == 1 && !cfg.Small
+	w.updates = cfg.Mutation.updating() || cfg.Mutation == nil && cfg.Seed%3 == 1 && !cfg.Small
 	if cfg.Small {
 		w.keepEntries, w.flushEvery = 4, 100*time.Millisecond
 		w.limits = store.Limits{Mailbox: 1024, MaxQueued: 256, VersionCacheBytes: 64 << 10}
@@ -252,7 +252,7 @@ func Run(cfg Config) Result {
 // run simulates a cluster under load while harm causes faults, and then checks everything.
 func run(cfg Config, harm func(*World)) (res Result) {
 	w := newWorld(cfg)
-	defer cfg.Plant.on()()
+	defer cfg.Mutation.on()()
 	defer w.shorten()()
 	defer func() {
 		if r := recover(); r != nil {

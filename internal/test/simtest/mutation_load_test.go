@@ -78,7 +78,7 @@ func (c *stubborn) put(key string) {
 				err = res.Rejection
 			}
 		}
-		out := lincheck.Output{Refused: nothingDone(err), Unknown: fault.KindOf(err) == fault.UnknownOutcome}
+		out := lincheck.Output{Rejected: nothingDone(err), Unknown: fault.KindOf(err) == fault.UnknownOutcome}
 		if err == nil {
 			w.stamped(begun, res.Timestamp)
 			out.Revision = uint64(res.Timestamp)
@@ -97,7 +97,7 @@ func (c *stubborn) get(key string) {
 		if err == nil {
 			err = reply.Decode(b)
 		}
-		out := lincheck.Output{Refused: nothingDone(err), Unknown: err != nil}
+		out := lincheck.Output{Rejected: nothingDone(err), Unknown: err != nil}
 		if err == nil && len(reply.Results[0].KVs) > 0 {
 			out.Present, out.Value = true, string(reply.Results[0].KVs[0].Value)
 		}

@@ -7,11 +7,11 @@ import (
 	"github.com/almanacdb/almanac/internal/test/mutation"
 )
 
-// TestPlantedBugs checks that the random schedules detect each injected bug. With -schedules it
-// reports how many schedules detect each one.
-func TestPlantedBugs(t *testing.T) {
+// TestMutationsAreDetected checks that the random schedules detect each injected bug. With
+// -schedules it reports how many schedules detect each one.
+func TestMutationsAreDetected(t *testing.T) {
 	if !mutation.Built {
-		t.Skip("needs the build tag plant")
+		t.Skip(mutation.NotBuilt)
 	}
 	defer mutation.Set()
 	for name, bug := range map[string]mutation.Bug{

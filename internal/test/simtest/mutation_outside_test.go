@@ -25,10 +25,10 @@ const (
 )
 
 // is says whether this is the bug of the run.
-func (p *Plant) is(o outside) bool { return p != nil && p.outside == o }
+func (p *Mutation) is(o outside) bool { return p != nil && p.outside == o }
 
 // logEngine returns the engine for the log store.
-func (p *Plant) logEngine(n *node) engine.Engine {
+func (p *Mutation) logEngine(n *node) engine.Engine {
 	if p.is(ackUnsynced) {
 		return unsynced{n.log}
 	}
@@ -36,7 +36,7 @@ func (p *Plant) logEngine(n *node) engine.Engine {
 }
 
 // stateEngine returns the engine for the state store.
-func (p *Plant) stateEngine(n *node) engine.Engine {
+func (p *Mutation) stateEngine(n *node) engine.Engine {
 	if p.is(cursorBack) && n.id == 2 {
 		return &forgetful{Engine: n.state, old: make(map[string][]byte)}
 	}
@@ -117,7 +117,7 @@ func (b forgetfulBatch) Set(key, value []byte) error {
 }
 
 // received returns the messages that a node gets instead of those that arrived.
-func (p *Plant) received(n *node, msgs []wire.Message) []wire.Message {
+func (p *Mutation) received(n *node, msgs []wire.Message) []wire.Message {
 	for i := range msgs {
 		if m := msgs[i].Replication; p.is(otherEntry) && m != nil && n.id == 3 {
 			p.swap(n, m)
@@ -127,7 +127,7 @@ func (p *Plant) received(n *node, msgs []wire.Message) []wire.Message {
 }
 
 // swap replaces an entry by the one before it.
-func (p *Plant) swap(n *node, m *replication.Message) {
+func (p *Mutation) swap(n *node, m *replication.Message) {
 	e := m.Entries
 	for i := 1; i < len(e); i++ {
 		if e[i].Type == base.EntryCommand && e[i-1].Type == base.EntryCommand && n.w.chance(0.05) {
@@ -137,7 +137,7 @@ func (p *Plant) swap(n *node, m *replication.Message) {
 }
 
 // partitioned reacts to a partition that separates part from the other nodes.
-func (p *Plant) partitioned(w *World, part []base.NodeID) {
+func (p *Mutation) partitioned(w *World, part []base.NodeID) {
 	if !p.is(stopsClock) {
 		return
 	}

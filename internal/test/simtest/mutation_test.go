@@ -16,19 +16,20 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var plantSeeds = flag.Int("plantseeds", 0,
-	"run every planted bug with this many seeds, and print how often it is found")
+var mutationSeeds = flag.Int("mutationseeds", 0,
+	"run every mutation with this many seeds, and print how often it is detected")
 
-// Plant is a bug that the test plants on purpose.
-type Plant struct {
+// Mutation is a bug that the test injects on purpose, with the settings of the runs that must
+// detect it.
+type Mutation struct {
 	name  string
 	rule  string
 	where string
 	// caught is a regular expression for the message of the check that should find the bug.
 	caught string
-	// bugs are hooks in the product's code. They need the build tag "plant".
+	// bugs are injected into the product. They need a build with the overlay of package mutation.
 	bugs []mutation.Bug
-	// outside is a bug outside of the product's code. It needs no tag.
+	// outside is a bug in the simulated environment of the product. It needs no overlay.
 	outside outside
 	// focus, if set, limits the other faults of the run to one kind. Otherwise any fault may
 	// happen.
@@ -62,9 +63,9 @@ type Plant struct {
 	updates bool
 }
 
-func (p *Plant) updating() bool { return p != nil && p.updates }
+func (p *Mutation) updating() bool { return p != nil && p.updates }
 
-func (p *Plant) compacts() bool { return p != nil && p.forgets }
+func (p *Mutation) compacts() bool { return p != nil && p.forgets }
 
 // These are the messages about stale reads, lost writes and wrong backups.
 const (
@@ -76,7 +77,7 @@ const (
 // logEndLost matches the errors of a node that detects the loss of acknowledged log entries.
 const logEndLost = `the log.s end is lost|acknowledged entries have been lost`
 
-var plants = []Plant{
+var mutations = []Mutation{
 	{name: "ack before sync", rule: "invariant 1", where: "log's disk",
 		caught: `invariant|two orderers|store but missing from the`, outside: ackUnsynced},
 	{name: "applied index ahead of its writes", rule: "S1", where: "state's disk", caught: lost + `|did not recover`,
@@ -201,7 +202,8 @@ var plants = []Plant{
 	{name: "reads up to what the head knows to be committed", rule: "K4", where: "replica/reads.go", caught: stale,
 		bugs: []mutation.Bug{mutation.ReadsAtCommit}, nodes: 3, placed: true, chained: true},
 	{name: "replica that leaves a chain while it may serve reads", rule: "C3", where: "allocator/chainrules.go",
-		caught: stale, bugs: []mutation.Bug{mutation.LeaseNotWaited}, focus: deafness, nodes: 5, placed: true, chained: true},
+		caught: stale, bugs: []mutation.Bug{mutation.LeaseNotWaited}, focus: deafness, nodes: 5, placed: true,
+		chained: true},
 	{name: "lease for a replica that its chain has left behind", rule: "C4", where: "allocator/review.go",
 		caught: stale + `|did not recover`, bugs: []mutation.Bug{mutation.GrantToStale}, focus: leasesEnd, nodes: 5,
 		placed: true, chained: true},
@@ -210,9 +212,11 @@ var plants = []Plant{
 		focus: leftBehind, nodes: 5,
 		placed: true, chained: true, switches: true},
 	{name: "second copy that rests", rule: "C6", where: "allocator/chain.go", caught: `one copy`,
-		bugs: []mutation.Bug{mutation.RejoinDelayedWithOneCopy}, focus: freezes, nodes: 5, placed: true, chained: true, long: true},
+		bugs: []mutation.Bug{mutation.RejoinDelayedWithOneCopy}, focus: freezes, nodes: 5, placed: true, chained: true,
+		long: true},
 	{name: "hung disk that nobody names", rule: "liveness", where: "chain/commit.go", caught: `no write is done`,
-		bugs: []mutation.Bug{mutation.DiskStallUnreported}, focus: hungDisks, nodes: 5, placed: true, chained: true, long: true},
+		bugs: []mutation.Bug{mutation.DiskStallUnreported}, focus: hungDisks, nodes: 5, placed: true, chained: true,
+		long: true},
 	{name: "lease beside a removal", rule: "C4", where: "allocator/leases.go", caught: stale,
 		bugs: []mutation.Bug{mutation.GrantWhileRemoving}, script: "chain_lease_beside_a_removal"},
 	{name: "replica put out of a chain at once", rule: "C3", where: "allocator/chainrules.go", caught: stale,
@@ -281,8 +285,8 @@ var (
 	}}
 )
 
-// on plants the bug in the product's code and returns a function that removes it.
-func (p *Plant) on() func() {
+// on enables the bug in the product and returns a function that disables it.
+func (p *Mutation) on() func() {
 	if p == nil {
 		return func() {}
 	}
@@ -291,10 +295,10 @@ func (p *Plant) on() func() {
 }
 
 // missing says whether this build cannot have the bug.
-func (p *Plant) missing() bool { return len(p.bugs) > 0 && !mutation.Built }
+func (p *Mutation) missing() bool { return len(p.bugs) > 0 && !mutation.Built }
 
 // hunt runs the seeds from first to last and stops at the first violation.
-func (p *Plant) hunt(t *testing.T, first, last uint64) (found *Result, seed uint64, virtual, wall time.Duration) {
+func (p *Mutation) hunt(t *testing.T, first, last uint64) (found *Result, seed uint64, virtual, wall time.Duration) {
 	for seed = first; seed <= last; seed++ {
 		start := time.Now()
 		var res Result
@@ -302,7 +306,7 @@ func (p *Plant) hunt(t *testing.T, first, last uint64) (found *Result, seed uint
 			res = p.play(t, seed)
 		} else {
 			cfg := Config{
-				Seed: seed, Faults: *simtime, Nodes: p.nodes, Plant: p, Grow: p.grow, Switch: p.switches,
+				Seed: seed, Faults: *simtime, Nodes: p.nodes, Mutation: p, Grow: p.grow, Switch: p.switches,
 				Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir(),
 			}
 			if p.long {
@@ -323,7 +327,7 @@ func (p *Plant) hunt(t *testing.T, first, last uint64) (found *Result, seed uint
 }
 
 // play plays the bug's script with another seed and ignores its expected output.
-func (p *Plant) play(t *testing.T, shift uint64) (res Result) {
+func (p *Mutation) play(t *testing.T, shift uint64) (res Result) {
 	defer p.on()()
 	t.Run(fmt.Sprintf("shift=%d", shift), func(t *testing.T) {
 		text, err := os.ReadFile("testdata/" + p.script + ".txt")
@@ -355,16 +359,16 @@ func (p *Plant) play(t *testing.T, shift uint64) (res Result) {
 	return res
 }
 
-// The check that is responsible finds every planted bug within a few seeds, and finds nothing
+// The check that is responsible detects every injected bug within a few seeds, and finds nothing
 // in the same seeds without the bug.
-func TestPlanted(t *testing.T) {
+func TestMutationsAreDetected(t *testing.T) {
 	tier.Long(t)
-	if *plantSeeds > 0 {
-		plantTable(t, uint64(*plantSeeds))
+	if *mutationSeeds > 0 {
+		printDetectionTable(t, uint64(*mutationSeeds))
 		return
 	}
-	for i := range plants {
-		p := &plants[i]
+	for i := range mutations {
+		p := &mutations[i]
 		if p.missing() {
 			continue
 		}
@@ -376,7 +380,7 @@ func TestPlanted(t *testing.T) {
 const mostSeeds = 100
 
 // demand fails the test if the bug is not found. It returns the last seed that it ran.
-func (p *Plant) demand(t *testing.T) (last uint64) {
+func (p *Mutation) demand(t *testing.T) (last uint64) {
 	caught := regexp.MustCompile(p.caught)
 	for seed := uint64(1); seed <= mostSeeds; seed++ {
 		res, at, virtual, wall := p.hunt(t, seed, mostSeeds)
@@ -397,7 +401,7 @@ var cleanRuns = make(map[string]bool)
 
 // clean runs the seeds up to last with the same faults but without the bug. Many bugs share such
 // runs.
-func (p *Plant) clean(t *testing.T, last uint64) {
+func (p *Mutation) clean(t *testing.T, last uint64) {
 	sound := *p
 	sound.name, sound.rule, sound.where, sound.caught, sound.bugs, sound.outside = "none", "", "", "", nil, 0
 	for seed := uint64(1); seed <= last; seed++ {
@@ -414,13 +418,13 @@ func (p *Plant) clean(t *testing.T, last uint64) {
 
 func firstLine(res *Result) string { return strings.SplitN(res.Violations[0], "\n", 2)[0] }
 
-// plantTable prints in how many seeds each bug is found and how long that takes. It logs
+// printDetectionTable prints in how many seeds each bug is found and how long that takes. It logs
 // violations that other checks report.
-func plantTable(t *testing.T, n uint64) {
-	fmt.Println("| bug | rule | planted in | faults | found | virtual time | real time |")
+func printDetectionTable(t *testing.T, n uint64) {
+	fmt.Println("| bug | rule | injected in | faults | found | virtual time | real time |")
 	fmt.Println("|---|---|---|---|---|---|---|")
-	for i := range plants {
-		p := &plants[i]
+	for i := range mutations {
+		p := &mutations[i]
 		if p.missing() {
 			continue
 		}
