@@ -169,7 +169,8 @@ var exitCalls = map[string][]string{
 func Exits(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
-		if isUnder(f.Dir, "cmd") || isUnder(f.Dir, "internal/core/invariant") {
+		if isUnder(f.Dir, "cmd") || isUnder(f.Dir, "internal/core/invariant") ||
+			f.Dir == "internal/test/mutation/gotest" { // a command, which needs an exit status
 			continue
 		}
 		names := packageNames(f)

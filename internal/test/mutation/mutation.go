@@ -25,9 +25,10 @@
 package mutation
 
 import (
-	"fmt"
 	"os"
 	"strconv"
+
+	"github.com/almanacdb/almanac/internal/core/invariant"
 )
 
 // Env is the environment variable that enables a bug when a process starts. Its value is the
@@ -47,9 +48,8 @@ func init() {
 		return
 	}
 	n, err := strconv.ParseUint(value, 10, 16)
-	if err != nil || Bug(n) >= bugCount {
-		panic(fmt.Sprintf("%s must be the number of a bug, from 0 to %d, but is %q", Env, bugCount-1, value))
-	}
+	invariant.Check(err == nil && Bug(n) < bugCount,
+		"%s must be the number of a bug, from 0 to %d, but is %q", Env, bugCount-1, value)
 	Set(Bug(n))
 }
 
@@ -61,9 +61,7 @@ func On(b Bug) bool { return Built && enabled[b] }
 // because the bug would have no effect.
 func Set(bugs ...Bug) {
 	if !Built {
-		if len(bugs) > 0 {
-			panic(NotBuilt)
-		}
+		invariant.Check(len(bugs) == 0, NotBuilt)
 		return
 	}
 	clear(enabled[:])
