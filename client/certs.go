@@ -166,7 +166,7 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 		e.Remedy = "use a host name from the node's certificate, or issue a certificate for this host: almanac " +
 			"cert node"
 	case errors.As(err, &foreign):
-		e.Message = address + " has a certificate of another CA than the one in " + filepath.Join(certs, caFile)
+		e.Message = address + " has a certificate that was not issued by the CA in " + filepath.Join(certs, caFile)
 		e.Remedy = "use the certificates of this cluster (--certs)"
 	case errors.As(err, &invalid):
 		e.Message = address + " has an invalid certificate: " + invalid.Error()

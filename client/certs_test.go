@@ -61,7 +61,7 @@ func TestCertificates(t *testing.T) {
 		"all is well":                  {ada, node, ""},
 		"another host":                 {ada, encrypting(t, ca, "db.example", 0), "for a different host"},
 		"an ended certificate":         {ada, encrypting(t, ca, "127.0.0.1", 3), "has an invalid certificate"},
-		"another CA":                   {foreign, node, "of another CA"},
+		"another CA":                   {foreign, node, "not issued by the CA"},
 		"no files":                     {t.TempDir(), node, "cannot be used"},
 		"a node that encrypts nothing": {ada, l.Addr().String(), "does not encrypt"},
 	} {

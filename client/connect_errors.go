@@ -123,7 +123,7 @@ func (s *server) connected(ctx context.Context) *Error {
 		if !s.conn.WaitForStateChange(ctx, state) {
 			return &Error{
 				Reason:      ReasonUnavailable,
-				Message:     "no node answers at " + s.address + ": connection timed out",
+				Message:     "cannot connect to a node at " + s.address + ": connection timed out",
 				Remedy:      RemedyUnreachable,
 				notSent:     true,
 				unreachable: true,

@@ -108,7 +108,7 @@ func connect(ctx context.Context, address string) (net.Conn, error) {
 func (s *server) unreachable(ctx context.Context) *Error {
 	e := &Error{
 		Reason:      ReasonUnavailable,
-		Message:     "no node answers at " + s.address,
+		Message:     "cannot connect to a node at " + s.address,
 		Remedy:      RemedyUnreachable,
 		notSent:     true,
 		unreachable: true,

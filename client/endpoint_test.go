@@ -104,14 +104,14 @@ func TestConnectionRefusedIsReportedQuickly(t *testing.T) {
 	}
 	each(t, once(address), func(what string, err error) {
 		wantReason(t, err, ReasonUnavailable)
-		if want := "no node answers at " + address + ": connection refused"; err.Error() != want ||
+		if want := "cannot connect to a node at " + address + ": connection refused"; err.Error() != want ||
 			err.(*Error).Remedy != RemedyUnreachable {
 			t.Errorf("%s: %q, want %q", what, err, want)
 		}
 	})
 	_, err := once(address, other).KV.Get(t.Context(), nil)
 	for _, a := range []string{address, other} {
-		if !strings.Contains(err.Error(), "no node answers at "+a+": connection refused") {
+		if !strings.Contains(err.Error(), "cannot connect to a node at "+a+": connection refused") {
 			t.Errorf("got %q, without %s", err, a)
 		}
 	}
@@ -138,7 +138,7 @@ func TestConnectTimesOutOnUnresponsiveListener(t *testing.T) {
 	l := listen(t)
 	each(t, dialing(t, l.Addr().String()), func(what string, err error) {
 		wantReason(t, err, ReasonUnavailable)
-		if want := "no node answers at " + l.Addr().String() + ": connection timed out"; err.Error() != want {
+		if want := "cannot connect to a node at " + l.Addr().String() + ": connection timed out"; err.Error() != want {
 			t.Errorf("%s: %q, want %q", what, err, want)
 		}
 	})

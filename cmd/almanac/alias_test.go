@@ -54,7 +54,8 @@ func TestExcludeAndItsAliasAccumulate(t *testing.T) {
 func TestRestoreAbortRejectsNoThrottleAndItsAlias(t *testing.T) {
 	s := newShell(t)
 	for _, flag := range []string{"--no-throttle", "--hurry"} {
-		if r := s.run("restore", "--abort", flag); r.code != cli.ExitUsage || !strings.Contains(r.err, "--abort discards") {
+		if r := s.run("restore", "--abort", flag); r.code != cli.ExitUsage ||
+			!strings.Contains(r.err, "--abort discards") {
 			t.Errorf("%s: %+v", flag, r)
 		}
 	}

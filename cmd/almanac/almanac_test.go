@@ -371,7 +371,8 @@ func TestClusterCommands(t *testing.T) {
 			t.Errorf("ranges %s: %q", arguments, lines)
 		}
 	}
-	if r := s.run("cluster", "ranges", "--by", "colour"); r.code != 2 || !strings.Contains(r.err, "must be key or bytes") {
+	if r := s.run("cluster", "ranges", "--by", "colour"); r.code != 2 ||
+		!strings.Contains(r.err, "must be key or bytes") {
 		t.Errorf("got %+v", r)
 	}
 }

@@ -36,7 +36,8 @@ func (s *etcdServer) Range(_ context.Context, r *etcdserverpb.RangeRequest) (*et
 	return &etcdserverpb.RangeResponse{Header: &etcdserverpb.ResponseHeader{}}, nil
 }
 
-// page returns the next keys of a scan, 40 at a time. Only the request for the first page may omit the revision.
+// page returns the next keys of a scan, 40 at a time. Only the request for the first page may omit
+// the revision.
 func (s *etcdServer) page(r *etcdserverpb.RangeRequest) *etcdserverpb.RangeResponse {
 	page := &etcdserverpb.RangeResponse{Header: &etcdserverpb.ResponseHeader{Revision: 7}}
 	if !bytes.Equal(r.Key, workload.Key(0)) && r.Revision != 7 {

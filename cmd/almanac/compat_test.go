@@ -28,8 +28,9 @@ var store = flag.String("store", "",
 
 const releasedInterface = "../../internal/test/compat/testdata/commands.txt"
 
-// TestCommandLineAndHTTPStayCompatible checks that the command line and the HTTP API are backward compatible with the last release: commands, flags, exit codes and JSON fields.
-func TestPromises(t *testing.T) {
+// TestCommandLineAndHTTPStayCompatible checks that the command line and the HTTP API are backward
+// compatible with the last release: commands, flags, exit codes and JSON fields.
+func TestCommandLineAndHTTPStayCompatible(t *testing.T) {
 	if runtime.GOOS == "windows" {
 		t.Skip("nodes don't run on Windows")
 	}
@@ -76,7 +77,8 @@ func TestPromises(t *testing.T) {
 	}
 }
 
-// withAllFlagsShown unhides all flags below root. Package compat learns the flags from the help, and a hidden flag satisfies the compatibility guarantee as long as it is accepted.
+// withAllFlagsShown unhides all flags below root. Package compat learns the flags from the help,
+// and a hidden flag satisfies the compatibility guarantee as long as it is accepted.
 func withAllFlagsShown(root *cobra.Command) *cobra.Command {
 	walk(root, func(cmd *cobra.Command) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = false })
@@ -84,13 +86,17 @@ func withAllFlagsShown(root *cobra.Command) *cobra.Command {
 	return root
 }
 
-// withBenchDefaultsResolved returns the stored list with two defaults of the bench commands restated per command. In the stored release these commands share their flag descriptions, so package compat recorded the defaults of `bench timer` for all of them: "1; timer: 100" for --batch, and 10000 for --count, which the other commands never had.
+// withBenchDefaultsResolved returns the stored list with two defaults of the bench commands
+// restated per command. In the stored release these commands share their flag descriptions, so
+// package compat recorded the defaults of `bench timer` for all of them: "1; timer: 100" for
+// --batch, and 10000 for --count, which the other commands never had.
 func withBenchDefaultsResolved(stored compat.List) (resolved compat.List) {
 	const batch, count = "--batch=int(1;timer:100)", "--count=int(10000)"
 	byCommand := map[string]*strings.Replacer{
 		"almanac bench kv":    strings.NewReplacer(batch, "--batch=int(1)", count, "--count=int()"),
 		"almanac bench event": strings.NewReplacer(batch, "--batch=int(1)", count, "--count=int()"),
-		"almanac bench txn":   strings.NewReplacer(batch, "--batch=int()", count, "--count=int()"), // depends on --shape
+		// depends on --shape
+		"almanac bench txn":   strings.NewReplacer(batch, "--batch=int()", count, "--count=int()"),
 		"almanac bench timer": strings.NewReplacer(batch, "--batch=int(100)"),
 	}
 	for _, line := range stored {
@@ -102,7 +108,8 @@ func withBenchDefaultsResolved(stored compat.List) (resolved compat.List) {
 	return resolved
 }
 
-// TestNodeSettingsStayCompatible checks that every flag of `almanac start` in the last release can still be set in the environment and in the configuration file.
+// TestNodeSettingsStayCompatible checks that every flag of `almanac start` in the last release can
+// still be set in the environment and in the configuration file.
 func TestNodeSettingsStayCompatible(t *testing.T) {
 	before, err := compat.Read(releasedInterface)
 	if err != nil {

@@ -78,7 +78,8 @@ func TestFilesWithoutEvents(t *testing.T) {
 	}
 }
 
-// An import that stops at a bad line reports how many events it published, and where to resume. Resuming there duplicates no event.
+// An import that stops at a bad line reports how many events it published, and where to resume.
+// Resuming there duplicates no event.
 func TestPublishFileResumesAfterBadLine(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t")
@@ -89,7 +90,8 @@ func TestPublishFileResumesAfterBadLine(t *testing.T) {
 	}
 	broken := strings.Replace(file.String(), `{"payload":"1800"`, `{"payload":1800`, 1)
 	r := s.input(broken, "event", "publish", "t", "--file", "-", "-o", "json")
-	if r.code != cli.ExitError || !strings.Contains(r.err, "line 1800: field payload must be a string in quotes, but is a number") ||
+	if r.code != cli.ExitError || !strings.Contains(r.err,
+		"line 1800: field payload must be a string in quotes, but is a number") ||
 		!strings.Contains(r.err, "published so far: 1799 events of the file") ||
 		!strings.Contains(r.err, "--from-line 1800") {
 		t.Errorf("exit %d, %s", r.code, r.err)

@@ -35,7 +35,8 @@ func (s *broken) RecvMsg(m any) error {
 	return nil
 }
 
-// A long operation shows its progress on a terminal. If it is interrupted, it reports how much was done and how to resume.
+// A long operation shows its progress on a terminal. If it is interrupted, it reports how much was
+// done and how to resume.
 func TestInterruptedCommandReportsProgress(t *testing.T) {
 	s := newShell(t)
 	s.dial = append(s.dial, grpc.WithStreamInterceptor(func(

@@ -18,7 +18,8 @@ const eventLines = `{"payload":"one","id":"a","key":"k","in":"1h"}
 {"payload":"five","id":"a","key":"k"}
 {"payload_base64":"AAE=","headers":{"h":"v"},"at":4102444800123}`
 
-// The message ID of a cancelled event stays reserved. Publishing it again reports that nothing was published, and prints no due time.
+// The message ID of a cancelled event stays reserved. Publishing it again reports that nothing was
+// published, and prints no due time.
 func TestPublishUnderACancelledID(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
@@ -46,7 +47,8 @@ func TestPublishUnderACancelledID(t *testing.T) {
 	}
 }
 
-// An import that the topic's rate limit slows down publishes every event exactly once, even if it is run twice.
+// An import that the topic's rate limit slows down publishes every event exactly once, even if it
+// is run twice.
 func TestPublishWaitsForTheTopicsLimit(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1", "--rate-events", "40")

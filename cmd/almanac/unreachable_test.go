@@ -14,10 +14,11 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
-// If nothing listens at the endpoint, a command soon prints which address it is trying, and fails within 3 s with Almanac's own error message. --request-timeout overrides that limit.
+// If nothing listens at the endpoint, a command soon prints which address it is trying, and fails
+// within 3 s with Almanac's own error message. --request-timeout overrides that limit.
 func TestUnreachableEndpointFailsFast(t *testing.T) {
 	address := unusedAddress(t)
-	refused := "no node answers at " + address + ": connection refused"
+	refused := "cannot connect to a node at " + address + ": connection refused"
 	for _, test := range []struct {
 		name   string
 		args   []string
@@ -30,7 +31,8 @@ func TestUnreachableEndpointFailsFast(t *testing.T) {
 		}},
 		{"json", []string{"topic", "list", "-o", "json"}, cli.ExitError, []string{
 			`{"trying":["` + address + `"]}`,
-			`{"error":"` + refused + "\",\"reason\":\"unavailable\",\"remedy\":\"start a node with `almanac start`, or " +
+			`{"error":"` + refused +
+				"\",\"reason\":\"unavailable\",\"remedy\":\"start a node with `almanac start`, or " +
 				"specify other nodes with --endpoints\"}",
 		}},
 		{"init", []string{"init"}, cli.ExitError, []string{
@@ -66,7 +68,7 @@ func TestRequestTimeoutEndsConnecting(t *testing.T) {
 		app := &cli.App{In: strings.NewReader(""), Out: io.Discard, Err: &errOut, Dial: client.Open}
 		code := run(t.Context(), app, []string{"kv", "get", "k", "--request-timeout", "50ms", "--endpoints", address})
 		if took := time.Since(began); code == cli.ExitDone ||
-			!strings.Contains(errOut.String(), "no node answers at "+address) || took > 50*time.Millisecond {
+			!strings.Contains(errOut.String(), "cannot connect to a node at "+address) || took > 50*time.Millisecond {
 			t.Errorf("exit %d after %s: %s", code, took, errOut.String())
 		}
 	})

@@ -19,7 +19,8 @@ func walk(cmd *cobra.Command, visit func(*cobra.Command)) {
 	}
 }
 
-// words splits an example into arguments. It supports single quotes only, which is enough for the examples.
+// words splits an example into arguments. It supports single quotes only, which is enough for the
+// examples.
 func words(line string) []string {
 	var out []string
 	for i, part := range strings.Split(line, "'") {
@@ -41,7 +42,8 @@ func TestMissingFlagIsNamed(t *testing.T) {
 	}
 }
 
-// Every command has an example that parses. If an argument is missing, the error names it and shows the usage line and the example.
+// Every command has an example that parses. If an argument is missing, the error names it and shows
+// the usage line and the example.
 func TestEveryCommandHasExampleAndUsage(t *testing.T) {
 	s := newShell(t)
 	seen := 0

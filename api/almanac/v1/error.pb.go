@@ -225,7 +225,7 @@ type Route struct {
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The exclusive end of the range, in the same format as start; empty means no end.
 	End []byte `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
-	// Increases when the range splits or merges.
+	// Increases when the range splits.
 	SpanEpoch uint64 `protobuf:"varint,6,opt,name=span_epoch,json=spanEpoch,proto3" json:"span_epoch,omitempty"`
 	// Increases when the range's replicas change.
 	ConfigEpoch uint64 `protobuf:"varint,7,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`

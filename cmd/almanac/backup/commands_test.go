@@ -112,7 +112,8 @@ func TestThrottlingOfBackupAndRestore(t *testing.T) {
 	}
 }
 
-// A node's ten attempts at a snapshot take longer than the default request timeout. The command waits for all of them, unless the user passes --request-timeout.
+// A node's ten attempts at a snapshot take longer than the default request timeout. The command
+// waits for all of them, unless the user passes --request-timeout.
 func TestCreateWaitsForSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := cluster{moment: 170 * time.Second}

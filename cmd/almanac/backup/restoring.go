@@ -220,7 +220,8 @@ func (w *restoreRun) printNotes() {
 			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and is left unchanged\n",
 				t.kind(), t.Name)
 		} else if t.Note != "" {
-			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.kind(), fault.ShellQuote(t.Name))
+			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n",
+				t.Note, t.kind(), fault.ShellQuote(t.Name))
 		}
 	}
 }

@@ -31,7 +31,8 @@ func seen() *almanacv1.OverviewResponse {
 func TestTopInATerminal(t *testing.T) {
 	text := strings.Join(topLines(seen(), errors.New("no\x1bthing")), "\n")
 	for _, says := range []string{
-		"nodes up: 1 of 2", "No node responds", "! ", "? what node 2", "7.5", "3.0 MiB", "OLDEST WAITS", "10s", "paused",
+		"nodes up: 1 of 2", "No node responds", "! ", "? what node 2", "7.5", "3.0 MiB", "OLDEST WAITS",
+		"10s", "paused",
 	} {
 		if !strings.Contains(text, says) {
 			t.Errorf("no %q in\n%s", says, text)

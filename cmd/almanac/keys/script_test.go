@@ -120,7 +120,8 @@ func TestScriptEventStatements(t *testing.T) {
 	}
 }
 
-// The then and else branches may change the same key, and keys with the same name in two keyspaces are distinct.
+// The then and else branches may change the same key, and keys with the same name in two keyspaces
+// are distinct.
 func TestScriptDuplicateCheckIsPerBranchAndKeyspace(t *testing.T) {
 	for _, text := range []string{
 		"if a absent\nput a b\nelse\nput a c", "put a b\nin shop\nput a c", "del a prefix\nput a b",
@@ -155,16 +156,17 @@ func TestScriptSyntaxErrors(t *testing.T) {
 		"if a exists really\nget": "line 1, column 13: unexpected \"really\"",
 		"publish t":               "line 1, column 10: the value is missing",
 		"publish t p at":          "line 1, column 15: the value of at is missing",
-		"publish t p id a id b":   "line 1, column 18: expected one of at, in, id, key, only if, each at most once, but found \"id\"",
-		"publish t p id \"\"":     "line 1, column 16: the value of id must not be empty",
-		"publish t p in 1m at 9":  "line 1, column 22: \"at\" and \"in\" cannot be combined",
-		"publish t p in soon":     "line 1, column 16: ",
-		"publish t p at never":    "line 1, column 16: ",
-		"cancel t":                "line 1, column 9: the event's id is missing",
-		"cancel t id a in 1m":     "line 1, column 15: expected one of id, key",
-		"get a\nmove t id a":      "line 2, column 12: the new due time is missing",
-		"put a b\nput a c":        "line 2, column 5: line 1 already changes key \"a\",",
-		"in x\nput a b\ndel a":    "line 3, column 5: line 2 already changes key \"a\" of x,",
+		"publish t p id a id b": "line 1, column 18: expected one of at, in, id, key, only if, each at most once, " +
+			"but found \"id\"",
+		"publish t p id \"\"":    "line 1, column 16: the value of id must not be empty",
+		"publish t p in 1m at 9": "line 1, column 22: \"at\" and \"in\" cannot be combined",
+		"publish t p in soon":    "line 1, column 16: ",
+		"publish t p at never":   "line 1, column 16: ",
+		"cancel t":               "line 1, column 9: the event's id is missing",
+		"cancel t id a in 1m":    "line 1, column 15: expected one of id, key",
+		"get a\nmove t id a":     "line 2, column 12: the new due time is missing",
+		"put a b\nput a c":       "line 2, column 5: line 1 already changes key \"a\",",
+		"in x\nput a b\ndel a":   "line 3, column 5: line 2 already changes key \"a\" of x,",
 
 		"put a 'b":                   "line 1, column 7: a quoted word has no closing quote",
 		"put a 'it''s'":              "line 1, column 11: expected a space",

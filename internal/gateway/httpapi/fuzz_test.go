@@ -3,6 +3,7 @@ package httpapi
 import (
 	"bytes"
 	"encoding/json"
+	"strconv"
 	"testing"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -46,6 +47,27 @@ func FuzzSettlement(f *testing.F) {
 		if other, err := parseSettlement(again); err != nil || other.ID != s.ID ||
 			(other.Error == nil) != (s.Error == nil) || (other.DelayMS == nil) != (s.DelayMS == nil) {
 			t.Errorf("%s is %+v, and written again %+v, %v", line, s, other, err)
+		}
+	})
+}
+
+func FuzzQueryValues(f *testing.F) {
+	for _, v := range []string{
+		"3d", "1h30m", "-1s", "2026-11-29T09:00:00 01:00", "1796000000", "bounded=1.5s", "at=77",
+	} {
+		f.Add(v)
+	}
+	f.Fuzz(func(t *testing.T, v string) {
+		if ms, err := parseDelay(v); err == nil && ms < 0 {
+			t.Errorf("%q is accepted as a delay of %d ms", v, ms)
+		}
+		if ms, err := parseInstant(v); err == nil && v == strconv.FormatInt(ms, 10) && ms >= minEpochSeconds &&
+			ms < maxEpochSeconds {
+			t.Errorf("%q is accepted as milliseconds, but must be in seconds", v)
+		}
+		var r almanacv1.GetRequest
+		if err := parseConsistency(&r, v); err == nil && r.GetMaxStalenessMs() < 0 {
+			t.Errorf("%q is accepted as %v", v, &r)
 		}
 	})
 }

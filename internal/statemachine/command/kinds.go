@@ -76,23 +76,23 @@ var kinds = [...]kind{
 		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, changedAt: timeline.Level, grows: always,
 	},
 		encodePublish, decodePublish, applyPublish),
-	KindSettle: withBody(kind{name: "settling of deliveries", raisesClock: true, internal: true},
+	KindSettle: withBody(kind{name: "ack or nack", raisesClock: true, internal: true},
 		encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
-		name: "settling of deliveries that nobody took", level: TakenLevel, raisesClock: true, internal: true,
+		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
 	},
 		encodeSettle, decodeSettle, applySettle),
-	KindDeadLetters: withBody(kind{name: "change of dead letters"},
+	KindDeadLetters: withBody(kind{name: "dead-letter operation"},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
 	KindCreateGroup: withBody(kind{
 		name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: timeline.Level,
 	},
 		encodeCreateGroup, decodeCreateGroup, applyCreateGroup),
-	KindChangeGroup: withBody(kind{name: "change of a group", raisesClock: true, changedAt: timeline.Level},
+	KindChangeGroup: withBody(kind{name: "group change", raisesClock: true, changedAt: timeline.Level},
 		encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
 	KindOpenGroup: withBody(kind{name: "opening of groups", internal: true},
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
-	KindSetGCThreshold: withBody(kind{name: "horizon", raisesClock: true},
+	KindSetGCThreshold: withBody(kind{name: "GC threshold", raisesClock: true},
 		encodeSetGCThreshold, decodeSetGCThreshold, applySetGCThreshold),
 	KindSetBound: withBody(kind{name: "oracle bound", internal: true}, // has neither timestamp nor time (T3)
 		encodeSetBound, decodeSetBound, applySetBound),
@@ -111,15 +111,15 @@ var kinds = [...]kind{
 	// A prewrite bypasses admission control, because other parts of its transaction may already
 	// hold locks. The coordinator acquires one admission slot for the whole transaction instead.
 	KindPrewrite: withBody(kind{
-		name: "preparation of a transaction", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
+		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: CancelIfPendingLevel,
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
-	KindResolve: withBody(kind{name: "outcome of transactions", unlocks: true, level: TwophaseLevel}, encodeResolve,
+	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,
 		decodeResolve, applyResolve),
-	KindProbe: withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe,
+	KindProbe: withBody(kind{name: "transaction status query", unlocks: true, level: TwophaseLevel}, encodeProbe,
 		decodeProbe, applyProbe),
 	KindSweepAttempts: withBody(kind{
-		name: "sweep of transactions", raisesClock: true, internal: true, level: TwophaseLevel,
+		name: "transaction record cleanup", raisesClock: true, internal: true, level: TwophaseLevel,
 	},
 		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
 	KindLoad: withBody(kind{

@@ -149,7 +149,7 @@ func TestBackupBacksOffWhenRangeCannotBeHeld(t *testing.T) {
 	}
 	holds := w.holds()
 	_, err := w.backup(t, via)
-	if err == nil || !strings.Contains(err.Error(), "range 2 is held already") {
+	if err == nil || !strings.Contains(err.Error(), "range 2 is already held") {
 		t.Errorf("the error is %v", err)
 	}
 	var lasted []time.Duration
