@@ -29,7 +29,9 @@ func (e env) Samples(r base.RangeID, nodes []base.NodeID) {
 			if err == nil {
 				err = m.Decode(body)
 			}
-			_ = e.store.Post(r, replica.ClockSample{Node: n, WallMS: m.WallMS, Failed: err != nil, RequestedAt: requestedAt})
+			_ = e.store.Post(r, replica.ClockSample{
+				Node: n, WallMS: m.WallMS, Failed: err != nil, RequestedAt: requestedAt,
+			})
 		})
 	}
 }

@@ -5,8 +5,8 @@ import (
 	"unicode"
 )
 
-// ShellQuote quotes a name or a path, if necessary, so that a shell reads it as a single word. Use it in
-// the commands that remedies suggest, because users paste those into a shell.
+// ShellQuote quotes a name or a path, if necessary, so that a shell reads it as a single word. Use
+// it in the commands that remedies suggest, because users paste those into a shell.
 func ShellQuote(text string) string {
 	special := func(r rune) bool {
 		return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune("-_./:", r)

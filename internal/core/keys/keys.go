@@ -38,8 +38,8 @@ const (
 	// FamilyRequest records publish requests, to deduplicate their retries. The suffix is the
 	// minute, the request ID, the first event and the number of events.
 	FamilyRequest Family = 0x2b
-	// FamilyCountCheckpoint holds count checkpoints: the number of events up to a position below the
-	// range clock. The suffix is that position.
+	// FamilyCountCheckpoint holds count checkpoints: the number of events up to a position below
+	// the range clock. The suffix is that position.
 	FamilyCountCheckpoint Family = 0x2c
 	FamilyKeyIndex        Family = 0x2d // index of events by ordering key and sequence, if the topic enables it
 	FamilyGuard           Family = 0x2e // events whose guard is not evaluated yet; the suffix is the position

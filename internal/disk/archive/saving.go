@@ -96,16 +96,16 @@ func chunkKey(r uint64, from []byte) string {
 	return string(from)
 }
 
-// UnchangedRange returns the base backup's entry for a range. ok is true only if the range has not been
-// written since, so that the entry can be reused as it is.
+// UnchangedRange returns the base backup's entry for a range. ok is true only if the range has not
+// been written since, so that the entry can be reused as it is.
 func (s *Saving) UnchangedRange(cluster string, now Range) (r Range, ok bool) {
 	r, ok = s.baseRanges[now.ID]
 	return r, ok && s.baseCluster == cluster && r.Index == now.Index && r.Term == now.Term
 }
 
-// KnownChunk returns the chunk of range r that starts at the key from, if the base backup or an earlier
-// attempt of this backup has stored one. sum is its SHA-256, and is empty if there is no such
-// chunk.
+// KnownChunk returns the chunk of range r that starts at the key from, if the base backup or an
+// earlier attempt of this backup has stored one. sum is its SHA-256, and is empty if there is no
+// such chunk.
 func (s *Saving) KnownChunk(r uint64, from []byte) (c Chunk, sum []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

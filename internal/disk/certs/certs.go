@@ -346,7 +346,8 @@ func CheckUser(name string) error {
 	if name == "" || name == Node || len(name) > 64 || strings.ContainsAny(name, `/\:`) ||
 		strings.HasPrefix(name, ".") {
 		return fault.New(fault.Invalid, "%q is not a valid user name",
-			name).WithRemedy("use at most 64 bytes, without slashes, colons or a leading dot; the name %s is reserved", Node)
+			name).WithRemedy("use at most 64 bytes, without slashes, colons or a leading dot; the name %s is reserved",
+			Node)
 	}
 	return nil
 }

@@ -77,10 +77,11 @@ func (d Dir) issueNode(to string, hosts []string) error {
 	return d.issue(to, Node, hosts, x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth)
 }
 
-// EnsureNode ensures that the directory has a node certificate from the CA whose key is in ca.key. It
-// issues a new one if the current one is invalid, expires soon, lacks one of the hosts, or comes
+// EnsureNode ensures that the directory has a node certificate from the CA whose key is in ca.key.
+// It issues a new one if the current one is invalid, expires soon, lacks one of the hosts, or comes
 // from another CA. The exception is a certificate of another CA that an operator has installed as a
-// replacement. EnsureNode leaves that one unchanged, and returns an error because it cannot renew it.
+// replacement. EnsureNode leaves that one unchanged, and returns an error because it cannot renew
+// it.
 func (d Dir) EnsureNode(hosts ...string) error {
 	ca, err := d.issuer()
 	if err != nil {

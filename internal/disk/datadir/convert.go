@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// FirstFormat is the data format of the first release. Convert upgrades a directory from this format.
+	// FirstFormat is the data format of the first release. Convert upgrades a directory from this
+	// format.
 	FirstFormat = 1
 	// lastPebbleLogFormat is the last data format whose log store was a Pebble store, in the
 	// directory OldLog. ReplaceLog replaces that store with a journal.

@@ -111,9 +111,9 @@ func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 	m.hard, m.exists = hs, true
 }
 
-// BeginProtocolEpoch starts a new protocol epoch, after the range has changed its replication protocol (C7). It
-// empties the log, whose next entry is the one after mark, and writes the epoch and its first hard
-// state.
+// BeginProtocolEpoch starts a new protocol epoch, after the range has changed its replication
+// protocol (C7). It empties the log, whose next entry is the one after mark, and writes the epoch
+// and its first hard state.
 func (b *Batch) BeginProtocolEpoch(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)

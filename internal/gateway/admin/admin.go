@@ -49,8 +49,8 @@ type Options struct {
 	LogDropped func() uint64
 	// AuditLost returns the number of lines that could not be written to the audit log.
 	AuditLost func() uint64
-	// CertificateExpiry returns when the node's certificate expires, or the zero time if the node has
-	// no certificate.
+	// CertificateExpiry returns when the node's certificate expires, or the zero time if the node
+	// has no certificate.
 	CertificateExpiry func() time.Time
 	// StoreBytes returns the size of the state store on disk.
 	StoreBytes func() uint64
@@ -124,11 +124,12 @@ func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
 // called, they are open to all callers, unless Withhold has been called.
 func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.authorizer.Store(g) }
 
-// RequireAuthorizer makes the server reject requests for metrics and profiles until SetAuthorizer is called.
-// A node calls it when it starts in a cluster that has access control enabled.
+// RequireAuthorizer makes the server reject requests for metrics and profiles until SetAuthorizer
+// is called. A node calls it when it starts in a cluster that has access control enabled.
 func (s *Server) RequireAuthorizer() { s.withheld.Store(true) }
 
-// AccessControlEnabled reports whether access control is enabled, so that each request is authorized.
+// AccessControlEnabled reports whether access control is enabled, so that each request is
+// authorized.
 func (s *Server) AccessControlEnabled() bool {
 	g := s.authorizer.Load()
 	return g != nil && !g.Open()
@@ -165,8 +166,8 @@ func deniedStatus(err error) int {
 	}
 }
 
-// SetStopping marks the node as shutting down. From then on it reports itself healthy but not ready,
-// so that load balancers stop sending requests to it.
+// SetStopping marks the node as shutting down. From then on it reports itself healthy but not
+// ready, so that load balancers stop sending requests to it.
 func (s *Server) SetStopping() { s.stopping.Store(true) }
 
 // Handler returns the handler for all paths.

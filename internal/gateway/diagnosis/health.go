@@ -174,7 +174,8 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 			scarce = append(scarce, v.Nodes[i].Node.Node)
 		}
 	}
-	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count, v.UnderReplicated.Count
+	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count,
+		v.UnderReplicated.Count
 	if len(down) > 0 {
 		text := enumerate("node", "is", "are", down) + " unreachable (no recent heartbeat)"
 		if v.Touched > 0 {

@@ -31,8 +31,8 @@ type Keys interface {
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
 	// KeyspaceName returns the name of a keyspace, or "" if it is not cached on this node.
 	KeyspaceName(id base.KeyspaceID) string
-	// GuardKeyspace is like Keyspace, for the keyspace that the guard of a new event reads. It fails if
-	// any node of the cluster does not support event guards.
+	// GuardKeyspace is like Keyspace, for the keyspace that the guard of a new event reads. It
+	// fails if any node of the cluster does not support event guards.
 	GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 	Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)

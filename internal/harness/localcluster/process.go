@@ -72,8 +72,8 @@ func (p *Process) PID() int {
 	return p.cmd.Process.Pid
 }
 
-// ExitError returns the result of the process's last exit. That is nil if it exited with status 0, is
-// running or never ran, and an *exec.ExitError otherwise.
+// ExitError returns the result of the process's last exit. That is nil if it exited with status 0,
+// is running or never ran, and an *exec.ExitError otherwise.
 func (p *Process) ExitError() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

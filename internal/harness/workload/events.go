@@ -110,9 +110,9 @@ func (e *Events) Consume(ctx context.Context, published int64, duration time.Dur
 	return t, err
 }
 
-// PublishAndConsume measures end-to-end throughput: it publishes events as l specifies, and receives them
-// concurrently. The result counts the events that the groups received, and its latencies run from
-// an event's due time to its receipt.
+// PublishAndConsume measures end-to-end throughput: it publishes events as l specifies, and
+// receives them concurrently. The result counts the events that the groups received, and its
+// latencies run from an event's due time to its receipt.
 func (e *Events) PublishAndConsume(ctx context.Context, l Load, w io.Writer) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {

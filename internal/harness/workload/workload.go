@@ -78,7 +78,9 @@ func observe(h *hdrhistogram.Histogram, d time.Duration) {
 
 // Run generates the load and measures it. It prints progress to w once a second.
 func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
-	r := &run{Load: l, start: time.Now(), total: Tally{OpsByClient: make([]int64, l.Clients), Latencies: newHistogram()}}
+	r := &run{
+		Load: l, start: time.Now(), total: Tally{OpsByClient: make([]int64, l.Clients), Latencies: newHistogram()},
+	}
 	var wg sync.WaitGroup
 	for i := range l.Clients {
 		wg.Go(func() { r.client(ctx, i) })

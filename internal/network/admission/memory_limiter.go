@@ -126,8 +126,8 @@ func Hold(ctx context.Context, n int) error {
 	return nil
 }
 
-// HoldFunc returns a function that reserves memory as Hold does, for data that is read in pieces. It
-// returns nil if ctx has no call.
+// HoldFunc returns a function that reserves memory as Hold does, for data that is read in pieces.
+// It returns nil if ctx has no call.
 func HoldFunc(ctx context.Context) func(n int) error {
 	c, ok := ctx.Value(callKey{}).(*Call)
 	if !ok {

@@ -87,8 +87,8 @@ func (w *Waits) end(x *wait) {
 	}
 }
 
-// NotePressure records that a request was rejected for lack of memory, so that the next Sweep uses the
-// shorter timeout Pressed.
+// NotePressure records that a request was rejected for lack of memory, so that the next Sweep uses
+// the shorter timeout Pressed.
 func (w *Waits) NotePressure() {
 	if !w.pressed.Load() { // avoids most writes to the shared variable
 		w.pressed.Store(true)

@@ -157,7 +157,8 @@ func TestUninitializedNodeAcceptsNoMessages(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, _, err = handshakeGRPC(conn, l.Addr().String(), handshake{})
-	if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "does not accept node-to-node messages over gRPC") {
+	if fault.KindOf(err) != fault.Unavailable ||
+		!strings.Contains(err.Error(), "does not accept node-to-node messages over gRPC") {
 		t.Errorf("the error is %v", err)
 	}
 }

@@ -9,7 +9,8 @@ import (
 )
 
 func appendChainOrder(b []byte, x *allocator.ChainOrder) []byte {
-	b = codec.AppendBool(codec.AppendBool(append(codec.AppendNumbers(b, uint64(x.Range)), byte(x.Do), x.At), x.AcceptDataLoss),
+	b = codec.AppendBool(codec.AppendBool(append(codec.AppendNumbers(b, uint64(x.Range)), byte(x.Do), x.At),
+		x.AcceptDataLoss),
 		x.DryRun)
 	return codec.AppendList(b, x.Nodes, func(b []byte, n *base.NodeID) []byte {
 		return codec.AppendNumbers(b, uint64(*n))

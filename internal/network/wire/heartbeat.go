@@ -13,8 +13,8 @@ import (
 type Heartbeat struct {
 	Node     catalogue.Node
 	Capacity allocator.Capacity
-	// NodesAsOf is the AsOf of the last HeartbeatReply that the node received. The node has the list of
-	// the cluster's nodes as of that timestamp. 0 means that it has no list.
+	// NodesAsOf is the AsOf of the last HeartbeatReply that the node received. The node has the
+	// list of the cluster's nodes as of that timestamp. 0 means that it has no list.
 	NodesAsOf base.Timestamp
 	// Number is a sequence number that increases by one with each heartbeat of the process.
 	Number uint64

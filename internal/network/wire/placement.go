@@ -55,8 +55,8 @@ func (x *PlacementRequest) Reads() bool {
 	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 || x.Fits != nil
 }
 
-// RequiredLevel returns the feature level that a node needs to decode the request, and a description of the
-// feature for error messages. The level is 0 if every node can decode it.
+// RequiredLevel returns the feature level that a node needs to decode the request, and a
+// description of the feature for error messages. The level is 0 if every node can decode it.
 func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
 	switch {
 	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// CreateTarget creates an empty keyspace or topic for a target, and sets t.ID. It keeps the data of an
-// interrupted restore only if resumes is set and that restore was loading the same data.
+// CreateTarget creates an empty keyspace or topic for a target, and sets t.ID. It keeps the data of
+// an interrupted restore only if resumes is set and that restore was loading the same data.
 func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (err error) {
 	if err = b.Check(ctx, t, resumes); err != nil || t.Complete {
 		return err

@@ -159,8 +159,8 @@ func (q *Request) step(f func()) {
 func (q *Request) resume() bool { return q.state.Swap(running) != expired }
 
 // Begin starts an asynchronous request. The task's Done is called within timeout, which must be at
-// least MinAsyncTimeout. Begin returns false, and starts nothing, if the first attempt would have to
-// queue for admission. The caller should then fall back to Do.
+// least MinAsyncTimeout. Begin returns false, and starts nothing, if the first attempt would have
+// to queue for admission. The caller should then fall back to Do.
 func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) bool {
 	rt, ok := r.CachedRoute(q.Span.Start)
 	ok = ok && rt.Desc.Span.Contains(q.Span)

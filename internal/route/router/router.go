@@ -116,8 +116,8 @@ func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error
 	return func() { r.limiter.Leave(rt.Desc.Range) }, nil
 }
 
-// WithTimeout returns a context with the router's timeout, or with a deadline just before that of ctx if
-// that is earlier.
+// WithTimeout returns a context with the router's timeout, or with a deadline just before that of
+// ctx if that is earlier.
 func (r *Router) WithTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return within(ctx, r.timeout(r.opts.Timeout))
 }

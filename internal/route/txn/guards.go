@@ -40,8 +40,8 @@ func (t *Transactions) Decide(r base.RangeID) {
 	}
 }
 
-// GuardKeyspace returns the ID of the keyspace that the guard of a new event will read. It fails unless
-// all nodes support guards.
+// GuardKeyspace returns the ID of the keyspace that the guard of a new event will read. It fails
+// unless all nodes support guards.
 func (k Keys) GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	if k.txns.store.Level() < command.GuardLevel {
 		return 0, fault.New(fault.Unavailable,

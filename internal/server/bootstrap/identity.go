@@ -28,9 +28,9 @@ type Identity struct {
 	Known []base.NodeDescriptor
 	// System is the last known descriptor of the system range, used to reach it after a restart.
 	System base.RangeDescriptor
-	// AccessControl is set if access control was enabled when this node last checked, or if the node has
-	// never learned the setting. After a restart, such a node serves no clients until it has
-	// received the current access control state.
+	// AccessControl is set if access control was enabled when this node last checked, or if the
+	// node has never learned the setting. After a restart, such a node serves no clients until it
+	// has received the current access control state.
 	AccessControl bool
 	// FormedWithAccessControl is set if the cluster was formed with access control enabled.
 	FormedWithAccessControl bool

@@ -20,7 +20,8 @@ type Self struct {
 	dir        *datadir.Dir
 	joined     chan struct{} // closed once the node has an identity
 
-	// FormsWithAccessControl is set if a cluster that this node forms starts with access control enabled.
+	// FormsWithAccessControl is set if a cluster that this node forms starts with access control
+	// enabled.
 	FormsWithAccessControl bool
 
 	mu sync.Mutex

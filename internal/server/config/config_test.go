@@ -193,7 +193,8 @@ func TestParseBytes(t *testing.T) {
 	}
 }
 
-// Whitespace, carriage returns and quotes around a setting, as Windows and Docker leave them, do not change its value.
+// Whitespace, carriage returns and quotes around a setting, as Windows and Docker leave them, do
+// not change its value.
 func TestLoadTrimsWhitespaceAndQuotes(t *testing.T) {
 	const file = "data-dir: /d\nlisten: 127.0.0.1:1\njoin: a:1, b:2\nlocality: region=eu, zone=a\ndown-after: 1d\n" +
 		"log-format: JSON\nmemory:\n"

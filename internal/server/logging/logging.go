@@ -37,8 +37,8 @@ func New(out io.Writer) *Writer {
 	return w
 }
 
-// OnDropped sets a callback that reports dropped lines. The Writer's goroutine calls f with their number
-// once it can write again. f may log.
+// OnDropped sets a callback that reports dropped lines. The Writer's goroutine calls f with their
+// number once it can write again. f may log.
 func (w *Writer) OnDropped(f func(lost uint64)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

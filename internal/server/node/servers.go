@@ -39,7 +39,9 @@ func newServers(m *member) *servers {
 		client: grpc.NewServer(append(clientServerOptions(), n.admin.ServerOptions()...)...),
 		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
 		health: n.admin.Checks(),
-		waits:  &admission.Waits{Now: time.Now, MaxWait: o.ClientTimeout, MaxWaitUnderPressure: min(o.ClientTimeout, 5*time.Second)},
+		waits: &admission.Waits{
+			Now: time.Now, MaxWait: o.ClientTimeout, MaxWaitUnderPressure: min(o.ClientTimeout, 5*time.Second),
+		},
 	}
 	limiter := &admission.MemoryLimiter{Bytes: n.memory.requests, Streams: n.memory.streams, OnReject: func() {
 		s.waits.NotePressure()

@@ -26,8 +26,8 @@ type View struct {
 	DeadAfter time.Duration         // a node counts as dead after this long without a report
 	Nodes     map[base.NodeID]*Node // the nodes that have reported in this term
 	Moved     map[base.RangeID]Moved
-	// Reported holds descriptors that range leaders have reported, and that the catalogue lacks or has
-	// with lower epochs.
+	// Reported holds descriptors that range leaders have reported, and that the catalogue lacks or
+	// has with lower epochs.
 	Reported map[base.RangeID]*base.RangeDescriptor
 	// Leases tracks the node leases granted in this term. While a node holds a lease, its chain
 	// replicas may serve reads locally.

@@ -14,7 +14,9 @@ import (
 // chained returns a chain in epoch 7 and term 5. Text has the ids of its replicas, each with the
 // sign of its role. All report, and hold leases.
 func chained(text string) *Chain {
-	c := &Chain{Epoch: 7, Term: 5, NextReplica: 9, Spare: func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false }}
+	c := &Chain{Epoch: 7, Term: 5, NextReplica: 9, Spare: func() (base.NodeID, base.InstanceID, bool) {
+		return 0, 0, false
+	}}
 	for _, r := range recorded(text).Members {
 		c.Members = append(c.Members, Member{ReplicaDescriptor: r, LastHeard: minute, Alive: true, Report: Replica{
 			Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: true, Commit: 5000,
@@ -128,7 +130,9 @@ func TestChainSteps(t *testing.T) {
 			c.member(3).Report.WaitsFor, c.member(3).Report.WaitedMS = 2, 2000
 			c.member(2).Report.WaitsFor, c.member(2).Report.WaitedMS = 1, 500
 		}, ""},
-		{"not for long", "1 2 3", func(c *Chain) { c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 999 }, ""},
+		{"not for long", "1 2 3", func(c *Chain) {
+			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 999
+		}, ""},
 		{"neighbours blame each other", "1 2 3", func(c *Chain) {
 			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 2, 1000
 			c.member(2).Report.WaitsFor, c.member(2).Report.WaitedMS = 1, 1000

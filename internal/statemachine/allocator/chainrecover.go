@@ -41,7 +41,8 @@ func (c *Chain) recovered(
 	case awaited.Report.Replica != awaited.Replica:
 		loses += fmt.Sprintf(", and it is unknown how many more entries node %d has", awaited.Node)
 	case awaited.Report.Last > from.Report.Last:
-		loses += fmt.Sprintf(", and node %d also had entries %d to %d", awaited.Node, from.Report.Last+1, awaited.Report.Last)
+		loses += fmt.Sprintf(", and node %d also had entries %d to %d",
+			awaited.Node, from.Report.Last+1, awaited.Report.Last)
 	default:
 		loses += fmt.Sprintf(", and node %d had no later entries at its last report", awaited.Node)
 	}

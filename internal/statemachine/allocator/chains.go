@@ -70,8 +70,9 @@ func Unavailable(steps []ChainStep) (n int) {
 // chain builds the Chain for a range from its record, the reports and the chain's history.
 func (p *Pass) chain(s visitedRange) *Chain {
 	d := s.RangeDescriptor
-	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, NextReplica: d.NextReplica,
-		Wanted: p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
+	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term,
+		NextReplica: d.NextReplica,
+		Wanted:      p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
 			h, moves := p.movesTo(d)
 			if !moves {
 				h = p.spare(d)

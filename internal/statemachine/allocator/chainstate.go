@@ -184,7 +184,8 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 // longestLog returns the reporting replica with the longest log, or nil if none has data.
 func (c *Chain) longestLog() (best *Member) {
 	for i := range c.Members {
-		if m := &c.Members[i]; m.reporting() && m.Report.Commit > 0 && (best == nil || m.Report.Last > best.Report.Last) {
+		if m := &c.Members[i]; m.reporting() && m.Report.Commit > 0 &&
+			(best == nil || m.Report.Last > best.Report.Last) {
 			best = m
 		}
 	}

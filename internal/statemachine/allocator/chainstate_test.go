@@ -70,7 +70,8 @@ func TestChainStates(t *testing.T) {
 		{"the last one with all data is silent", "1 2+ 3-", func(v *View) {
 			v.Nodes[11].LastHeard -= clock.Mono(50 * time.Second)
 		},
-			ChainUnavailable, "node 11 (serving, unreachable for 50s) has all data|restart that node|recover 10 --from 12"},
+			ChainUnavailable,
+			"node 11 (serving, unreachable for 50s) has all data|restart that node|recover 10 --from 12"},
 		{"the last one with all data has lost them", "1 2+ 3-", func(v *View) {
 			node(11, 5, v)
 		}, ChainLost, "node 11 has lost its stores|from a backup"},
@@ -197,7 +198,8 @@ func TestReorder(t *testing.T) {
 				t.Errorf("%s: nothing changes, want %q", x.what, x.want)
 			}
 		default:
-			if d := c.decide(to, "a user requested this chain order"); d.String() != x.want || c.Allows(d.Record) != nil {
+			if d := c.decide(to, "a user requested this chain order"); d.String() != x.want ||
+				c.Allows(d.Record) != nil {
 				t.Errorf("%s: %q, want %q; %v", x.what, d, x.want, c.Allows(d.Record))
 			}
 		}

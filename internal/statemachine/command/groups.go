@@ -12,8 +12,8 @@ import (
 
 // This file encodes, decodes and applies the commands for consumer groups and retention.
 
-// SettleHeader returns the header for a Settle command. The redelivery delay of a failed event starts at
-// the command's time, so a Settle that contains failures requests a time from the oracle.
+// SettleHeader returns the header for a Settle command. The redelivery delay of a failed event
+// starts at the command's time, so a Settle that contains failures requests a time from the oracle.
 func SettleHeader(s *timeline.Settle) Header {
 	h := Header{Kind: KindSettle}
 	for i := range s.Batches {

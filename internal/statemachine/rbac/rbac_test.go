@@ -175,7 +175,8 @@ func TestSnapshot(t *testing.T) {
 		[]*User{{Name: "ann", Grants: grantsOf(t, "read:shop/a/*"), Roles: []string{"staff", "gone"}, Since: 4}},
 		[]*Role{{Name: "staff", Grants: grantsOf(t, "view", "write:shop/a/*")}},
 		[]*Token{
-			{Name: "old", User: "ann", Hash: hash(1), CreatedAtChange: 3}, {Name: "new", User: "ann", Hash: hash(2), CreatedAtChange: 5},
+			{Name: "old", User: "ann", Hash: hash(1), CreatedAtChange: 3},
+			{Name: "new", User: "ann", Hash: hash(2), CreatedAtChange: 5},
 			{Name: "ben's", User: "ben", Hash: hash(3), CreatedAtChange: 5},
 		})
 	ann := b.Permissions("ann")

@@ -57,8 +57,8 @@ func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, boo
 	return next, len(rest) > 0 && !overruled
 }
 
-// EndsRequest reports whether a failed attempt ends its request, so that the client may be told that
-// nothing was written. ambiguous is set if any attempt of the request may have committed.
+// EndsRequest reports whether a failed attempt ends its request, so that the client may be told
+// that nothing was written. ambiguous is set if any attempt of the request may have committed.
 func (v *Verdict) EndsRequest(ambiguous bool) bool {
 	kind := fault.KindOf(v.Cause)
 	return v.Final || !ambiguous && (kind == fault.NotFound || kind == fault.TooLarge)

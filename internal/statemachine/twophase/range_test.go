@@ -59,7 +59,8 @@ func (r *replica) apply(kind command.Kind, request uint64, body any) command.Res
 	if err := again.Rebuild(r.view, r.state.Descriptor.Span); err != nil {
 		r.t.Fatal(err)
 	}
-	if got, want := r.book.PreparedBefore(base.MaxTimestamp), again.PreparedBefore(base.MaxTimestamp); !reflect.DeepEqual(got, want) {
+	if got, want := r.book.PreparedBefore(base.MaxTimestamp),
+		again.PreparedBefore(base.MaxTimestamp); !reflect.DeepEqual(got, want) {
 		r.t.Fatalf("after a %v, the book has %+v, and the store %+v", kind, got, want)
 	}
 	if n, err := mvcc.CountLocks(r.view, r.state.Descriptor.Span); err != nil || n != r.state.Locks {

@@ -121,8 +121,8 @@ type Response struct {
 	// Done is set after a Prewrite if the request has taken effect at timestamp At, either through
 	// an earlier attempt or through a one-phase commit. The part is then not prepared.
 	Done bool
-	// NeverPrepared is set by the host after a failed Prewrite if the part is not prepared and no message
-	// that could still prepare it is in flight.
+	// NeverPrepared is set by the host after a failed Prewrite if the part is not prepared and no
+	// message that could still prepare it is in flight.
 	NeverPrepared bool
 	InUse         bool // after a Close: transactions still depend on the range
 }

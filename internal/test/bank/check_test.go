@@ -52,10 +52,11 @@ func TestCheckTransfersDetectsAnomalies(t *testing.T) {
 		{"invented", "no client started transfer 5", func(c []change, _ map[string]outcome) []change {
 			return append(c, change{2, 40, 93, "5"}, change{3, 40, 110, "5"})
 		}},
-		{"mixed", "revision 30 contains writes of both transfers 4 and 6", func(c []change, _ map[string]outcome) []change {
-			c[len(c)-1].by = "6"
-			return c
-		}},
+		{"mixed", "revision 30 contains writes of both transfers 4 and 6",
+			func(c []change, _ map[string]outcome) []change {
+				c[len(c)-1].by = "6"
+				return c
+			}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			reported := maps.Clone(reported)

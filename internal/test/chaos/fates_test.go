@@ -109,7 +109,9 @@ func (l *eventLoad) cancel(ctx context.Context, c *client.Client, refs []client.
 				l.blame("%s was published, and its cancel did not find it", ref.MessageID)
 			}
 		}
-		l.recorder.Cancelled(lincheck.Cancel{EventID: lincheck.EventID{Topic: l.topic, ID: ref.MessageID}, MaybeDelivered: late})
+		l.recorder.Cancelled(lincheck.Cancel{
+			EventID: lincheck.EventID{Topic: l.topic, ID: ref.MessageID}, MaybeDelivered: late,
+		})
 		l.mu.Lock()
 		delete(l.published, ref.MessageID)
 		l.changed[cancelled]++

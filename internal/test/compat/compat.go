@@ -122,8 +122,8 @@ func Commands(ctx context.Context, p Program, command ...string) (l List) {
 //go:embed session.txt
 var session string
 
-// RunSession runs the script session.txt, which uses every command of the last release. It lists the
-// exit codes, the error reasons, and the names and types of the JSON fields that result. The
+// RunSession runs the script session.txt, which uses every command of the last release. It lists
+// the exit codes, the error reasons, and the names and types of the JSON fields that result. The
 // program commands runs the command lines, and the program node runs the nodes, with their data in
 // dir.
 func RunSession(ctx context.Context, commands, node Program, dir string) (l List, err error) {

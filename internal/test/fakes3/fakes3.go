@@ -54,8 +54,8 @@ func New(t testing.TB) *Store {
 	return s
 }
 
-// Intercept installs a handler that intercepts each request. If the handler writes a response or panics
-// with http.ErrAbortHandler, the store does not process the request. Passing nil removes the
+// Intercept installs a handler that intercepts each request. If the handler writes a response or
+// panics with http.ErrAbortHandler, the store does not process the request. Passing nil removes the
 // handler.
 func (s *Store) Intercept(f http.HandlerFunc) {
 	if f == nil {

@@ -29,8 +29,8 @@ type Cluster struct {
 	t      *testing.T
 }
 
-// NewCluster prepares a cluster but starts no node. The nodes are killed when the test ends, and the
-// tails of their logs are printed if it failed.
+// NewCluster prepares a cluster but starts no node. The nodes are killed when the test ends, and
+// the tails of their logs are printed if it failed.
 func NewCluster(t *testing.T, o localcluster.Options) *Cluster {
 	t.Helper()
 	lc, err := localcluster.New(o)

@@ -26,7 +26,8 @@ type Store interface {
 	Txn(ctx context.Context, ifs, then []Pair) (done bool, err error)
 	// Range returns a consistent snapshot of all keys with a prefix.
 	Range(ctx context.Context, prefix string) (map[string]string, error)
-	// Rejected reports whether a write that failed with err definitely had no effect and never will.
+	// Rejected reports whether a write that failed with err definitely had no effect and never
+	// will.
 	Rejected(err error) bool
 }
 
