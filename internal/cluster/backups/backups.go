@@ -235,7 +235,8 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	}
 	if err == nil && attempt.snapshot == nil {
 		b.leave(attempt)
-		err = fault.New(fault.Invalid, "node %d has not taken its snapshot for this backup yet", b.opts.Node)
+		err = fault.New(fault.Invalid,
+			"cannot read the backup's snapshot on node %d: the node has not taken the snapshot yet", b.opts.Node)
 	}
 	if err != nil {
 		done(nil, err)

@@ -523,9 +523,9 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		var cause *fault.Error
 		switch {
 		case s.groupDeleted:
-			cause = fault.New(fault.NotFound, "the group was deleted")
+			cause = fault.New(fault.NotFound, "the session ended because its consumer group was deleted")
 		case s.lastSeen.Add(d.opts.SessionTimeout) <= now:
-			cause = fault.New(fault.Unavailable, "the session expired: it was not refreshed for %v",
+			cause = fault.New(fault.Unavailable, "the consumer's session expired because it was not refreshed for %v",
 				d.opts.SessionTimeout)
 		default:
 			continue

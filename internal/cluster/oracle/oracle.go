@@ -74,16 +74,18 @@ func (o Options) Validate() error {
 	o.setDefaults()
 	switch {
 	case o.MaxClockOffsetMS < 0:
-		return fault.New(fault.Invalid, "the maximum clock offset must not be negative")
+		return fault.New(fault.Invalid, "the maximum clock offset must not be negative, got %d ms", o.MaxClockOffsetMS)
 	case o.Election < 2*time.Millisecond || o.Election%time.Millisecond != 0:
 		return fault.New(fault.Invalid,
 			"the election timeout must be a whole number of milliseconds and at least 2 ms, got %v", o.Election)
 	case o.SampleEvery < time.Millisecond:
 		return fault.New(fault.Invalid, "the clock sampling interval must be at least 1 ms, got %v", o.SampleEvery)
 	case o.SlewPerMille < 0 || o.SlewPerMille > 100:
-		return fault.New(fault.Invalid, "the slew rate must be between 0 and 100 ‰, got %d", o.SlewPerMille)
+		return fault.New(fault.Invalid, "the timestamp oracle's slew rate must be between 0 and 100 per mille, got %d",
+			o.SlewPerMille)
 	case o.StepRounds < 0:
-		return fault.New(fault.Invalid, "the number of rounds before a clock step must not be negative")
+		return fault.New(fault.Invalid, "the number of clock sampling rounds before the timestamp oracle steps its "+
+			"time must not be negative, got %d", o.StepRounds)
 	}
 	return nil
 }
@@ -312,7 +314,8 @@ func (o *Oracle) Issue(n int, now clock.Mono) (base.Timestamp, error) {
 	first := max(o.latest+1, o.floor, base.TimestampAt(o.time.ms(o.now)))
 	if first+base.Timestamp(n) > o.bound {
 		o.counters.BoundStalls++
-		return 0, fault.New(fault.Unavailable, "the timestamp oracle has not yet persisted its next upper bound").
+		return 0, fault.New(fault.Unavailable,
+			"the timestamp oracle cannot issue timestamps until it has persisted a new upper bound for them").
 			WithRemedy(
 				"retry; if the error persists, the system range cannot commit writes: run `almanac cluster status`")
 	}
@@ -334,11 +337,13 @@ func (o *Oracle) Unavailable() error {
 			o.round.responses(), len(o.round.voters)).WithRemedy("retry within an election timeout")
 	case Starting:
 		return fault.New(fault.Unavailable,
-			"the timestamp oracle is starting: its node has not yet applied the first log entry of its term").
+			"the timestamp oracle is starting: its node has just become the leader, and has not yet applied the "+
+				"first log entry of its term").
 			WithRemedy("retry; if the error persists, the system range has lost its quorum")
 	case Waiting:
 		return fault.New(fault.Unavailable,
-			"the timestamp oracle is waiting for its time to pass the previous leader's upper bound").
+			"the timestamp oracle is waiting for its time to pass the highest timestamp that the previous leader may "+
+				"have issued").
 			WithRemedy("retry within an election timeout")
 	}
 	return nil

@@ -34,7 +34,8 @@ func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 		ops = append(ops, remove(base.PointSpan(key)))
 	}
 	if slices.ContainsFunc(ops, func(op mvcc.Op) bool { return !catalogue.AccessSpan().Contains(op.Span) }) {
-		return fault.New(fault.Invalid, "a change of permissions must not modify records outside access control")
+		return fault.New(fault.Invalid,
+			"a request to change users or permissions must modify only access control records")
 	}
 	t.write(ops, func(_ base.Timestamp, err error) {
 		if err != nil {

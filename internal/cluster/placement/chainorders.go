@@ -19,7 +19,7 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 		if r.deadline != 0 && t.now.Add(resubmitDelay) >= r.deadline {
 			r.respond(nil, fault.New(fault.Deadline, "range %d has not been changed yet: %s",
 				o.Range, reason).OnRange(o.Range).
-				WithRemedy("see almanac cluster chains, and repeat the command"))
+				WithRemedy("check the chain's state with `almanac cluster chains`, then repeat the command"))
 			return
 		}
 		t.after(resubmitDelay, func() { t.submit(r) })

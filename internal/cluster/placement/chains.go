@@ -45,7 +45,8 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	past.Decided(s.Chain, s.Decision, t.now)
 	if s.Record == nil && s.Fence.Replica == 0 {
 		if changed {
-			t.opts.Logger.Warn("a chain is waiting for a node", "range", s.Range, "node", s.Waits, "why", s.Reason)
+			t.opts.Logger.Warn("a chain cannot be reconfigured yet: it is waiting for a node", "range", s.Range, "node",
+				s.Waits, "why", s.Reason)
 		}
 		return false
 	}
@@ -77,12 +78,12 @@ func (t *chains) endLogs(list []allocator.Ending) {
 		}
 		t.changing[x.Range] = true
 		log := t.opts.Logger.With("range", x.Range, "protocol", x.Seal.To)
-		log.Info("a range is about to change its protocol")
+		log.Info("a range is about to change its replication protocol")
 		t.call(x.To, wire.MethodSeal, x.Range, &x.Seal, replicaTimeout, func(err error) {
 			delete(t.changing, x.Range)
 			if err != nil {
 				delete(t.view.Switching, x.Range)
-				log.Info("could not start the protocol change of a range; will retry", "err", err)
+				log.Info("could not start changing the replication protocol of a range; will retry", "err", err)
 			}
 		})
 	}
@@ -128,7 +129,8 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 			written, causes = append(written, next), append(causes, s.Cause)
 		}
 		if len(ops) == 0 {
-			finish(fault.New(fault.Conflict, "the chain's configuration was changed concurrently"))
+			finish(fault.New(fault.Conflict,
+				"cannot write the chain's new configuration: another change was made concurrently"))
 			return
 		}
 		t.term.write(ops, func(asOf base.Timestamp, err error) {

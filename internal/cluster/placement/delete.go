@@ -118,8 +118,8 @@ func errBeingDeleted(what, name string) error {
 // changed. Its kind is UnknownOutcome, because a retry might find nothing left to delete.
 func errDeletionInterrupted(err error) error {
 	return fault.Wrap(fault.UnknownOutcome, err,
-		"the cluster's leader changed during the deletion; if the deletion had started, the new leader will "+
-			"complete it")
+		"the cluster's leader changed during the deletion, so the outcome is unknown; if the deletion had started, "+
+			"the new leader will complete it")
 }
 
 // respond sends the result of the deletion to the waiting caller, if there is one.
@@ -230,8 +230,8 @@ func (d *deletion) ended(x *base.RangeDescriptor) bool {
 // overdue is the error for a caller whose deletion is still waiting for a range.
 func (d *deletion) overdue(open *base.RangeDescriptor) error {
 	return fault.New(fault.UnknownOutcome, "%s", d.waitsFor(open)).OnRange(open.Range).
-		WithRemedy("start these nodes, and the deletion continues by itself; remove those that are permanently lost: " +
-			"almanac cluster remove NODE")
+		WithRemedy("start the range's nodes, and the deletion continues by itself; if a node is permanently lost, " +
+			"remove it: almanac cluster remove NODE")
 }
 
 // waitsFor explains to the user which range the deletion is waiting for.

@@ -29,7 +29,8 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 		return nil
 	}
 	if is, was := report.Node.Incarnation, known.Incarnation; is != was && !is.After(was) {
-		return fault.New(fault.Invalid, "heartbeat from an outdated process: a newer process has started as node %d",
+		return fault.New(fault.Invalid,
+			"rejected a heartbeat from an outdated process: a newer process has started as node %d",
 			from)
 	}
 	if t.writing {

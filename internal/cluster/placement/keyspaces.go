@@ -143,7 +143,7 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 	}
 	if k.ID == base.DefaultKeyspace {
 		return fault.New(fault.Invalid, "the keyspace %q can't be deleted: etcd's clients use it", name).
-			WithRemedy("delete its keys: almanac kv del --prefix ''")
+			WithRemedy("delete the keyspace's keys instead: almanac kv del --prefix ''")
 	}
 	t.drop(r, catalogue.Deletion{Keyspace: k.ID})
 	return nil
@@ -157,7 +157,8 @@ func (t *owners) userKeyspace(name, done string) (*catalogue.Keyspace, error) {
 		return nil, catalogue.UnknownKeyspace(name)
 	}
 	if k.ID == base.SystemKeyspace {
-		return nil, fault.New(fault.Invalid, "the keyspace %q can't be %s: it holds the catalogue",
+		return nil, fault.New(fault.Invalid,
+			"the keyspace %q can't be %s: it holds the catalogue of the cluster's metadata",
 			name, done).WithRemedy("see almanac keyspace list")
 	}
 	return k, nil

@@ -92,15 +92,16 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 	}
 	if t.view.Catalogue.Range(id).Target > 0 {
 		return fault.New(fault.Invalid,
-			"cannot cancel operator %d: it is not a move, but follows from the replica count that a user set",
+			"cannot cancel operator %d: it is not a move, but adjusts the range to the replica count that a user set",
 			id).OnRange(id).
-			WithRemedy("lower the count with almanac cluster chain remove")
+			WithRemedy("lower the replica count with `almanac cluster chain remove`")
 	}
-	return fault.New(fault.Invalid, "cannot cancel operator %d: it is not a requested move, and exists because %s",
+	return fault.New(fault.Invalid,
+		"cannot cancel operator %d: only requested moves can be cancelled, and this operator exists because %s",
 		id, all[i].Reason).OnRange(id).
 		WithRemedy(
-			"remove its cause: almanac cluster undrain ends a drain, and almanac cluster set balance off keeps " +
-				"replicas where they are")
+			"remove the operator's cause: end a drain with `almanac cluster undrain`, or stop rebalancing with " +
+				"`almanac cluster set balance off`")
 }
 
 // endMoves deletes the catalogue records of moves that have completed or become impossible.
@@ -110,7 +111,8 @@ func (t *operators) endMoves(moves []catalogue.Move, reason []string) {
 			continue
 		}
 		t.ending[m.Range] = true
-		t.opts.Logger.Info("a requested move has ended", "range", m.Range, "from", m.From, "to", m.To, "why",
+		t.opts.Logger.Info("a replica move or leadership transfer has ended", "range", m.Range, "from", m.From, "to",
+			m.To, "why",
 			cmp.Or(reason[i], "it is done"))
 		t.later(func(t *term) {
 			t.write([]mvcc.Op{remove(base.PointSpan(catalogue.MoveKey(m.Range)))}, func(base.Timestamp, error) {

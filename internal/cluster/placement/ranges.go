@@ -80,7 +80,8 @@ const (
 func (t *term) split(r *request, req *wire.Split) error {
 	owners := t.view.Catalogue.Over(base.PointSpan(req.Key))
 	if len(owners) == 0 {
-		return fault.New(fault.NotFound, "no range owns the key: its topic was deleted").
+		return fault.New(fault.NotFound,
+			"cannot split at this key: no range owns the key, because its topic was deleted").
 			WithRemedy("see almanac cluster ranges")
 	}
 	d := owners[0]
@@ -94,7 +95,8 @@ func (t *term) split(r *request, req *wire.Split) error {
 			WithRemedy("split the range of another keyspace, or of a topic")
 	case !bytes.Equal(d.Span.Start, req.Key):
 	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first:
-		return fault.New(fault.Invalid, "range %d already starts at this key", d.Range).OnRange(d.Range).
+		return fault.New(fault.Invalid, "cannot split range %d: it already starts at this key",
+			d.Range).OnRange(d.Range).
 			WithRemedy("choose a key inside a range: almanac cluster ranges shows where each range starts")
 	default:
 		t.respondWhenServing(r, left.Range, d)

@@ -47,7 +47,7 @@ func (p *Placement) handle(
 			r.arrived = p.now
 			p.submit(r)
 		}) {
-			done(nil, fault.New(fault.Busy, "placement has too many requests waiting").
+			done(nil, fault.New(fault.Busy, "the placement service has too many requests waiting").
 				WithRemedy("back off and retry"))
 		}
 	})
@@ -235,7 +235,8 @@ func (t *term) register(r *request, n base.NodeDescriptor) error {
 			continue
 		case t.view.Alive(known.Node, t.now):
 			return fault.New(fault.Unavailable,
-				"the peer address is in use by node %d, which sent a heartbeat less than %v ago",
+				"cannot register the new node: its peer address is in use by node %d, which sent a heartbeat less "+
+					"than %v ago",
 				known.Node, t.opts.DeadAfter).
 				WithRemedy("retry in a moment; if that node is still running, give the new node a different address")
 		case known.Instance == n.Instance:

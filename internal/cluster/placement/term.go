@@ -91,7 +91,7 @@ func (p *Placement) begin(number uint64) {
 			err = t.read(res.Timestamp)
 		}
 		if err != nil {
-			p.opts.Logger.Debug("cannot take over the catalogue yet", "err", err)
+			p.opts.Logger.Debug("the placement service cannot take over the catalogue on this node yet", "err", err)
 			t.end(notReady())
 		}
 	})

@@ -136,7 +136,8 @@ func (a *applier) applyTo(batch engine.Batch, entries []base.Entry) (responses [
 	for i := range entries {
 		e := &entries[i]
 		if e.Index != r.state.Applied.Index+1 {
-			panic(fmt.Sprintf("invariant violated: range %d applies entry %d after %d",
+			panic(fmt.Sprintf(
+				"invariant violated: range %d was given log entry %d to apply, but its last applied entry is %d",
 				r.id, e.Index, r.state.Applied.Index))
 		}
 		if err := a.apply(batch, e, &responses); err != nil {
@@ -201,8 +202,8 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 		}
 		if e.Type != base.EntryNoop {
 			return fault.New(fault.Unimplemented,
-				"range %d cannot apply entry %d: its type %d was written by a later version of Almanac and is "+
-					"unknown to this version", r.id, e.Index, e.Type).
+				"range %d cannot apply entry %d: the entry has the unknown type %d, so it was written by a later "+
+					"version of Almanac", r.id, e.Index, e.Type).
 				OnRange(r.id).WithRemedy("upgrade this node to that version or a later one")
 		}
 	}

@@ -33,7 +33,7 @@ func partitionsOf(d *base.RangeDescriptor) []base.PartitionID {
 // failTimelineRead stops the node after a timeline read error. If the node kept running, the
 // range's events would never be delivered.
 func (l *leaderState) failTimelineRead(err error) {
-	l.r.fatal(fmt.Errorf("range %d cannot read its timelines: %w", l.r.id, err))
+	l.r.fatal(fmt.Errorf("range %d cannot read its stored events: %w", l.r.id, err))
 }
 
 func milliseconds(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
@@ -162,7 +162,8 @@ func (s *SessionOpen) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case l == nil:
 	case l.events == nil:
-		s.Reject(fault.New(fault.Invalid, "range %d holds no events", r.id).OnRange(r.id))
+		s.Reject(fault.New(fault.Invalid, "cannot open a consumer session: range %d holds no events",
+			r.id).OnRange(r.id))
 	case l.splitting():
 		r.hold(s)
 	default:
@@ -183,7 +184,8 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,
 	})
 	if !ok {
-		return wire.SessionOpened{}, fault.New(fault.NotFound, "the session is not open").OnRange(l.r.id)
+		return wire.SessionOpened{}, fault.New(fault.NotFound,
+			"cannot refresh the consumer's session: it is not open on the leader of range %d", l.r.id).OnRange(l.r.id)
 	}
 	return wire.SessionOpened{Next: next, Pause: l.events.Pause(id)}, nil
 }
@@ -207,7 +209,8 @@ func (s *DeliveryStatuses) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case l == nil:
 	case l.events == nil || s.Request.From >= s.Request.To || !r.state.Descriptor.Span.Contains(s.Request.Span()):
-		s.Reject(fault.New(fault.WrongRange, "range %d does not hold these partitions", r.id).OnRange(r.id))
+		s.Reject(fault.New(fault.WrongRange,
+			"cannot report delivery statuses: range %d does not hold the requested partitions", r.id).OnRange(r.id))
 	case l.splitting():
 		r.hold(s)
 	default:

@@ -36,7 +36,8 @@ func (c *Collect) Deadline() clock.Mono { return 0 }
 
 func (c *Collect) deliver(r *Replica, _ clock.Mono) {
 	if c.Descriptor != &r.state.Descriptor || r.state.Next != 0 {
-		c.Reject(fault.New(fault.Unavailable, "range %d has changed since this garbage collection pass began",
+		c.Reject(fault.New(fault.Unavailable,
+			"cannot delete old versions: range %d has changed since this garbage collection pass began",
 			r.id).OnRange(r.id))
 		return
 	}

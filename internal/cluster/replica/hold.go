@@ -43,7 +43,8 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 	case r.state.Restoring():
 		h.Reject(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
 	case r.holds():
-		h.Reject(fault.New(fault.Busy, "range %d is already held, for a leadership transfer or another backup",
+		h.Reject(fault.New(fault.Busy, "cannot pause range %d for a backup: its writes are already paused for a "+
+			"leadership transfer or another backup",
 			r.id).OnRange(r.id))
 	default:
 		l.appendLazy()
@@ -104,7 +105,7 @@ func (q *Release) deliver(r *Replica, now clock.Mono) {
 	l := r.leader
 	held := l != nil && l.hold != nil && l.hold.Backup == q.Backup && l.hold.drained
 	if !held {
-		q.Reject(fault.New(fault.Busy, "the backup's hold on range %d ended before the snapshot was taken",
+		q.Reject(fault.New(fault.Busy, "the backup's pause of range %d ended before the snapshot was taken",
 			r.id).OnRange(r.id))
 		return
 	}

@@ -51,7 +51,8 @@ func (m *Message) deliver(r *Replica, now clock.Mono) {
 // range's last protocol change.
 func step(r *Replica, now clock.Mono, m replication.Message) error {
 	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch {
-		return fault.New(fault.Conflict, "the message predates the range's last change of replication protocol")
+		return fault.New(fault.Conflict, "the replication message has epoch %d, but the range changed its "+
+			"replication protocol at the later epoch %d", m.Epoch, epoch.Epoch)
 	}
 	return r.machine.Step(now, m)
 }

@@ -27,7 +27,7 @@ func (q *TimestampRequest) Deadline() clock.Mono { return q.Until }
 
 func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 	if r.opts.Oracle == nil {
-		q.Reject(fault.New(fault.Invalid, "range %d has no oracle", r.id))
+		q.Reject(fault.New(fault.Invalid, "cannot issue timestamps: range %d does not run the timestamp oracle", r.id))
 		return
 	}
 	if l := r.leaderFor(q); l != nil {

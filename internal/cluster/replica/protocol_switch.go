@@ -76,7 +76,8 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 
 func sealRejected(r base.RangeID) *fault.Error {
 	return fault.New(fault.CompareFailed,
-		"range %d has changed since the request was made, or already uses the requested protocol", r).OnRange(r)
+		"cannot change the replication protocol: range %d has changed since the request was made, or already uses "+
+			"the requested protocol", r).OnRange(r)
 }
 
 // sealed reports whether a seal has been applied, or has been appended by this replica in the

@@ -26,13 +26,15 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	config := replication.ConfigurationOf(&r.state.Descriptor)
 	to, ok := config.Member(q.Replica)
 	if !ok || to.Instance != q.Instance || to.Replica == r.state.Replica {
-		q.Reject(fault.New(fault.Invalid, "range %d has no other replica with ID %d on the requesting node instance",
+		q.Reject(fault.New(fault.Invalid, "cannot send a snapshot of range %d: the requesting node does not host the "+
+			"range's replica %d, or that replica is the sender itself",
 			r.id, q.Replica).OnRange(r.id))
 		return
 	}
 	if r.snap.sending || !r.sendState(to) {
 		q.Reject(fault.New(fault.Busy,
-			"range %d cannot send another snapshot now: one is in progress, or snapshot memory is exhausted",
+			"range %d cannot send a snapshot now: it is already sending one, or the node's memory for snapshots is "+
+				"exhausted",
 			r.id).OnRange(r.id))
 		return
 	}

@@ -63,7 +63,8 @@ func (s *SnapshotArrived) Reject(error) { s.Files.Abort() }
 
 func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 	if s.State.Descriptor.Range != r.id || s.State.Applied != s.Message.Snapshot.Mark {
-		r.opts.Logger.Warn("snapshot does not match its announcement", "range", r.id)
+		r.opts.Logger.Warn("discarding a received snapshot: its range or applied index differs from the one in the "+
+			"message that announced it", "range", r.id)
 		s.Files.Abort()
 		return
 	}
@@ -85,7 +86,8 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {
-		r.fatal(fmt.Errorf("range %d: the replication protocol accepted a snapshot at %v whose files are not staged",
+		r.fatal(fmt.Errorf("range %d cannot install the snapshot at %v: the replication protocol accepted the "+
+			"snapshot, but its files are not staged on this node",
 			r.id, meta.Mark))
 		return
 	}

@@ -65,7 +65,7 @@ func (s *sweeps) work(now clock.Mono) bool {
 	}
 	sweep, err := s.checkPartitions(nowMS)
 	if err != nil {
-		l.r.fatal(fmt.Errorf("range %d cannot read its timelines: %w", l.r.id, err))
+		l.r.fatal(fmt.Errorf("range %d cannot read its stored events: %w", l.r.id, err))
 		return false
 	}
 	if len(sweep.Partitions) > 0 {

@@ -175,7 +175,7 @@ func (l *leaderState) retryFetch(now clock.Mono, a timestampFetch, err error) {
 // noTimestamp returns the error for a request whose deadline passed while it waited for a
 // timestamp.
 func (l *leaderState) noTimestamp() *fault.Error {
-	cause := "the oracle did not respond"
+	cause := "the timestamp oracle did not respond"
 	if l.fetches.lastErr != nil {
 		cause = l.fetches.lastErr.Error()
 	}

@@ -60,7 +60,8 @@ func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 	}
 	to, err := r.env.DurableApplied(r.id)
 	if err != nil {
-		r.opts.Logger.Warn("cannot read the durable applied index", "range", r.id, "err", err)
+		r.opts.Logger.Warn("cannot truncate the log: reading the durable applied index failed", "range", r.id,
+			"err", err)
 		return
 	}
 	to = min(to, applied-keep)

@@ -89,8 +89,8 @@ func (l *leaderState) raiseFeatureLevel(now clock.Mono, level uint32, p *Proposa
 	r := l.r
 	if all := r.opts.Features.Level(); all < level {
 		p.Reject(fault.New(fault.Unavailable,
-			"not every node of the cluster is known to support this operation: it needs feature level %d, but the "+
-				"cluster is at level %d",
+			"this operation needs feature level %d, but the cluster is at level %d: not every node is known to "+
+				"support the operation",
 			level, all).
 			OnRange(r.id).WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version"))
 		return
@@ -276,7 +276,7 @@ func (a *appendedWrites) expire(now clock.Mono, r base.RangeID) {
 
 func unknownOutcome(r base.RangeID) *fault.Error {
 	return fault.New(fault.UnknownOutcome,
-		"range %d did not commit the write in time (is a majority of its replicas alive?); it may or may not "+
+		"range %d did not commit the write in time (is a majority of its replicas alive?); the write may or may not "+
 			"take effect", r).
 		OnRange(r).WithRemedy("read the key to check whether the write took effect before retrying")
 }

@@ -78,7 +78,8 @@ func (t *Table) Empty() bool { return len(t.granted)+len(t.waiting)+len(t.preemp
 // never wait for each other.
 func (t *Table) Take(now clock.Mono, w Waiter) {
 	if len(t.waiting) >= maxReservations {
-		w.Done(fault.New(fault.Busy, "too many transactions are waiting to reserve keys").
+		w.Done(fault.New(fault.Busy, "too many transactions (%d) are waiting to reserve keys in this range",
+			len(t.waiting)).
 			WithRemedy("back off and retry"))
 		return
 	}
@@ -139,7 +140,8 @@ func (t *Table) Expire(now clock.Mono) {
 		if w.Until > now {
 			return nil
 		}
-		return fault.New(fault.Locked, "older transactions have reserved these keys").
+		return fault.New(fault.Locked,
+			"cannot reserve the transaction's keys: older transactions have reserved some of them").
 			WithRemedy("retry the transaction")
 	})
 }
@@ -187,7 +189,8 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 			continue
 		}
 		if overlap(h.Spans, writes) {
-			return fault.New(fault.Locked, "another transaction has reserved these keys after repeated conflicts").
+			return fault.New(fault.Locked,
+				"cannot write the keys yet: another transaction has reserved them, because it had repeated conflicts").
 				WithRemedy("retry the request")
 		}
 	}

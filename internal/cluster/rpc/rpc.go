@@ -158,7 +158,7 @@ func (p *Peers) handle(from base.NodeID, c *wire.Call, done Done) {
 		h(from, c, done)
 		return
 	}
-	done(nil, fault.New(fault.Unimplemented, "node %d does not know method %d", p.opts.Node, c.Method).
+	done(nil, fault.New(fault.Unimplemented, "node %d does not support RPC method %d", p.opts.Node, c.Method).
 		WithRemedy("run the same version on every node"))
 }
 

@@ -412,7 +412,7 @@ func (w *Worker) stopAll() {
 		w.stop(id)
 	}
 	for _, s := range w.saveWaiters {
-		s.f(fault.New(fault.Stopped, "the worker stopped before its saves were done"))
+		s.f(fault.New(fault.Stopped, "the worker stopped before its pending log writes were saved"))
 	}
 }
 

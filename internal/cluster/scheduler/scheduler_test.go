@@ -329,7 +329,7 @@ func TestAfterSaves(t *testing.T) {
 	wait()
 	b.trace = nil
 	b.w.stopAll()
-	b.wants("1 stop", "after saves: 1 in the log, the worker stopped before its saves were done")
+	b.wants("1 stop", "after saves: 1 in the log, the worker stopped before its pending log writes were saved")
 }
 
 // If no save is pending, an iteration that writes nothing does not wait for the committer.

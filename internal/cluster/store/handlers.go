@@ -194,7 +194,8 @@ func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, do
 	case !v.Place.Active && v.Place.Epoch >= epoch:
 		done(nil, nil)
 	case h.store.Clock().Mono() >= until:
-		done(nil, fault.New(fault.Busy, "the replica of range %d has not yet stopped participating in chain epoch %d",
+		done(nil, fault.New(fault.Busy,
+			"the replica of range %d has not been fenced yet: it still participates in chain epoch %d",
 			id, epoch).OnRange(id).WithRemedy("retry the request"))
 	default:
 		h.store.opts.After(fencePollInterval, func() { h.awaitFence(id, epoch, until, done) })

@@ -33,7 +33,7 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 	lost.start()
 	old := descriptor(base.DefaultRange, base.DefaultKeyspace, c.ids()...)
 	if err := lost.store.CreateReplica(old, base.MaxTimestamp); fault.KindOf(err) != fault.Invalid ||
-		!strings.Contains(err.Error(), "was lost with the stores of node 1") {
+		!strings.Contains(err.Error(), "was lost when node 1 lost its stores") {
 		t.Errorf("a late order makes the lost replica again: %v", err)
 	}
 	c.put("a", "2")

@@ -81,7 +81,8 @@ func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 		return r, fault.New(fault.Invalid, "range %d has no replica on node %d", d.Range, s.opts.Node).OnRange(d.Range)
 	}
 	if r.Instance != s.opts.Instance {
-		return r, fault.New(fault.Invalid, "replica %d of range %d was lost with the stores of node %d",
+		return r, fault.New(fault.Invalid,
+			"cannot use replica %d of range %d: its data was lost when node %d lost its stores",
 			r.Replica, d.Range, s.opts.Node).OnRange(d.Range)
 	}
 	return r, nil
@@ -102,7 +103,8 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	}
 	if !command.IsInitial(&d) {
 		return fault.New(fault.Invalid,
-			"range %d has changed since it was created, so a new replica must start from a snapshot",
+			"cannot create an empty replica of range %d: the range has changed since it was created, so a new "+
+				"replica must start from a snapshot",
 			d.Range).OnRange(d.Range)
 	}
 	// Check that the protocol is supported before writing anything. Otherwise every restart would
@@ -126,7 +128,8 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	}
 	if asOf < forgotten {
 		return fault.New(fault.Invalid,
-			"the request to create a replica of range %d is stale: it predates this node's record of removed replicas",
+			"the request to create a replica of range %d is stale: it is too old for this node to check whether the "+
+				"replica was removed since",
 			d.Range).OnRange(d.Range)
 	}
 	st := &command.State{Descriptor: d, Replica: own.Replica, Applied: command.FirstMark, OldEpoch: d.SpanEpoch}
@@ -165,7 +168,8 @@ func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescripto
 	}
 	if own.Role != base.RoleSyncing {
 		return fault.New(fault.Invalid,
-			"the chain of range %d has changed since it was created, so a new replica must start from a snapshot",
+			"cannot create an empty replica of range %d: the chain has changed since it was created, so a new "+
+				"replica must start from a snapshot",
 			d.Range).OnRange(d.Range)
 	}
 	if err := s.mayBegin(d.Range, own.Replica); err != nil {

@@ -157,7 +157,8 @@ func (s *Store) evaluate(
 		}
 		if gap, ok := v.Gaps.Around(cmp.Or(o.At, at)); ok {
 			return reply, fault.New(fault.Compacted,
-				"revision %d cannot be read: it lies between the backup and the restore of these keys",
+				"revision %d cannot be read: these keys were restored from a backup, and have no history between the "+
+					"backup and the restore",
 				cmp.Or(o.At, at)).
 				WithRemedy("read at revision %d or earlier, or at %d or later", gap.After, gap.Before)
 		}

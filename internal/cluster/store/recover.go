@@ -36,7 +36,7 @@ func (s *Store) recover() error {
 	for _, id := range slices.Sorted(maps.Keys(states)) {
 		rep, err := s.reopen(states[id])
 		if err != nil {
-			return fmt.Errorf("range %d: %w", id, err)
+			return fmt.Errorf("cannot reopen the replica of range %d: %w", id, err)
 		}
 		s.spans.add(rep)
 		s.worker(rep.Range()).Do(func(w *scheduler.Worker) { w.Add(rep) })
@@ -53,7 +53,7 @@ func readStates(store *statestore.Store) (map[base.RangeID]*command.State, error
 	states := make(map[base.RangeID]*command.State, len(records))
 	for _, rec := range records {
 		if states[rec.Range], err = command.DecodeState(rec.State); err != nil {
-			return nil, fmt.Errorf("state record of range %d: %w", rec.Range, err)
+			return nil, fmt.Errorf("cannot decode the state record of range %d: %w", rec.Range, err)
 		}
 	}
 	return states, nil
@@ -67,7 +67,7 @@ func firstState(log *logstore.Log) (*command.State, error) {
 	}
 	st, err := command.DecodeState(record)
 	if err != nil {
-		return nil, fmt.Errorf("first state record of range %d: %w", log.Range(), err)
+		return nil, fmt.Errorf("cannot decode the initial state record in the log of range %d: %w", log.Range(), err)
 	}
 	return st, nil
 }

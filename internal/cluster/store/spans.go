@@ -136,7 +136,9 @@ func (t *spanTable) acceptsItems(r base.RangeID) bool {
 }
 
 func overlap(r, other base.RangeID) error {
-	return fault.New(fault.Busy, "range %d still owns keys of range %d on this node", other, r).OnRange(r)
+	return fault.New(fault.Busy,
+		"on this node, the replica of range %d still owns keys that the replica of range %d needs",
+		other, r).OnRange(r)
 }
 
 func (t *spanTable) release(r base.RangeID) {

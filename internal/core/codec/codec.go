@@ -79,7 +79,7 @@ func (r *Reader) Len() int { return len(r.b) }
 // message, for example "a command".
 func (r *Reader) End(what string) error {
 	if r.err == nil && len(r.b) != 0 {
-		r.Fail("%d unexpected trailing bytes", len(r.b))
+		r.Fail("%d unexpected bytes follow the last field", len(r.b))
 	}
 	if r.err == nil {
 		return nil
@@ -165,7 +165,7 @@ func (r *Reader) Uint32() uint32 {
 // Take reads n bytes.
 func (r *Reader) Take(n uint64) []byte {
 	if n > uint64(len(r.b)) {
-		r.Fail("the length of a byte string exceeds the remaining data")
+		r.Fail("a byte string has the length %d, but only %d bytes remain", n, len(r.b))
 		return nil
 	}
 	s := r.b[:n:n]
@@ -190,7 +190,7 @@ func (r *Reader) Text() string { return string(r.Bytes()) }
 func (r *Reader) Count(size int) int {
 	n := r.Uvarint()
 	if n > uint64(len(r.b)/size) {
-		r.Fail("the length of a list exceeds the remaining data")
+		r.Fail("a list declares %d elements, which cannot fit in the remaining %d bytes", n, len(r.b))
 		return 0
 	}
 	return int(n)

@@ -38,7 +38,7 @@ func (r *Reader) Span() base.Span {
 			s.Start = r.Take(n >> 1)
 		}
 		if s.End = r.Bytes(); s.IsPoint() {
-			r.Fail("a span contains a single key but is not encoded as a point")
+			r.Fail("a span covers a single key but does not use the single-key encoding")
 		}
 		return s
 	}
@@ -48,7 +48,7 @@ func (r *Reader) Span() base.Span {
 	}
 	l := len(end) - 1
 	if end[l] != 0 {
-		r.Fail("a span that is encoded as a point must end with a zero byte")
+		r.Fail("a span in the single-key encoding must end with a zero byte")
 		return base.Span{}
 	}
 	if l == 0 {

@@ -151,7 +151,7 @@ func AppendPartition(b []byte, p base.PartitionID) []byte {
 // DecodePartition decodes a logical key from Partition.
 func DecodePartition(logical []byte) (base.PartitionID, error) {
 	if len(logical) == 0 || logical[0] != tagTopic {
-		return base.PartitionID{}, fmt.Errorf("logical key %x is not a partition", logical)
+		return base.PartitionID{}, fmt.Errorf("logical key %x is not the key of a topic partition", logical)
 	}
 	t, rest, err := DecodeOrdered(logical[1:])
 	if err != nil {
@@ -159,7 +159,7 @@ func DecodePartition(logical []byte) (base.PartitionID, error) {
 	}
 	p, rest, err := DecodeOrdered(rest)
 	if err != nil || len(rest) != 0 || p > 1<<32-1 {
-		return base.PartitionID{}, fmt.Errorf("logical key %x is not a partition", logical)
+		return base.PartitionID{}, fmt.Errorf("logical key %x is not the key of a topic partition", logical)
 	}
 	return base.PartitionID{Topic: base.TopicID(t), Partition: base.Partition(p)}, nil
 }
@@ -296,7 +296,7 @@ func AppendVersionSuffix(b []byte, ts base.Timestamp) []byte {
 // VersionTimestamp decodes the timestamp in the suffix of a version.
 func VersionTimestamp(suffix []byte) (base.Timestamp, error) {
 	if len(suffix) != 8 {
-		return 0, fmt.Errorf("version suffix %x must be 8 bytes long", suffix)
+		return 0, fmt.Errorf("the timestamp at the end of an MVCC key must be 8 bytes long, got %x", suffix)
 	}
 	return base.Timestamp(^binary.BigEndian.Uint64(suffix)), nil
 }
@@ -310,7 +310,8 @@ func AppendPosition(b []byte, p base.Position) []byte {
 // DecodePosition decodes a position from AppendPosition and returns the rest of b.
 func DecodePosition(b []byte) (base.Position, []byte, error) {
 	if len(b) < 16 {
-		return base.Position{}, nil, fmt.Errorf("position suffix %x must be at least 16 bytes long", b)
+		return base.Position{}, nil, fmt.Errorf(
+			"the event position at the end of a key must be at least 16 bytes long, got %x", b)
 	}
 	return base.Position{
 		DueMS: int64(binary.BigEndian.Uint64(b)),
@@ -329,7 +330,7 @@ func RangeState(r base.RangeID) []byte { return AppendRangeLocal(nil, FamilyRang
 // DecodeRangeState decodes the range ID in the key of a state record.
 func DecodeRangeState(k []byte) (base.RangeID, error) {
 	if len(k) != 9 || Family(k[0]) != FamilyRangeState {
-		return 0, fmt.Errorf("physical key %x is not a range's state record", k)
+		return 0, fmt.Errorf("physical key %x is not the key of a range's state record", k)
 	}
 	return base.RangeID(binary.BigEndian.Uint64(k[1:])), nil
 }

@@ -44,7 +44,7 @@ func (w *watched) Stats(_ context.Context, n base.NodeID) (*wire.Stats, error) {
 	if f := w.figures[n]; f != nil {
 		return f, nil
 	}
-	return nil, fault.New(fault.Unimplemented, "node %d does not know method 24",
+	return nil, fault.New(fault.Unimplemented, "node %d does not support RPC method 24",
 		n).WithRemedy("run the same version on every node")
 }
 
@@ -52,7 +52,7 @@ func (w *watched) Problems(_ context.Context, n base.NodeID) ([]string, error) {
 	if n == 1 {
 		return []string{"a certificate ends soon"}, nil
 	}
-	return nil, fault.New(fault.Unimplemented, "node %d does not know method 26", n)
+	return nil, fault.New(fault.Unimplemented, "node %d does not support RPC method 26", n)
 }
 
 func (w *watched) Count(_ context.Context, topic string, c *timeline.Count) ([]timeline.Step, error) {

@@ -376,7 +376,7 @@ func (b *Backups) broadcast(
 	var failed error
 	left := len(nodes)
 	if left == 0 {
-		done(fault.New(fault.Unavailable, "no node is reachable"))
+		done(fault.New(fault.Unavailable, "cannot send the backup's request: no node is reachable"))
 		return
 	}
 	for _, node := range nodes {
@@ -441,7 +441,8 @@ func (b *Backups) Read(
 	case a := <-responses:
 		return a.BackupRecords, a.err
 	case <-ctx.Done():
-		return wire.BackupRecords{}, fault.Wrap(fault.Deadline, ctx.Err(), "node %d did not read its snapshot in time",
+		return wire.BackupRecords{}, fault.Wrap(fault.Deadline, ctx.Err(),
+			"node %d did not respond in time to a read of its backup snapshot",
 			node)
 	}
 }

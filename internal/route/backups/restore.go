@@ -195,13 +195,13 @@ func (t *Target) checkTime() error {
 			WithRemedy("use a later time")
 	case until < gcThreshold:
 		return fault.New(fault.Compacted,
-			"revision %d is earlier than the history of keyspace %q in this backup, which begins at revision %d",
+			"cannot restore to revision %d: in this backup, the history of keyspace %q begins later, at revision %d",
 			until, t.Owner.Keyspace.Name, gcThreshold).
 			WithRemedy("use an earlier backup, or a later time")
 	case in:
 		return fault.New(fault.Compacted,
-			"revision %d is not available: keyspace %q has no history between revisions %d and %d, "+
-				"because it was itself restored from a backup",
+			"revision %d is not available: keyspace %q has no history between revisions %d and %d, because the "+
+				"keyspace was itself restored from a backup",
 			until, t.Owner.Keyspace.Name, gap.After, gap.Before).WithRemedy("use a time before or after that interval")
 	}
 	return nil
@@ -285,7 +285,8 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 	case o.Topic == nil && c.modified():
 		return fault.New(fault.AlreadyExists,
 			"keyspace %q %s: it was restored from this backup, but has been modified since",
-			t.Name, problem).WithRemedy("%s; or skip it, by listing the others with --keyspace and --topic",
+			t.Name, problem).WithRemedy(
+			"%s; or skip this keyspace by naming only the other keyspaces and topics with --keyspace and --topic",
 			otherName)
 	case !resumes:
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).
@@ -435,7 +436,7 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	for i := range targets {
 		t := &targets[i]
 		if err := b.openRanges(ctx, t); err != nil {
-			return fmt.Errorf("cannot open the restored ranges of %q: %w", t.Name, err)
+			return fmt.Errorf("cannot make the restored ranges of %q available for requests: %w", t.Name, err)
 		}
 		open.Owners = append(open.Owners, t.restored())
 	}

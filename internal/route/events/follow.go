@@ -12,7 +12,8 @@ import (
 
 // errNotYet stops a listing at an event that is due by the oracle time but cannot be returned yet,
 // because the range clock has not reached it or its guard is undecided.
-var errNotYet = errors.New("the next event is about to fall due")
+var errNotYet = errors.New(
+	"the next event cannot be returned yet: the range clock has not reached its due time, or its guard is undecided")
 
 // Follow tails a topic. It calls found with the matching events that have fallen due since the mark
 // from, in the order of their due times, and returns the mark for the next call. The zero mark

@@ -70,7 +70,8 @@ func checkStart(ctx context.Context, r *router.Router, t *catalogue.Topic, start
 		return nil
 	}
 	if start.Behind.Seq != math.MaxUint64 && t.Partitions > 1 { // a start time is encoded with the maximum Seq
-		return fault.New(fault.Invalid, "a start position requires a topic with one partition, but topic %q has %d",
+		return fault.New(fault.Invalid,
+			"a group can start at a position only in a topic with one partition, but topic %q has %d partitions",
 			t.Name, t.Partitions).
 			WithRemedy(
 				"start at a time instead, or set a position in one partition with `almanac group reset --partition`")
@@ -157,7 +158,8 @@ func (g *Gateway) eachRange(
 }
 
 // remedyIncomplete is the remedy for a change of a group that has not reached all partitions.
-const remedyIncomplete = "see `almanac cluster status`: the next use of the group completes the change"
+const remedyIncomplete = "check `almanac cluster status`; the remaining partitions get the change when the group is " +
+	"next used"
 
 // change writes a new version of a group's record to the catalogue, and applies it to all
 // partitions.

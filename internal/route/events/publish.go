@@ -104,7 +104,7 @@ func (g *Gateway) BeginPublish(
 	return g.router.Begin(ctx, timeout, &part.Request)
 }
 
-var errNotKnown = fault.New(fault.Unavailable, "the route is not known yet")
+var errNotKnown = fault.New(fault.Unavailable, "the route to the partition's range is not cached yet")
 
 // publication is the state of one publish request. In every attempt, each event goes to the same
 // partition and belongs to the same timeline.Part, so that it is published only once (K10).

@@ -129,7 +129,7 @@ func locked(outcomes []timeline.Outcome) error {
 	if !slices.Contains(outcomes, timeline.Locked) {
 		return nil
 	}
-	return fault.New(fault.Locked, "an event is being acked, cancelled or moved by a transaction").
+	return fault.New(fault.Locked, "an event is locked by a transaction that is acking, cancelling or moving it").
 		WithRemedy("retry shortly")
 }
 

@@ -183,7 +183,7 @@ func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogu
 	err = g.spreadLimits(ctx, reply.Topic)
 	return *reply.Topic, fault.Partial(err,
 		"the topic was changed, but some of its ranges do not have the new limits yet",
-		"see `almanac cluster status`: the ranges get the limits when they are available again")
+		"check `almanac cluster status`; the remaining ranges get the new limits when they are available again")
 }
 
 // spreadLimits propagates a topic's limits to its ranges, unless the catalogue records that all of

@@ -127,7 +127,7 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	}
 	if err == nil && (at <= known.At || at < begins) {
 		err = fault.New(fault.Compacted,
-			"history is already compacted up to %s, revision %d, so there is nothing to compact below revision %d",
+			"history is already compacted up to %s (revision %d), so there is nothing to compact below revision %d",
 			time.UnixMilli(begins.Millis()).UTC().Format("2006-01-02T15:04:05.000Z"), begins, at).
 			WithRemedy("specify a later time or revision")
 	}

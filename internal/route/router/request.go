@@ -273,7 +273,8 @@ func (q *Request) send() {
 // failMultiRange ends a request whose span lies in several ranges.
 func (q *Request) failMultiRange(rt *Route) {
 	if q.Last == nil {
-		q.finish(fault.New(fault.WrongRange, "the keys of the request are in more than one range"))
+		q.finish(fault.New(fault.WrongRange,
+			"the request must address a single range, but its keys are in more than one range"))
 		return
 	}
 	far := q.Last
@@ -516,9 +517,10 @@ func timeoutError(ctx context.Context, id base.RangeID, last error) error {
 	case blockedByTxn(last):
 		return last
 	case cause == fault.Unavailable && fault.As(last).Remedy == command.RestoringRemedy:
-		return fault.Wrap(fault.Deadline, last, "the request timed out").OnRange(id).WithRemedy(command.RestoringRemedy)
+		return fault.Wrap(fault.Deadline, last, "the request timed out while waiting for a restore to finish").
+			OnRange(id).WithRemedy(command.RestoringRemedy)
 	case id == 0:
-		f = fault.New(fault.Deadline, "timed out while looking up the range")
+		f = fault.New(fault.Deadline, "timed out while looking up the range that holds the request's keys")
 	case last != nil && (cause == fault.NotLeader || cause == fault.Unavailable):
 		f = fault.New(fault.Deadline, "range %d has no leader that can reach a majority of its replicas", id)
 	default:

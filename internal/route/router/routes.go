@@ -189,7 +189,8 @@ func (q *Request) lookUp(key []byte) {
 	}
 	left := q.deadline.Sub(q.router.store.Clock().Mono())
 	begun := q.router.Begin(context.Background(), left, &read.Request)
-	invariant.Check(begun, "the system range's route is always known")
+	invariant.Check(begun,
+		"a read of the system range must start at once, because the route to that range is always known")
 }
 
 // lookedUp continues the request after a catalogue lookup.
@@ -229,7 +230,7 @@ func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 			WithRemedy("check whether the topic has been recreated: almanac topic list")
 	}
 	if ks, _, err := keys.DecodeUser(key); err == nil && ks > base.DefaultKeyspace {
-		return fault.New(fault.NotFound, "the keyspace was just deleted").
+		return fault.New(fault.NotFound, "keyspace %d was just deleted: no range holds its keys", ks).
 			WithRemedy("retry if a keyspace with the same name has been created since: almanac keyspace list")
 	}
 	// The system and default keyspaces are always fully covered by ranges, once the cluster's first

@@ -290,7 +290,9 @@ func (d *decider) decide(list []guarded) error {
 	// carry it.
 	var id base.RequestID
 	if !d.router.AssignRequestID(&id) {
-		return fault.New(fault.Unavailable, "the node has not received a timestamp yet").OnRange(base.SystemRange)
+		return fault.New(fault.Unavailable,
+			"cannot evaluate event guards: this node has not received a timestamp from the timestamp oracle yet").
+			OnRange(base.SystemRange)
 	}
 	return d.contend(ctx, d.ranges, id, func() ([]base.Span, bool, error) {
 		s := &snapshot{r: d.ranges, ctx: ctx}

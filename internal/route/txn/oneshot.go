@@ -98,7 +98,8 @@ func (t *Transactions) OneShot(
 		return touched, retry, err
 	})
 	if retry {
-		err = fault.Wrap(fault.Busy, err, "other transactions kept changing the keys that this one reads").
+		err = fault.Wrap(fault.Busy, err,
+			"the transaction could not commit: other transactions kept changing the keys that it reads").
 			WithRemedy("retry the transaction")
 	}
 	if err != nil && by.IsRetry && !x.found && fault.KindOf(err) != fault.UnknownOutcome {
@@ -128,7 +129,8 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	if x.by.IsRetry { // search in a separate read, because the transaction's own reads may fail
 		if _, err = s.read(nil); err == nil && x.legacy {
 			err = fault.New(fault.Unavailable,
-				"retrying a transaction over several ranges requires this version on all nodes")
+				"cannot retry a transaction over several ranges: some nodes run an older version that does not "+
+					"support such retries")
 		}
 	}
 	var e *mvcc.Evaluation

@@ -81,7 +81,8 @@ func reservationError(ctx context.Context) error {
 	if ctx.Err() == context.Canceled {
 		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller cancelled the request")
 	}
-	return fault.Wrap(fault.Deadline, ctx.Err(), "the leaders of the transaction's keys did not respond in time").
+	return fault.Wrap(fault.Deadline, ctx.Err(),
+		"the leaders of the ranges that hold the transaction's keys did not respond in time").
 		WithRemedy("retry the transaction")
 }
 

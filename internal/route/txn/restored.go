@@ -36,7 +36,8 @@ func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[b
 
 // errAwaitsKeyspace is reported for guards whose topic was restored before the keyspace that they
 // read.
-var errAwaitsKeyspace = fault.New(fault.NotFound, "the keyspace of restored guards does not exist yet")
+var errAwaitsKeyspace = fault.New(fault.NotFound,
+	"cannot evaluate the guards of restored events: the keyspace that the guards read does not exist yet")
 
 // redirect returns a copy of the guard that reads the successor of its keyspace. It returns g
 // itself if this pass knows of no successor.

@@ -278,8 +278,8 @@ func TestChainRules(t *testing.T) {
 		}, "has not caught up"},
 		{"C: one joins with old data", "1 2-", "1 2+", nil, "has not caught up"},
 		{"C: a new one", "1", "1 9~", nil, ""},
-		{"C: a new one serves", "1", "1 9", nil, "start in the role syncing"},
-		{"C: a former one returns", "1", "1 8~", nil, "start in the role syncing"},
+		{"C: a new one serves", "1", "1 9", nil, "start in the syncing role"},
+		{"C: a former one returns", "1", "1 8~", nil, "start in the syncing role"},
 		{"two on a node", "1 2", "1 2 2", nil, "twice"},
 		{"one moves", "1 2", "1 2", func(_ *Chain, next *replication.Configuration) {
 			next.Members[1].Node = 20

@@ -19,7 +19,7 @@ func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.M
 	case o.At == 0:
 		return nil, nil
 	case int(o.At) > last:
-		return nil, fault.New(fault.Invalid, "the chain has no position %d",
+		return nil, fault.New(fault.Invalid, "cannot add a replica at position %d: the chain is too short",
 			o.At).WithRemedy("use a position from 1 to %d", last)
 	case moves:
 		return nil, fault.New(fault.Unavailable, "another replica of range %d is moving",
@@ -70,8 +70,9 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 	if _, there := d.ReplicaOn(on); !there {
 		return next, notOn(d, on)
 	} else if i < 0 {
-		return next, fault.New(fault.Invalid, "the replica of range %d on node %d is an orphan",
-			d.Range, on).WithRemedy("destroy it with almanac cluster chain discard")
+		return next, fault.New(fault.Invalid,
+			"cannot remove the replica of range %d on node %d: it is an orphan, which a recovery left out of the chain",
+			d.Range, on).WithRemedy("destroy the orphan with `almanac cluster chain discard`")
 	}
 	m := &c.Members[i]
 	if !slices.ContainsFunc(c.Members, func(o Member) bool {

@@ -96,7 +96,7 @@ func TestChainKeepsRequestedLength(t *testing.T) {
 	}
 	if _, _, err := v.Pass(minute).Order(&ChainOrder{
 		Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 5,
-	}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no position 5") {
+	}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "at position 5: the chain is too short") {
 		t.Errorf("a position beyond the end: %v", err)
 	}
 	if ended, cause := v.Pass(minute).Ended(); len(ended) != 1 || cause[0] != "" {
@@ -132,7 +132,8 @@ func TestChainKeepsRequestedLength(t *testing.T) {
 	v.Report(d.Replicas[0].Node, false, []Replica{is}, nil)
 	for _, do := range []ChainVerb{ReorderChain, ExtendChain, ShortenChain} {
 		_, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: do, Nodes: []base.NodeID{d.Replicas[0].Node}})
-		if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "changing its protocol") {
+		if fault.KindOf(err) != fault.Unavailable ||
+			!strings.Contains(err.Error(), "changing its replication protocol") {
 			t.Errorf("%d while the protocol changes: %v", do, err)
 		}
 	}

@@ -42,7 +42,7 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 		return s, "", err
 	}
 	if p.reports.next(d) != 0 && o.Do != RecoverChain && o.Do != DiscardChain {
-		return s, "", fault.New(fault.Unavailable, "range %d is changing its protocol",
+		return s, "", fault.New(fault.Unavailable, "range %d is changing its replication protocol",
 			o.Range).OnRange(o.Range).WithRemedy("retry in a moment")
 	}
 	s = ChainStep{Range: o.Range, Chain: p.chain(p.visit(d, p.now)), Target: d.Target}

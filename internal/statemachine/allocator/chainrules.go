@@ -33,7 +33,8 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 		}
 	}
 	if m := c.blockingReader(next); m != nil {
-		return fault.New(fault.Unavailable, "the replica on node %d may still serve reads", m.Node).
+		return fault.New(fault.Unavailable,
+			"cannot change the chain yet: the replica on node %d may still serve reads under its lease", m.Node).
 			WithRemedy("retry in a few seconds, when its lease has expired")
 	}
 	return nil
@@ -53,7 +54,8 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 			WithRemedy("wait until the replica is serving")
 	}
 	if next.Term != next.Epoch && (next.Term != c.Term || head.Replica != c.head().Replica) {
-		return fault.New(fault.Invalid, "the head of chain epoch %d cannot lead in term %d: it must start a new term",
+		return fault.New(fault.Invalid,
+			"invalid configuration for chain epoch %d: its head must start a new term, and cannot lead in term %d",
 			next.Epoch, next.Term)
 	}
 	for _, r := range path {
@@ -73,7 +75,7 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	case was == nil && r.Role == base.RoleSyncing && r.Replica >= c.NextReplica:
 		return nil
 	case was == nil:
-		return fault.New(fault.Invalid, "replica %d is new, so it must have an unused ID and start in the role syncing",
+		return fault.New(fault.Invalid, "new replica %d must have an unused ID and must start in the syncing role",
 			r.Replica)
 	case was.Node != r.Node || was.Instance != r.Instance:
 		return fault.New(fault.Invalid, "replica %d cannot move to another node", r.Replica)
@@ -85,7 +87,7 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	case r.Role == base.RoleServing && was.Role == base.RoleJoining && was.effective(c.Epoch):
 		return nil
 	}
-	return fault.New(fault.Invalid, "the replica on node %d has not caught up yet", r.Node)
+	return fault.New(fault.Invalid, "cannot promote the replica on node %d: it has not caught up yet", r.Node)
 }
 
 // blockingReader returns a replica that next would remove from the write path although it may still

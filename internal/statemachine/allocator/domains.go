@@ -89,12 +89,14 @@ func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
 // or the leader preference in x. alive lists the live nodes that match the constraint.
 func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
 	if missing := replicas - len(alive); x.In != "" && missing > 0 {
-		return fault.New(fault.Invalid, "%d replicas in %s need %d more live nodes there", replicas, x.In, missing).
+		return fault.New(fault.Invalid, "cannot place %d replicas in %s: that locality needs %d more live nodes",
+			replicas, x.In, missing).
 			WithRemedy("start %d more nodes with %s in their --locality, or request fewer replicas", missing, x.In)
 	}
 	if !slices.ContainsFunc(alive, func(d *catalogue.Node) bool { return d.Locality.In(x.LeadersIn) }) &&
 		x.LeadersIn != "" {
-		return fault.New(fault.Invalid, "cannot place leaders in %s: no live node there is allowed to host a replica",
+		return fault.New(fault.Invalid,
+			"cannot place leaders in %s: no live node in that locality is allowed to host a replica",
 			x.LeadersIn).
 			WithRemedy(
 				"start a node with %s in its --locality; almanac cluster nodes lists the localities of all nodes",

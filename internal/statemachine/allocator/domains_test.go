@@ -310,11 +310,12 @@ func TestUnsatisfiableDomainsAreRejected(t *testing.T) {
 	s.policy(catalogue.Topic{Replicas: 3, Domains: catalogue.Domains{In: "zone=a"}})
 	s.rest("a policy")
 	for want, err := range map[string]error{
-		"3 replicas in zone=b need 1 more live nodes there":  hosts(3, "zone=b", ""),
-		"3 replicas in zone=c need 2 more live nodes there":  hosts(0, "zone=c", ""),
-		"5 replicas in zone=x need 5 more live nodes there":  hosts(5, "zone=x", ""),
-		"cannot place leaders in zone=b: no live node there": hosts(3, "zone=a", "zone=b"),
-		"needs 1 more live nodes in zone=a":                  s.MayDrain(catalogue.Drain{Node: 1}, s.now),
+		"cannot place 3 replicas in zone=b: that locality needs 1 more live nodes": hosts(3, "zone=b", ""),
+		"cannot place 3 replicas in zone=c: that locality needs 2 more live nodes": hosts(0, "zone=c", ""),
+		"cannot place 5 replicas in zone=x: that locality needs 5 more live nodes": hosts(5, "zone=x", ""),
+		"cannot place leaders in zone=b: no live node in that locality":            hosts(3, "zone=a", "zone=b"),
+
+		"needs 1 more live nodes in zone=a": s.MayDrain(catalogue.Drain{Node: 1}, s.now),
 		"node 6 is not in zone=a, where the replicas of range": s.Pass(s.now).
 			MayMove(catalogue.Move{Range: 10, From: 1, To: 6}),
 	} {

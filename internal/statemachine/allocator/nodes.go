@@ -141,14 +141,14 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 		return fault.New(fault.Invalid,
 			"no other node can take over the replicas of node %d: range %d needs %d more live nodes in %s",
 			drain.Node, where, missing, in).
-			WithRemedy("start %d more nodes with --join and with %s in their --locality, then drain this one",
+			WithRemedy("start %d more nodes with --join and with %s in their --locality, then retry the drain",
 				missing, in)
 	}
 	if missing > 0 && !drain.OnlyLeaders {
 		return fault.New(fault.Invalid,
 			"no other node can take over the replicas of node %d: range %d needs %d more live nodes",
 			drain.Node, where, missing).
-			WithRemedy("start %d more nodes with --join, then drain this one", missing)
+			WithRemedy("start %d more nodes with --join, then retry the drain", missing)
 	}
 	return nil
 }
@@ -190,8 +190,8 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 		}
 		if others <= voters/2 {
 			return fault.New(fault.Invalid,
-				"cannot remove node %d: range %d needs it for a quorum, because only %d of its %d replicas are on "+
-					"other live nodes",
+				"cannot remove node %d: range %d needs that node for a quorum, because only %d of its %d replicas "+
+					"are on other live nodes",
 				id, d.Range, others, voters).WithRemedy("restart this node, or other nodes that have replicas of the " +
 				"range: almanac cluster ranges lists them")
 		}

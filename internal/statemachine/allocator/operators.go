@@ -145,7 +145,7 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 	}
 	if d.Protocol == base.ProtocolChain && m.From == 0 {
 		return fault.New(fault.Invalid,
-			"cannot transfer leadership: range %d is a chain, which is always led by its head",
+			"cannot transfer leadership: range %d is a chain, and the leader of a chain is always its head",
 			m.Range).OnRange(m.Range).
 			WithRemedy("choose the head: almanac cluster chain reorder")
 	}

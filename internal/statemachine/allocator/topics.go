@@ -52,7 +52,7 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 	}
 	if len(alive) <= n/2 {
 		return Hosts{}, fault.New(fault.Unavailable,
-			"only %d of %d nodes are alive, not enough for a majority of %d replicas",
+			"only %d of %d nodes are alive, which is too few to host a majority of the %d replicas of a new range",
 			len(alive), len(all), n).WithRemedy("restart the nodes that are down")
 	}
 	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)

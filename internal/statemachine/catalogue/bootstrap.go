@@ -22,8 +22,8 @@ func (b *Bootstrap) Check() error {
 	}
 	if !valid {
 		return fault.New(fault.Invalid,
-			"invalid bootstrap configuration: it must have a cluster ID, and nodes that are numbered from 1 and have "+
-				"peer addresses").
+			"invalid bootstrap configuration: it must have a cluster ID and at least one node; the nodes must be "+
+				"numbered from 1, and each must have a peer address").
 			WithRemedy("run the same release on all nodes")
 	}
 	return nil

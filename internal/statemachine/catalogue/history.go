@@ -49,7 +49,7 @@ func (h History) Check() error {
 	if h == HistoryForever || h == HistoryAuto || h >= MinHistory && h <= maxHistory {
 		return nil
 	}
-	return fault.New(fault.Invalid, "the history duration %v is out of range",
+	return fault.New(fault.Invalid, "the history duration %v is too short or too long",
 		time.Duration(min(max(h, -maxHistory), maxHistory))*time.Millisecond).
-		WithRemedy("use a duration of at least 10 minutes, or auto, or forever")
+		WithRemedy("use `auto`, `forever`, or a duration of at least 10 minutes")
 }

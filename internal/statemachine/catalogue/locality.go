@@ -21,7 +21,7 @@ func CheckLocality(l base.Locality) error {
 	labels := l.Labels()
 	if len(labels) > MaxLabels {
 		return fault.New(fault.Invalid, "locality %q has too many labels (%d)",
-			l, len(labels)).WithRemedy("use at most %d labels, the outermost first", MaxLabels)
+			l, len(labels)).WithRemedy("use at most %d labels, starting with the largest failure domain", MaxLabels)
 	}
 	seen := make(map[string]bool)
 	for _, label := range labels {

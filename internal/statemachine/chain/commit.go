@@ -74,7 +74,7 @@ func (m *Machine) Saved(now clock.Mono) {
 	m.now = now
 	s := &m.saving
 	if len(s.inFlight) == 0 {
-		m.broken(fault.Internal, "Saved was called with no save in flight")
+		m.broken(fault.Internal, "the Saved method was called, but no log write was in flight")
 	}
 	done := s.inFlight[0]
 	s.inFlight = slices.Delete(s.inFlight, 0, 1)

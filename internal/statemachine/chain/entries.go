@@ -54,7 +54,9 @@ func (l *entries) term(i uint64) (uint64, bool) {
 func (l *entries) mark(i uint64) base.LogMark {
 	t, ok := l.term(i)
 	if !ok {
-		l.broken(fault.Internal, "entry %d is outside the log (%d, %d]", i, l.before(), l.last.Index)
+		l.broken(fault.Internal,
+			"cannot look up the term of entry %d: it is outside the log, which spans the indexes (%d, %d]",
+			i, l.before(), l.last.Index)
 	}
 	return base.LogMark{Index: i, Term: t}
 }

@@ -95,7 +95,8 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0 || t == base.EntryConfiguration:
 		return base.LogMark{}, fault.New(fault.Invalid,
-			"an entry of type %d and %d bytes cannot be proposed to a chain", t, len(data)).
+			"cannot propose an entry of type %d with %d bytes: a chain accepts neither empty entries nor "+
+				"configuration entries as proposals", t, len(data)).
 			OnRange(m.opts.Range)
 	case !m.place.isHead():
 		return base.LogMark{}, fault.NotLeaderOf(m.opts.Range, 0)

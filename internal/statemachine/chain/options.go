@@ -35,16 +35,16 @@ func (o *Options) Validate() error {
 			*d.field = d.value
 		}
 		if *d.field < 0 {
-			return o.invalid("limits must not be negative")
+			return o.invalid("message and byte limits must not be negative, got %d", *d.field)
 		}
 	}
 	switch {
 	case o.Range == 0:
-		return o.invalid("Range must be set")
+		return o.invalid("the Range option must be set")
 	case !validReplica(o.Replica):
-		return o.invalid("replica ID %d is out of bounds", o.Replica)
+		return o.invalid("replica ID %d is zero or too large", o.Replica)
 	case o.Log == nil || o.Lease == nil:
-		return o.invalid("Log and Lease must be set")
+		return o.invalid("the Log and Lease options must be set")
 	case o.Tick <= 0:
 		return o.invalid("Tick must be positive, got %v", o.Tick)
 	}
@@ -79,11 +79,12 @@ func checkConfiguration(c *replication.Configuration) *fault.Error {
 		}
 	}
 	if head != base.RoleServing {
-		return fault.New(fault.Invalid, "the head of a chain must be serving, but the members are %v", c.Members)
+		return fault.New(fault.Invalid, "the head of a chain must have the serving role, but the members are %v",
+			c.Members)
 	}
 	if c.Epoch == 0 || c.Epoch >= limit || c.Term > c.Epoch {
 		return fault.New(fault.Invalid,
-			"invalid chain term %d or epoch %d: the epoch must be positive, within bounds and at least the term",
+			"invalid chain term %d or epoch %d: the epoch must be positive, below 2^62, and not lower than the term",
 			c.Term, c.Epoch)
 	}
 	return nil

@@ -91,7 +91,7 @@ func (m *Machine) apply(out *replication.Ready) {
 	}
 	out.Committed = m.log.read(m.dispatched, end, m.opts.MaxMessageBytes)
 	if err := m.state.note(out.Committed); err != nil {
-		m.broken(fault.Corrupt, "cannot apply the log: %v", err)
+		m.broken(fault.Corrupt, "cannot apply the committed log entries: %v", err)
 	}
 	m.dispatched = out.Committed[len(out.Committed)-1].Index
 	m.log.release(m.dispatched)

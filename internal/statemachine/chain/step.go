@@ -143,7 +143,7 @@ func (m *Machine) check(msg *received) error {
 		return msg.reject(fault.Conflict, "belongs to an epoch in which this replica is not active")
 	case msg.Prev.Index >= limit || msg.Prev.Term >= limit || msg.saved >= limit || msg.commit >= limit ||
 		msg.round < 0 || msg.echo < 0:
-		return msg.reject(fault.Corrupt, "has a number out of bounds")
+		return msg.reject(fault.Corrupt, "has an index, term or round number that is out of bounds")
 	case len(msg.Entries) > 0 && msg.kind != kindAppend || (msg.Snapshot != nil) != (msg.kind == kindSnapshot):
 		return msg.reject(fault.Corrupt, "has a payload that does not match its type")
 	}
@@ -154,7 +154,8 @@ func (m *Machine) check(msg *received) error {
 			return msg.reject(fault.Invalid, "does not come from this replica's predecessor")
 		}
 		if p.isTail() && own != nil && msg.echo > *own {
-			return msg.reject(fault.Corrupt, "echoes a round that was never sent")
+			return msg.reject(fault.Corrupt,
+				"acknowledges a round trip (a check of the head's and tail's roles) that was never started")
 		}
 		if msg.kind == kindSnapshot {
 			return m.checkSnapshot(msg)
@@ -169,7 +170,8 @@ func (m *Machine) check(msg *received) error {
 		case msg.kind == kindAck && msg.Prev.Index > p.verified:
 			return msg.reject(fault.Corrupt, "acknowledges entries that were never sent")
 		case p.isHead() && own != nil && msg.echo > *own:
-			return msg.reject(fault.Corrupt, "echoes a round that was never sent")
+			return msg.reject(fault.Corrupt,
+				"acknowledges a round trip (a check of the head's and tail's roles) that was never started")
 		}
 		return nil
 	}
@@ -212,6 +214,6 @@ func (m *Machine) checkSnapshot(msg *received) error {
 }
 
 func (msg *received) reject(kind fault.Kind, reason string) error {
-	return fault.New(kind, "message of type %d from replica %d to %d at epoch %d: %s",
+	return fault.New(kind, "the chain message of type %d from replica %d to replica %d at epoch %d %s",
 		msg.kind, msg.From, msg.To, msg.Epoch, reason).OnRange(msg.Range)
 }

@@ -106,14 +106,16 @@ func reject(st *State, f *fault.Error) Result {
 // returns nil if the command may be applied.
 func fence(st *State, c *Command) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
-		return fault.New(fault.Invalid, "a command's timestamp or time exceeds the maximum timestamp")
+		return fault.New(fault.Invalid, "a command's timestamp (%d) or leader time (%d) exceeds the maximum timestamp",
+			uint64(c.Timestamp), uint64(c.Time))
 	}
 	if f := checkSpan(&st.Descriptor, c); f != nil {
 		return f
 	}
 	switch {
 	case c.Timed && c.Time == 0:
-		return fault.New(fault.Invalid, "a command of kind %v requires a time, but the leader did not set one", c.Kind)
+		return fault.New(fault.Invalid,
+			"a command of kind %v must carry the leader's current time, but the leader did not set it", c.Kind)
 	case !c.Kind.NeedsTimestamp():
 		if c.Timestamp != 0 {
 			return fault.New(fault.Invalid, "a command of kind %v must not have a timestamp", c.Kind)
@@ -135,7 +137,7 @@ func fence(st *State, c *Command) *fault.Error {
 func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().internal) {
 		return fault.New(fault.WrongRange,
-			"stale route: range %d is at span epoch %d, but the command was built for epoch %d",
+			"stale route: a split has moved range %d to span epoch %d, but the command was built for span epoch %d",
 			r.Range, r.SpanEpoch, c.SpanEpoch)
 	}
 	for _, list := range [2][]base.Span{c.Reads, c.Writes} {

@@ -42,7 +42,7 @@ type bodyDecoder struct {
 // finish returns an error unless the whole body was decoded and both span lists were consumed.
 func (d *bodyDecoder) finish() error {
 	if len(d.reads) != 0 || len(d.writes) != 0 {
-		d.Fail("the envelope lists more spans than the body uses")
+		d.Fail("the command's envelope lists more key spans than its body uses")
 	}
 	return d.End("a command")
 }
@@ -50,7 +50,7 @@ func (d *bodyDecoder) finish() error {
 // next removes and returns the first span of a list.
 func (d *bodyDecoder) next(list *[]base.Span) base.Span {
 	if len(*list) == 0 {
-		d.Fail("the body uses more spans than the envelope lists")
+		d.Fail("the command's body uses more key spans than its envelope lists")
 		return base.Span{}
 	}
 	s := (*list)[0]
@@ -66,7 +66,7 @@ func (d *bodyDecoder) partition() base.PartitionID {
 	}
 	id, err := keys.DecodePartition(s.Start)
 	if err != nil || !s.IsPoint() {
-		d.Fail("a span in the write list is not a partition key")
+		d.Fail("a span in the command's write list is not the key of a topic partition")
 	}
 	return id
 }

@@ -57,7 +57,7 @@ func (d *bodyDecoder) parts(batch *timeline.Batch) {
 		n += uint64(p.Events)
 	}
 	if len(batch.Parts) > 0 && n != uint64(len(batch.Events)) {
-		d.Fail("the parts of a batch cover %d events, but the batch has %d", n, len(batch.Events))
+		d.Fail("the requests in a batch declare %d events in total, but the batch has %d", n, len(batch.Events))
 	}
 }
 

@@ -23,7 +23,7 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 	}
 	if d.Len() > 0 {
 		if c.First = d.Uint32(); c.First == 0 {
-			d.Fail("the index of the first event must be omitted if it is 0")
+			d.Fail("the optional index of the first event must not be 0 when present")
 		}
 	}
 	return c, d.finish()

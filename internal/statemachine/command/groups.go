@@ -70,7 +70,8 @@ func readAttempt(r *codec.Reader, n *uint32) { *n = r.Uint32() }
 
 func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 	if !a.Timed && SettleHeader(s).Timed {
-		return res, fault.New(fault.Invalid, "a command that settles failed deliveries must carry a time")
+		return res, fault.New(fault.Invalid,
+			"a command that settles failed deliveries must carry the leader's current time")
 	}
 	s.Old, s.Marked = a.legacyEvents(), a.state.Locks > 0
 	res.Outcomes, err = timeline.ApplySettle(a.view, a.state.Clock, s)
@@ -196,7 +197,8 @@ func decodeSweep(d bodyDecoder) (*timeline.Sweep, error) {
 
 func applySweep(a application, s *timeline.Sweep) (Result, error) {
 	if !a.Timed {
-		return Result{}, fault.New(fault.Invalid, "a retention sweep must carry a time")
+		return Result{}, fault.New(fault.Invalid,
+			"a command that deletes events past their retention must carry the leader's current time")
 	}
 	s.Old = a.legacyEvents()
 	swept, err := timeline.ApplySweep(a.view, a.state.Clock, &a.state.Policy, s)

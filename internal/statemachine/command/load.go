@@ -81,7 +81,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	st := a.state
 	if l.Opens && max(l.Restore.Until, l.GCThreshold) >= a.Time {
 		return Result{}, fault.New(fault.FutureRevision,
-			"cannot open a restored range at timestamp %d: its data, as of timestamp %d, must be older",
+			"cannot finish restoring a range at timestamp %d: the restored data must be older than that, but is as "+
+				"of timestamp %d",
 			a.Time, l.Restore.Until)
 	}
 	if l.Begins {
@@ -171,7 +172,8 @@ func (a *application) load(l *Load) error {
 		}
 		var there bool
 		if _, there, err = a.view.Get(records[i].Key); err == nil && !there {
-			err = fault.New(fault.NotFound, "a record of the backup has not been restored yet")
+			err = fault.New(fault.NotFound,
+				"cannot skip a batch of the resumed restore: one of its backup records has not been restored yet")
 		}
 	}
 	return err
@@ -190,8 +192,8 @@ func (a *application) clearRange() error {
 			return fault.New(fault.AlreadyExists,
 				"cannot restore the backup: the target already contains keys or events").
 				WithRemedy(
-					"restore it under another name, or delete the existing data; if a restore was interrupted, " +
-						"continue it with --resume")
+					"restore the backup under another name, or delete the existing data; if a restore was " +
+						"interrupted, continue it with --resume")
 		}
 	}
 	for _, f := range keys.PersistentFamilies {

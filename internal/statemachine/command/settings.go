@@ -28,10 +28,12 @@ func decodeSetGCThreshold(d bodyDecoder) (*SetGCThreshold, error) {
 func applySetGCThreshold(a application, h *SetGCThreshold) (Result, error) {
 	st, own := a.state, a.state.Descriptor.Span
 	if !bytes.Equal(h.Span.Start, own.Start) || !bytes.Equal(h.Span.End, own.End) {
-		return Result{}, fault.New(fault.WrongRange, "the span of the new GC threshold does not match the range's span")
+		return Result{}, fault.New(fault.WrongRange, "cannot set the GC threshold of range %d: the command was built "+
+			"for a different key span than the range now owns", st.Descriptor.Range)
 	}
 	if h.GCThreshold > st.Clock {
-		return Result{}, fault.New(fault.FutureRevision, "the GC threshold %d must not be above the range clock, %d",
+		return Result{}, fault.New(fault.FutureRevision,
+			"the new GC threshold %d must not be later than the range's current time, %d",
 			uint64(h.GCThreshold), uint64(st.Clock))
 	}
 	st.GCThreshold = max(st.GCThreshold, h.GCThreshold)

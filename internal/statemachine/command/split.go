@@ -90,15 +90,17 @@ func (s *Split) check(r *base.RangeDescriptor) error {
 			r.Range).WithRemedy("retry shortly")
 	case r.Orphaned():
 		return fault.New(fault.Invalid,
-			"cannot split range %d: a node holds an orphaned replica of it, which would overlap both halves",
+			"cannot split range %d: a chain recovery left an orphaned replica of it on a node, and that replica "+
+				"would overlap both halves",
 			r.Range).
-			WithRemedy("recover or discard it first: see almanac cluster chains")
+			WithRemedy("first recover from the orphaned replica or discard it: see `almanac cluster chains`")
 	case bytes.Equal(s.Key, r.Span.Start):
-		return fault.New(fault.Invalid, "range %d already starts at this key", r.Range)
+		return fault.New(fault.Invalid, "cannot split range %d: it already starts at this key", r.Range)
 	}
 	if r.Topic != 0 {
 		if _, err := keys.DecodePartition(s.Key); err != nil {
-			return fault.New(fault.Invalid, "a topic can be split only between partitions")
+			return fault.New(fault.Invalid,
+				"cannot split range %d at this key: a topic can be split only between partitions", r.Range)
 		}
 	}
 	return nil

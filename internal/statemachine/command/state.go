@@ -155,7 +155,7 @@ func (st *State) setField(tag uint64, value []byte) error {
 		if gaps := Gaps(codec.List(&d, 2, ReadGap)); len(gaps) > 0 {
 			st.Gaps = &gaps
 		} else {
-			d.Fail("the list of gaps is present but empty")
+			d.Fail("the list of history gaps left by restores is present but empty")
 		}
 	}
 	return d.End("a field of a state record")

@@ -49,7 +49,7 @@ func (d *bodyDecoder) items() (items []timeline.Item) {
 		id := d.partition()
 		list := codec.List(&d.Reader, 5, func(r *codec.Reader, it *timeline.Item) { timeline.ReadItem(r, id, it) })
 		if n := len(items); len(list) == 0 || n > 0 && items[n-1].Partition == id {
-			d.Fail("the list of operations for partition %v is empty or occurs twice", id)
+			d.Fail("partition %v has an empty list of event operations, or is listed twice", id)
 		}
 		items = append(items, list...)
 	}
@@ -108,7 +108,7 @@ func (p *parts) keyWrites(writes []mvcc.Write) {
 // keyWrites decodes one write for each span that remains in the write list.
 func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 	if len(d.writes) == 0 {
-		d.Fail("the write list is empty")
+		d.Fail("the command must write at least one key, but its write list is empty")
 	}
 	for len(d.writes) > 0 && !d.Failed() {
 		key := d.next(&d.writes)
@@ -181,7 +181,7 @@ func decodeResolve(d bodyDecoder) (*twophase.Resolve, error) {
 		if n := r.Uvarint(); n <= uint64(len(d.writes)) {
 			o.Spans, d.writes = d.writes[:n:n], d.writes[n:]
 		} else {
-			r.Fail("the body uses more spans than the envelope lists")
+			r.Fail("the command's body uses more key spans than its envelope lists")
 		}
 		if len(o.Spans) == 0 {
 			o.Spans = nil
@@ -194,7 +194,7 @@ func decodeResolve(d bodyDecoder) (*twophase.Resolve, error) {
 func (d *bodyDecoder) key() []byte {
 	s := d.next(&d.writes)
 	if !d.Failed() && !s.IsPoint() {
-		d.Fail("the anchor must be a single key, not a span")
+		d.Fail("the location of a transaction record must be a single key, not a span")
 	}
 	if s.Start == nil {
 		return []byte{}

@@ -77,7 +77,7 @@ func ReadRangeOptions(r *codec.Reader, o *RangeOptions) {
 	}
 	o.Reverse = flags&optionReverse != 0
 	if o.flags() != flags {
-		r.Fail("the options of a read require flags %#x, but the encoded flags are %#x", o.flags(), flags)
+		r.Fail("the decoded read options correspond to the flags %#x, but the encoded flags are %#x", o.flags(), flags)
 	}
 }
 

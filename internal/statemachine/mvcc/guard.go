@@ -64,7 +64,7 @@ func DecodeGuard(b []byte) (*Guard, error) {
 		}
 	})
 	if n := len(g.Compares); n == 0 || n > MaxGuardCompares {
-		r.Fail("invalid number of compares: %d", n)
+		r.Fail("a guard has %d compares, but must have between 1 and %d", n, MaxGuardCompares)
 	}
 	return g, r.End("a guard")
 }

@@ -34,7 +34,8 @@ func (t *Txn) validate(depth int, n *int) error {
 		return errTooDeep()
 	}
 	if *n += len(t.Compares) + len(t.Then) + len(t.Else); *n > MaxOps {
-		return fault.New(fault.TooLarge, "a transaction must not have more than %d compares and operations", MaxOps)
+		return fault.New(fault.TooLarge, "a transaction must not have more than %d compares and operations in total",
+			MaxOps)
 	}
 	for i := range t.Compares {
 		if c := &t.Compares[i]; c.Target > TargetLease || c.Relation > NotEqual {

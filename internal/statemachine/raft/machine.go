@@ -241,7 +241,8 @@ func (m *Machine) campaign() {
 func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0:
-		return base.LogMark{}, fault.New(fault.Invalid, "an entry of type %d and %d bytes cannot be proposed",
+		return base.LogMark{}, fault.New(fault.Invalid,
+			"cannot propose a log entry of type %d with %d bytes: an entry must not be empty",
 			t, len(data)).
 			OnRange(m.opts.Range)
 	case !m.status.IsLeader:

@@ -54,7 +54,8 @@ func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64
 		// they could need its vote and never get it.
 		return fault.New(fault.Busy, "replica %d must transfer leadership before it leaves the Raft group", leader)
 	case !ok:
-		return fault.New(fault.Invalid, "invalid membership change to %v from %v at epoch %d",
+		return fault.New(fault.Invalid,
+			"invalid membership change: the members %v cannot replace the current members %v of epoch %d",
 			change.Members, s.Members, s.Epoch)
 	}
 	return nil
@@ -92,7 +93,7 @@ func (m *Machine) install(applied uint64) {
 		var change replication.Change
 		err := change.Decode(s.committed[0].Data)
 		if err != nil {
-			m.broken("entry %d: %v", s.committed[0].Index, err)
+			m.broken("cannot decode the membership change in committed entry %d: %v", s.committed[0].Index, err)
 		}
 		if next, ok := s.After(&change); ok {
 			m.node.ApplyConfChange(confChange(s.Configuration, next))

@@ -50,16 +50,16 @@ func (o *Options) Validate() error {
 			*d.field = d.value
 		}
 		if *d.field < 0 {
-			return o.invalid("limits must not be negative")
+			return o.invalid("tick counts and size limits must not be negative, got %d", *d.field)
 		}
 	}
 	switch {
 	case o.Range == 0:
-		return o.invalid("Range must be set")
+		return o.invalid("the Range option must be set")
 	case !validReplica(o.Replica):
-		return o.invalid("replica ID %d is out of bounds", o.Replica)
+		return o.invalid("replica ID %d is zero or too large", o.Replica)
 	case o.Log == nil:
-		return o.invalid("Log must be set")
+		return o.invalid("the Log option must be set")
 	case o.Tick <= 0:
 		return o.invalid("Tick must be positive, got %v", o.Tick)
 	case o.HeartbeatTicks < 1 || o.ElectionTicks <= o.HeartbeatTicks || o.ElectionTicks < 3:
@@ -77,7 +77,7 @@ func (o *Options) Validate() error {
 		return err
 	}
 	if _, ok := decodeVote(o.HardState.Body, o.Replica); !ok {
-		return o.Corrupt(base.ProtocolRaft, "the vote does not parse")
+		return o.Corrupt(base.ProtocolRaft, "the replica's persisted vote does not parse")
 	}
 	return nil
 }

@@ -104,7 +104,7 @@ func (m *Machine) end(rd *replication.Ready) {
 		end = base.LogMark{Index: rd.Entries[n-1].Index, Term: rd.Entries[n-1].Term}
 	}
 	if m.status.IsLeader && (end.Index != m.status.LastIndex || end.Term != m.status.LastTerm) {
-		m.broken("the log ends at %d in term %d, but Propose returned index %d in term %d",
+		m.broken("the log ends at index %d in term %d, but the last proposal was assigned index %d in term %d",
 			end.Index, end.Term, m.status.LastIndex, m.status.LastTerm)
 	}
 	m.status.LastIndex, m.status.LastTerm = end.Index, end.Term
@@ -198,7 +198,7 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 // Saved notifies the Machine that the oldest in-flight save is durable.
 func (m *Machine) Saved(now clock.Mono) {
 	if len(m.saves) == 0 {
-		m.broken("Saved was called with no save in flight")
+		m.broken("the Saved method was called, but no log write was in flight")
 	}
 	m.at(now)
 	m.flush()

@@ -106,7 +106,7 @@ func (m *Machine) check(msg *received) error {
 		return msg.errInvalid(fault.Invalid, "comes from a former member")
 	case msg.term == 0 || msg.term >= limit || msg.Prev.Term > msg.term && msg.kind != pb.MsgAppResp ||
 		msg.Prev.Term >= limit || msg.Prev.Index >= limit || msg.hint >= limit || msg.commit >= limit || msg.round < 0:
-		return msg.errInvalid(fault.Corrupt, "has a number out of bounds")
+		return msg.errInvalid(fault.Corrupt, "has an index, term or round number that is out of bounds")
 	}
 	if len(msg.Entries) > 0 && msg.kind != pb.MsgApp || msg.Snapshot != nil && msg.kind != pb.MsgSnap {
 		return msg.errInvalid(fault.Corrupt, "has a payload that does not match its type")
@@ -122,7 +122,7 @@ func (m *Machine) check(msg *received) error {
 		fallthrough
 	case pb.MsgHeartbeatResp:
 		if m.status.IsLeader && msg.term == m.status.Term && msg.round > m.rounds.sent {
-			return msg.errInvalid(fault.Corrupt, "echoes a round that was never sent")
+			return msg.errInvalid(fault.Corrupt, "acknowledges a heartbeat round that was never sent")
 		}
 	case pb.MsgVote, pb.MsgVoteResp, pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgTimeoutNow:
 	default:
@@ -157,8 +157,8 @@ func (m *Machine) checkLeader(msg *received) error {
 // an error.
 func (msg *received) panicLostLog(last uint64) {
 	panic(fault.New(fault.Corrupt,
-		"raft, replica %d: it acknowledged index %d to replica %d, but its log ends at %d: acknowledged entries have "+
-			"been lost",
+		"raft, replica %d: acknowledged entries have been lost: this replica acknowledged index %d to replica %d, "+
+			"but its own log ends at index %d",
 		msg.To, msg.commit, msg.From, last).OnRange(msg.Range))
 }
 
@@ -207,7 +207,7 @@ func (msg *received) checkSnapshot() error {
 }
 
 func (msg *received) errInvalid(kind fault.Kind, reason string) error {
-	return fault.New(kind, "message of type %d from replica %d to %d in term %d: %s",
+	return fault.New(kind, "the Raft message of type %d from replica %d to replica %d in term %d %s",
 		msg.kind, msg.From, msg.To, msg.term, reason).OnRange(msg.Range)
 }
 

@@ -112,7 +112,7 @@ func (t *Token) Check() error {
 
 func checkGrants(list []Grant) error {
 	if len(list) > MaxGrants {
-		return fault.New(fault.TooLarge, "too many grants (%d)",
+		return fault.New(fault.TooLarge, "the request has too many grants (%d)",
 			len(list)).
 			WithRemedy("use at most %d grants: combine them into prefixes or spans, or divide them among several roles",
 				MaxGrants)
@@ -246,7 +246,7 @@ func (b *Snapshot) Explain(user string, need Grant) (allowed bool, reason string
 func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	t := b.byHash[hash]
 	if t == nil {
-		return nil, fault.New(fault.Unauthenticated, "the token is unknown")
+		return nil, fault.New(fault.Unauthenticated, "authentication failed: the token is unknown")
 	}
 	if u, ok := b.User(t.User); !ok || t.CreatedAtChange < u.Since {
 		return nil, fault.New(fault.Unauthenticated,
@@ -286,7 +286,8 @@ func (c *Caller) May(needs ...Grant) error {
 			return fault.New(fault.PermissionDenied,
 				"permission denied: the token of user %s is restricted and lacks the grant %v",
 				c.User, need).
-				WithRemedy("use a token that has that grant, or one that is not limited to grants: almanac token add")
+				WithRemedy(
+					"use a token that has that grant, or an unrestricted token; create one with `almanac token add`")
 		}
 	}
 	return nil

@@ -122,21 +122,23 @@ func Parse(text string) (Grant, error) {
 		return reject("write it like "+verb+":mail or "+verb+":mail-*", "a topic name must not contain a slash")
 	case g.Action.onKeys() && !slash && strings.ContainsAny(target, special[1:]):
 		return reject(suggest(g.Action, "default", target,
-			"for the keyspace default; each keyspace needs its own grant"),
+			"for the keyspace named default; each keyspace needs its own grant"),
 			"it names no keyspace")
 	case g.Action.onKeys() && !slash:
 		return reject(suggest(g.Action, target, "*", "for all keys of that keyspace"),
 			"it names a keyspace but no keys")
 	case g.Action.onKeys() && keyspace == "":
-		return reject(suggest(g.Action, "default", target, "for the keyspace default, if the keys begin with a slash"),
+		return reject(suggest(g.Action, "default", target,
+			"for the keyspace named default, if the keys begin with a slash"),
 			"it names no keyspace")
 	case slash && keyspace == "": // the grant would be on topics
-		return reject(suggest(g.Action, "default", "*", "for the keyspace default"), "it names no keyspace")
+		return reject(suggest(g.Action, "default", "*", "for the keyspace named default"), "it names no keyspace")
 	case slash && strings.Contains(keyspace, "*"):
 		return reject("use one grant for each keyspace, like "+verb+":shop/*",
 			"a keyspace name must not contain a wildcard")
 	case g.Action == Manage && slash && keys != "*":
-		return reject(suggest(Manage, keyspace, "*", "to manage all of it"), "manage applies only to a whole keyspace")
+		return reject(suggest(Manage, keyspace, "*", "to manage the whole keyspace"),
+			"the manage action applies only to a whole keyspace")
 	case slash:
 		name, err := unescape(keyspace)
 		if err != nil {
@@ -157,7 +159,8 @@ func span(text string) (base.Span, error) {
 		if !two || !closed {
 			return base.Span{}, fault.New(fault.Invalid, "the span %q must have the form [START,END)", text).
 				WithRemedy(
-					"write it like [a,m), which includes a and excludes m; leave the end empty for no upper bound")
+					"write it like [a,m), which includes the key \"a\" and excludes the key \"m\"; leave the end " +
+						"empty for no upper bound")
 		}
 		if first == "" && end == "" { // probably the result of two unset shell variables
 			return base.Span{}, fault.New(fault.Invalid, "the span %q has neither a start nor an end", text).

@@ -84,7 +84,7 @@ func (c *Configuration) Read(r *codec.Reader) {
 func (c *Configuration) Decode(data []byte) error {
 	r := codec.NewReader(data)
 	if c.Read(&r); !r.Failed() && !c.validChain() {
-		r.Fail("epoch %d has no serving head, or has duplicate or invalid members", c.Epoch)
+		r.Fail("the chain of epoch %d has no serving head, or has duplicate or invalid members", c.Epoch)
 	}
 	return r.End("a chain's configuration")
 }

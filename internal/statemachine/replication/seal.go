@@ -22,7 +22,7 @@ func (x *Seal) Append(b []byte) []byte {
 func (x *Seal) Decode(data []byte) error {
 	r := codec.NewReader(data)
 	x.To, x.SpanEpoch, x.ConfigEpoch = base.Protocol(r.Byte()), r.Uvarint(), r.Uvarint()
-	return r.End("the seal of a log")
+	return r.End("the log entry that ends a replication protocol")
 }
 
 // Ends reports whether the seal takes effect on range d and so ends its log.

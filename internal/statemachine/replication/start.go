@@ -49,7 +49,8 @@ const Limit = uint64(1) << 62
 func (s *Start) CheckLog(p base.Protocol) error {
 	first, last := s.Log.First(), s.Log.Last()
 	if first == 0 || last+1 < first || last >= Limit || s.HardState.Term >= Limit {
-		return s.Corrupt(p, "log [%d, %d] or term %d is out of bounds", first, last, s.HardState.Term)
+		return s.Corrupt(p, "the log's index range [%d, %d] or the term %d is out of bounds",
+			first, last, s.HardState.Term)
 	}
 	if s.HardState == (HardState{}) {
 		t, err := s.Log.Term(first - 1)
@@ -63,7 +64,9 @@ func (s *Start) CheckLog(p base.Protocol) error {
 		return s.Corrupt(p, "commit index %d is outside the log [%d, %d]", commit, first, last)
 	}
 	if s.Applied+1 < first || s.Applied > commit {
-		return s.Corrupt(p, "applied index %d is outside [%d, %d]", s.Applied, first-1, commit)
+		return s.Corrupt(p,
+			"applied index %d must be between the index before the log's first entry (%d) and the commit index (%d)",
+			s.Applied, first-1, commit)
 	}
 	t, err := s.Log.Term(last)
 	if err != nil {

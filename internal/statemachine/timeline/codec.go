@@ -62,7 +62,7 @@ func ReadHandle(r *codec.Reader, at base.Position) base.Position {
 	}
 	handle := r.Position()
 	if handle == at {
-		r.Fail("an event is encoded as moved, but its handle equals its position")
+		r.Fail("an event is encoded as moved, but its original position equals its current position")
 	}
 	return handle
 }
@@ -107,7 +107,8 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	e.Payload = r.Bytes()
 	ReadOnlyIf(&r, &e)
 	if err := r.End("an event"); err != nil {
-		return Event{}, corruptRecord(err, "event at %v", pos)
+		return Event{}, corruptRecord(err,
+			"cannot decode the event at %v: its value is truncated or has an unknown format version", pos)
 	}
 	return e, nil
 }
@@ -123,7 +124,8 @@ func corruptRecord(err error, format string, args ...any) error {
 // index of moved events) may have an entry for the event.
 func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
 	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
-		return false, corruptRecord(err, "event at %v", pos)
+		return false, corruptRecord(err,
+			"cannot decode the event at %v: its value is truncated or has an unknown format version", pos)
 	}
 	return policy.KeyIndex || value[2] != 0, nil
 }
@@ -131,7 +133,8 @@ func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, e
 // eventFlags returns the flags from an event's encoded value, without decoding the rest.
 func eventFlags(pos base.Position, value []byte) (Flags, error) {
 	if len(value) < 2 || value[0] != eventFormat {
-		return 0, fault.New(fault.Corrupt, "cannot decode the event at %v", pos)
+		return 0, fault.New(fault.Corrupt,
+			"cannot decode the event at %v: its value is truncated or has an unknown format version", pos)
 	}
 	return Flags(value[1]), nil
 }
@@ -160,7 +163,7 @@ func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 		Floor:   readPosition(&r),
 	}
 	if err := r.End("a partition's record"); err != nil {
-		return Stats{}, corruptRecord(err, "partition %v", p)
+		return Stats{}, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return m, nil
 }
@@ -212,7 +215,7 @@ func decodePublishResults(p base.PartitionID, results []Published, n int, value 
 		results = append(results, a)
 	}
 	if err := r.End("a request's record"); err != nil {
-		return nil, corruptRecord(err, "partition %v", p)
+		return nil, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return results, nil
 }
@@ -249,7 +252,7 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 		g.Policy = ReadPolicy(&r)
 	}
 	if err := r.End("a group's record"); err != nil {
-		return Group{}, corruptRecord(err, "group %d in partition %v", id, p)
+		return Group{}, corruptRecord(err, "cannot decode group %d in partition %v", id, p)
 	}
 	return g, nil
 }

@@ -262,6 +262,6 @@ func (c *counter) share(from, upTo base.Position) (float64, error) {
 }
 
 func tooManySteps() *fault.Error {
-	return fault.New(fault.Invalid, "the events fall into more than %d steps", maxSteps).
+	return fault.New(fault.Invalid, "cannot count the events: the result would have more than %d time steps", maxSteps).
 		WithRemedy("count a shorter time span, or use a longer step")
 }

@@ -154,7 +154,7 @@ func decodeCheckpoint(p base.PartitionID, value []byte) (Sum, error) {
 	d.Format(checkpointFormat, "a count checkpoint")
 	s := readSum(&d)
 	if err := d.End("a count checkpoint"); err != nil {
-		return Sum{}, corruptRecord(err, "partition %v", p)
+		return Sum{}, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return s, nil
 }

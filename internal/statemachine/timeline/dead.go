@@ -89,7 +89,7 @@ func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, er
 		d.Event, err = decodeEvent(pos, event)
 	}
 	if err != nil {
-		return DeadLetter{}, corruptRecord(err, "dead letter %d in partition %v", number, p)
+		return DeadLetter{}, corruptRecord(err, "cannot decode dead letter %d in partition %v", number, p)
 	}
 	return d, nil
 }

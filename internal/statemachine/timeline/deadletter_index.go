@@ -43,7 +43,7 @@ func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 	d.Format(copiesFormat, "an entry of the dead letter index")
 	numbers := codec.List(&d, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
 	if err := d.End("an entry of the dead letter index"); err != nil {
-		return nil, corruptRecord(err, "partition %v", p)
+		return nil, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return numbers, nil
 }

@@ -163,7 +163,8 @@ func (p *partition) lastOf(r storage.Reader, key []byte) (seq int64, err error) 
 	}
 	last, _, err := keys.DecodeOrdered(it.Key()[len(lower):])
 	if err != nil {
-		return 0, fault.Wrap(fault.Corrupt, err, "key index of partition %v", p.id)
+		return 0, fault.Wrap(fault.Corrupt, err, "cannot decode an entry of the ordering key index of partition %v",
+			p.id)
 	}
 	return int64(last), nil
 }

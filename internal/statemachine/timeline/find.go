@@ -145,7 +145,7 @@ func decodeMoved(p base.PartitionID, value []byte) (base.Position, error) {
 	d.Format(movedFormat, "the index entry of a moved event")
 	pos := readPosition(&d)
 	if err := d.End("the index entry of a moved event"); err != nil {
-		return base.Position{}, corruptRecord(err, "partition %v", p)
+		return base.Position{}, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return pos, nil
 }

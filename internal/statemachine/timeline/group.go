@@ -97,11 +97,11 @@ func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) erro
 func (s *Start) Check(clockMS int64) error {
 	switch {
 	case s.Rule < StartEarliest || s.Rule > StartBehind:
-		return fault.New(fault.Invalid, "start rule %d is unknown", s.Rule).
-			WithRemedy("use earliest, latest, a time or a position")
+		return fault.New(fault.Invalid, "the group's start rule %d is unknown", s.Rule).
+			WithRemedy("set the start to `earliest`, `latest`, a time or a position")
 	case s.Behind.DueMS > clockMS:
 		return fault.New(fault.Invalid, "a group cannot start at a time or a position in the future").
-			WithRemedy("use latest to skip all events that are already due")
+			WithRemedy("start the group at `latest` to skip all events that are already due")
 	}
 	return nil
 }

@@ -224,7 +224,7 @@ func decodeID(p base.PartitionID, value []byte) (takenID, error) {
 		r.Fail("the expiry time %d ms is negative", t.freeMS)
 	}
 	if err := r.End("a message ID entry"); err != nil {
-		return takenID{}, corruptRecord(err, "partition %v", p)
+		return takenID{}, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return t, nil
 }

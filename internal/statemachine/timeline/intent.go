@@ -95,7 +95,7 @@ func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 	r.Format(lockFormat, "a lock")
 	void, of = r.Bool(), r.Attempt()
 	if err := r.End("a lock"); err != nil {
-		return of, false, corruptRecord(err, "a lock")
+		return of, false, corruptRecord(err, "cannot decode the lock on an event")
 	}
 	return of, void, nil
 }
@@ -132,7 +132,9 @@ func (p *partition) lockedBy(r storage.Reader, of base.Attempt) error {
 		return err
 	}
 	if !ok {
-		return fault.New(fault.Corrupt, "partition %v has a lock without an intent", p.id)
+		return fault.New(fault.Corrupt,
+			"partition %v has a transaction's lock, but no intent (record of pending changes) for that transaction",
+			p.id)
 	}
 	return in.lockedError()
 }
@@ -175,7 +177,7 @@ func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 		ReadItem(r, p, &it.Item)
 	})
 	if err := r.End("an intent"); err != nil {
-		return intent{}, corruptRecord(err, "partition %v", p)
+		return intent{}, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return in, nil
 }

@@ -149,7 +149,8 @@ func (w *positions) decodeCurrent(valid bool) {
 	pos, rest, err := keys.DecodePosition(k[len(w.prefix):])
 	if err != nil || len(rest) != 0 || pos.DueMS < 0 {
 		w.ok = false
-		w.err = fault.New(fault.Corrupt, "key %x of partition %v does not end in a valid position", k, w.partition)
+		w.err = fault.New(fault.Corrupt, "key %x of partition %v does not end in a valid event position",
+			k, w.partition)
 		return
 	}
 	w.at = pos

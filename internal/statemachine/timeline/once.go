@@ -45,7 +45,7 @@ func decodeChanges(id base.PartitionID, n uint64, value []byte) ([]Changed, erro
 		r.Fail("the record has %d results for %d events", len(changes), n)
 	}
 	if err := r.End(what); err != nil {
-		return nil, corruptRecord(err, "partition %v", id)
+		return nil, corruptRecord(err, "partition %v has a corrupt record", id)
 	}
 	return changes, nil
 }

@@ -112,7 +112,8 @@ type limit struct {
 // fault.Invalid error if a non-zero field of p has a different value.
 func (p Policy) CheckMatches(has *Policy) error {
 	if p.Mode != 0 && p.Mode != has.Mode {
-		return fault.New(fault.Invalid, "the existing group is %v, but the request specifies %v", has.Mode, p.Mode).
+		return fault.New(fault.Invalid, "the existing group has the mode %v, but the request specifies %v",
+			has.Mode, p.Mode).
 			WithRemedy("omit the mode, or change the group with `almanac group alter`")
 	}
 	theirs := has.limits()

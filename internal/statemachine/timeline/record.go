@@ -12,7 +12,9 @@ import (
 // CheckRecord returns an error unless a key and value form a well-formed record of partition p. The
 // key is given as its family f and the suffix that follows the partition.
 func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error {
-	bad := fault.New(fault.Corrupt, "a record of partition %v has the invalid key %x in family %x", p, suffix, byte(f))
+	bad := fault.New(fault.Corrupt,
+		"a record of partition %v has the key suffix %x, which is not valid for its record type (key family %x)",
+		p, suffix, byte(f))
 	switch f {
 	case keys.FamilyGroup, keys.FamilyAcked, keys.FamilyRetry, keys.FamilyDead:
 		group, rest, err := keys.DecodeOrdered(suffix)
@@ -68,7 +70,7 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		d.Format(keyedFormat, "an entry of the key index")
 		d.Uvarint()
 		if err := d.End("an entry of the key index"); err != nil {
-			return corruptRecord(err, "partition %v", p)
+			return corruptRecord(err, "partition %v has a corrupt record", p)
 		}
 		return nil
 	}

@@ -138,7 +138,9 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 			return err
 		}
 		if !ok {
-			return fault.New(fault.Corrupt, "an intent in partition %v refers to a missing event at %v", a.p.id, it.at)
+			return fault.New(fault.Corrupt,
+				"a transaction's pending change (intent) in partition %v refers to a missing event at %v",
+				a.p.id, it.at)
 		}
 		if it.Move != nil {
 			named = append(named, NewEvent{MessageID: old[i].MessageID})
@@ -257,7 +259,7 @@ func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, cause *fa
 		r.Fail("exactly one of the commit timestamp (%d) and the rejection (%v) must be set", at, cause)
 	}
 	if err := r.End("the record of a transaction's request"); err != nil {
-		return 0, nil, corruptRecord(err, "partition %v", p)
+		return 0, nil, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return at, cause, nil
 }

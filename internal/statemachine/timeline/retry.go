@@ -80,7 +80,8 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 // removeRetry removes an event from the retry list.
 func (s *settler) removeRetry(pos base.Position) error {
 	if s.g.Retrying == 0 {
-		return fault.New(fault.Corrupt, "group %d has more retry entries in partition %v than its record counts",
+		return fault.New(fault.Corrupt,
+			"the retry list of group %d in partition %v has more entries than the count in the group's record",
 			s.g.Group, s.p.id)
 	}
 	s.g.Retrying--
@@ -205,14 +206,15 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 	}
 	if untaken {
 		if e.Untaken = r.Uint32(); e.Untaken == 0 || e.Untaken > e.Deliveries {
-			r.Fail("the count of %d untaken deliveries is invalid for %d deliveries", e.Untaken, e.Deliveries)
+			r.Fail("the count of deliveries that no application received is %d, but must be between 1 and the total "+
+				"number of deliveries, %d", e.Untaken, e.Deliveries)
 		}
 	}
 	if e.NotBeforeMS < 0 {
 		r.Fail("the retry time %d ms is negative", e.NotBeforeMS)
 	}
 	if err := r.End("a retry entry"); err != nil {
-		return Retry{}, corruptRecord(err, "retry of %v in partition %v", pos, p)
+		return Retry{}, corruptRecord(err, "cannot decode the retry entry of the event at %v in partition %v", pos, p)
 	}
 	return e, nil
 }

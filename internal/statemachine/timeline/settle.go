@@ -296,7 +296,8 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	for ; s.marks.ok && s.marks.at.Compare(pos) <= 0; s.marks.next() {
 		if s.g.Acked == 0 {
 			return false, fault.New(fault.Corrupt,
-				"group %d has more ack markers in partition %v than its record counts", s.g.Group, s.p.id)
+				"group %d in partition %v has more out-of-order acks stored than the count in the group's record",
+				s.g.Group, s.p.id)
 		}
 		if err := s.v.Delete(s.p.ackedKey(s.g.Group, s.marks.at)); err != nil {
 			return false, err

@@ -21,7 +21,8 @@ func ResponseOf(responses []Response, err error) (Response, error) {
 	case err != nil:
 		return Response{}, err
 	case len(responses) != 1:
-		return Response{}, fault.New(fault.Corrupt, "a range returned %d results for one message", len(responses))
+		return Response{}, fault.New(fault.Corrupt,
+			"a range returned %d results for one two-phase commit request, instead of exactly one", len(responses))
 	}
 	return responses[0], nil
 }

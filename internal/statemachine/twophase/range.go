@@ -59,7 +59,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		return Response{Record: Record{State: Aborted}}, nil
 	case *r.Locks+uint64(len(p.Writes)+len(p.Items)) > MaxLocks:
 		return Response{}, fault.New(fault.Busy,
-			"transactions hold %d locks in this range, and this one would exceed the limit of %d",
+			"transactions hold %d locks in this range, and this transaction would exceed the limit of %d",
 			*r.Locks, MaxLocks).
 			WithRemedy("retry with backoff, or write fewer keys in one transaction")
 	}
@@ -139,7 +139,8 @@ func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 // check rejects a malformed part. A correct coordinator never sends one.
 func (p *Prewrite) check(partitions bool, anchor []byte) error {
 	if partitions != (len(p.Items) > 0) {
-		return fault.New(fault.Invalid, "a prewrite must not write keys in a topic or events in a keyspace")
+		return fault.New(fault.Invalid, "a prewrite does not match its range: a topic's range requires event "+
+			"operations, and a keyspace's range accepts only key writes")
 	}
 	byPartition := func(a, b timeline.Item) int {
 		return cmp.Or(cmp.Compare(a.Partition.Topic, b.Partition.Topic),
@@ -154,7 +155,8 @@ func (p *Prewrite) check(partitions bool, anchor []byte) error {
 		}
 	}
 	if primary := bytes.Equal(anchor, p.Primary); primary != (len(p.Parts) > 0) || p.Implicit && !primary {
-		return fault.New(fault.Invalid, "the primary prewrite, and no other, must list the transaction's parts")
+		return fault.New(fault.Invalid, "only the primary prewrite may list the transaction's participants or "+
+			"request a parallel commit, and it must list the participants")
 	}
 	return nil
 }

@@ -131,7 +131,7 @@ func TestPrewriteEnforcesMaxLocks(t *testing.T) {
 	}
 	if res := lock(9); fault.KindOf(res.Outcome(nil)) != fault.Busy ||
 		!strings.Contains(res.Rejection.Text,
-			"65536 locks in this range, and this one would exceed the limit of 65536") {
+			"65536 locks in this range, and this transaction would exceed the limit of 65536") {
 		t.Errorf("with %d locks: %v", r.state.Locks, res.Rejection)
 	}
 	r.apply(command.KindResolve, 0, &twophase.Resolve{Outcomes: []twophase.Outcome{{

@@ -37,7 +37,7 @@ func decodeRecord(b []byte) (r Record, err error) {
 	r.At, r.Parts = base.Timestamp(d.Uvarint()), ReadParts(&d)
 	if r.State < Prepared || r.State > Aborted || flags&^(recordPrimary|recordImplicit) != 0 ||
 		r.Primary != (len(r.Parts) > 0) {
-		d.Fail("invalid combination of state %d, flags %#x and %d parts", r.State, flags, len(r.Parts))
+		d.Fail("invalid combination of state %d, flags %#x and %d participants", r.State, flags, len(r.Parts))
 	}
 	return r, d.End("a transaction record")
 }

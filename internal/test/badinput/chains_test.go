@@ -31,7 +31,7 @@ func TestInvalidChainCommandsAreRejected(t *testing.T) {
 		{"order of no range", "not_found", "no range 99", "reorder|99|1"},
 		{"add what is there", "invalid_argument", "already has a replica on node 1", "add|RANGE|1"},
 		{"add an unknown node", "not_found", "no node 9", "add|RANGE|9"},
-		{"add beyond the end", "invalid_argument", "no position 5", "add|RANGE|9|--at|5"},
+		{"add beyond the end", "invalid_argument", "at position 5: the chain is too short", "add|RANGE|9|--at|5"},
 		{"add to a range with raft", "invalid_argument", "replication protocol is raft", "add|2|1"},
 		{"remove the last with all data", "invalid_argument", "no other reachable node is known to have all data",
 			"remove|RANGE|1"},

@@ -51,7 +51,7 @@ func TestInvalidCommandsAreRejected(t *testing.T) {
 			"group|create|t|--group|g|--dead-retention|-1s"},
 
 		{"no label", exitError, "invalid_argument", "KEY=VALUE", "", "topic|create|u|--in|eu"},
-		{"nobody in the zone", exitError, "invalid_argument", "need 1 more live nodes there", "",
+		{"nobody in the zone", exitError, "invalid_argument", "that locality needs 1 more live nodes", "",
 			"keyspace|create|u|--in|zone=a"},
 		{"nobody to lead in the zone", exitError, "invalid_argument", "cannot place leaders in zone=a", "",
 			"topic|alter|t|--leaders-in|zone=a"},

@@ -55,7 +55,8 @@ func TestPlacementAcrossZones(t *testing.T) {
 			t.Errorf("%v: %+v", args, a)
 		}
 	}
-	refused("3 replicas in zone=a need 1 more live nodes there", "keyspace", "create", "orders", "--in", "zone=a")
+	refused("cannot place 3 replicas in zone=a: that locality needs 1 more live nodes", "keyspace", "create", "orders",
+		"--in", "zone=a")
 	refused(`"a" must have the form KEY=VALUE`, "topic", "create", "orders", "--in", "a")
 	if a := c.cli("keyspace", "create", "orders", "--replicas", "1", "--in", "zone=b"); a.code != 0 {
 		t.Fatalf("%+v", a)

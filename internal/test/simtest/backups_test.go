@@ -149,7 +149,8 @@ func TestBackupBacksOffWhenRangeCannotBeHeld(t *testing.T) {
 	}
 	holds := w.holds()
 	_, err := w.backup(t, via)
-	if err == nil || !strings.Contains(err.Error(), "range 2 is already held") {
+	if err == nil || !strings.Contains(err.Error(),
+		"cannot pause range 2 for a backup: its writes are already paused") {
 		t.Errorf("the error is %v", err)
 	}
 	var lasted []time.Duration

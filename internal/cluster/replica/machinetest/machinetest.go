@@ -58,7 +58,7 @@ func Run(t *testing.T, p Protocol) {
 			reads, end := g.reads, g.acknowledged
 			g.run(500, false)
 			if g.acknowledged < end+10 || g.reads == reads {
-				t.Fatalf("without faults, only %d writes and %d reads completed in half a second",
+				t.Fatalf("without faults, too few operations completed in half a second: %d writes and %d reads",
 					g.acknowledged-end, g.reads-reads)
 			}
 		})
@@ -174,7 +174,7 @@ func (g *group) work(p *peer, faults bool) {
 		data := fmt.Sprint(p.id, " at ", g.now)
 		if mark, err := m.Propose(base.EntryCommand, []byte(data)); err == nil {
 			if g.proposed[mark] != "" {
-				g.Fatalf("Propose returned %+v twice", mark)
+				g.Fatalf("Propose returned the same index and term twice: %+v", mark)
 			}
 			g.proposed[mark], p.proposed[mark] = data, true
 		}
