@@ -20,15 +20,16 @@ var rewrite = flag.Bool("rewrite", false, "regenerate the parts of the documents
 // limits holds the rows of the table in docs/reference/limits.md. [dir.Name] is replaced by the
 // value of that constant, and [bytes dir.Name] by the value formatted as a size.
 var limits = [][2]string{
-	{"request size", "3/32 of --memory, including the response. The settings that limit sizes can be raised to " +
-		"at most [bytes internal/server/node.maxBatchBytes]."},
-	{"transaction", "[internal/statemachine/mvcc.MaxOps] comparisons and operations, nested at most " +
-		"[internal/statemachine/mvcc.MaxDepth] levels deep. Through the etcd API, " +
+	{"request size", "A request and its response may together use 3/32 of the node's memory budget (--memory). " +
+		"No setting that limits a size can be raised above [bytes internal/server/node.maxBatchBytes]."},
+	{"transaction", "[internal/statemachine/mvcc.MaxOps] comparisons and operations in total, nested at most " +
+		"[internal/statemachine/mvcc.MaxDepth] levels deep. The etcd API allows only " +
 		"[internal/gateway/etcd.MaxTxnOps] operations."},
-	{"transaction over several ranges",
-		"[internal/statemachine/mvcc.MaxOps] written keys in [internal/route/txn.MaxRanges] ranges."},
-	{"gRPC response", "4 MiB, unless a single key or event is larger; in that case, raise your client's maximum " +
-		"receive size. The Go client accepts [bytes client.maxReceiveBytes]."},
+	{"transaction over several ranges", "A transaction can write at most [internal/statemachine/mvcc.MaxOps] " +
+		"keys in total. It can write to at most [internal/route/txn.MaxRanges] ranges."},
+	{"gRPC response", "Normally 4 MiB. A response exceeds that size only if a single key or event does. To " +
+		"receive such a response, raise your gRPC client's maximum receive size. The Go client already accepts " +
+		"[bytes client.maxReceiveBytes]."},
 	{"headers per event", "[internal/statemachine/timeline.MaxHeaders]"},
 	{"message ID, ordering key", "[bytes internal/statemachine/timeline.MaxMessageID] each."},
 	{"partitions per topic", "[internal/statemachine/catalogue.MaxPartitions]. The default is 8, and the number " +
@@ -38,15 +39,14 @@ var limits = [][2]string{
 	{"keyspaces", "[internal/statemachine/catalogue.MaxKeyspaces]"},
 	{"replicas per range", "1, 3 or 5 with Raft; 1 to 9 with [chain replication](../operating/chain-replication.md)."},
 	{"uncommitted writes in a chain", "64 MiB per range."},
-	{"node locality",
-		"[internal/statemachine/catalogue.MaxLabels] labels of " +
-			"[internal/statemachine/catalogue.MaxLabelLength] bytes."},
-	{"client connection", "1,024 concurrent calls, and 64 KiB of headers. Streaming calls are further limited to " +
-		"one per 4 MiB of --memory. A node closes a new connection that sends nothing for 5 s, or sooner if it " +
-		"has reached its connection limit."},
-	{"cluster size", "The design targets are 1,000 nodes, 20,000 replicas per node and 1,000,000 ranges. " +
-		"The number of nodes is an [extrapolation](benchmarks.md#scalability): we have not run a cluster of " +
-		"even 100 nodes."},
+	{"node locality", "[internal/statemachine/catalogue.MaxLabels] labels, such as `region=eu`. Each label can " +
+		"have up to [internal/statemachine/catalogue.MaxLabelLength] bytes."},
+	{"client connection", "1,024 concurrent calls, and 64 KiB of headers. A connection may have one open " +
+		"streaming call for every 4 MiB of the node's memory budget (--memory). The node closes a new connection " +
+		"that sends nothing for 5 s. A node at its connection limit closes idle new connections sooner."},
+	{"cluster size", "Almanac is designed for 1,000 nodes, 20,000 replicas per node and 1,000,000 ranges. " +
+		"The target of 1,000 nodes is an [extrapolation](benchmarks.md#scalability): we have not run a cluster " +
+		"of even 100 nodes."},
 }
 
 // TestOperatingTables checks that the manual's tables of settings and limits match the code.
