@@ -68,7 +68,7 @@ func (p tlsCredentials) handshake(ctx context.Context, authority string, raw net
 
 // ServerHandshake implements credentials.TransportCredentials. A client never calls it.
 func (p tlsCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("a client cannot accept connections")
+	return nil, nil, errors.New("the client's TLS credentials cannot be used to accept connections")
 }
 
 // Info implements credentials.TransportCredentials.
@@ -175,8 +175,8 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 		e.explainHTTPPort(address)
 	case alert != nil:
 		e.Message = address + " rejected the client certificate in " + certs + ": " + alert.Error()
-		e.Remedy = "use a user certificate from the CA of this cluster (--certs): almanac cert user NAME " +
-			"issues one"
+		e.Remedy = "use a user certificate from the CA of this cluster (--certs); to issue one, run almanac cert " +
+			"user NAME"
 	default:
 		return false
 	}

@@ -387,7 +387,7 @@ func checkEvents(r *almanacv1.PublishRequest) *Error {
 		return &Error{
 			Reason:  ReasonInvalid,
 			Message: fmt.Sprintf("event %d: %s", i, problem),
-			Remedy:  "set Due, or a Delay above 0, or neither to make the event due immediately",
+			Remedy:  "set either Due or a positive Delay; leave both unset to make the event due immediately",
 		}
 	}
 	return checkEventText(r)
@@ -407,7 +407,10 @@ func eventBytes(e *almanacv1.NewEvent) int {
 // should be retried, it returns that event's error.
 func recordResults(results []Published, responses []*almanacv1.Published, check func(*Error)) (retryErr *Error) {
 	if len(responses) != len(results) {
-		retryErr = &Error{Reason: ReasonUnknownOutcome, Message: "the server returned the wrong number of results"}
+		retryErr = &Error{
+			Reason:  ReasonUnknownOutcome,
+			Message: "the outcome of the publish is unknown: the server did not return one result per event",
+		}
 		markOpenUnknown(results, retryErr)
 		return retryErr
 	}

@@ -391,7 +391,7 @@ func (s *Subscription) unconfirmed() *Error {
 	e := &Error{
 		Reason:  ReasonUnknownOutcome,
 		Message: fmt.Sprintf("%d acks were not confirmed", len(s.unsettled)),
-		Remedy:  "events whose acks were not committed are delivered again",
+		Remedy:  "expect the cluster to redeliver any event whose ack was not committed",
 	}
 	if s.err != nil {
 		e.Reason, e.Message, e.cause = s.err.Reason, e.Message+": "+s.err.Message, s.err

@@ -416,7 +416,7 @@ func (s eventsServer) CancelWhere(
 		return invalid("the filter must select only pending events")
 	case !r.GetAll() && f.GetFromMs() == 0 && f.GetToMs() == 0 && f.GetIdPrefix() == "" &&
 		len(f.GetOrderingKey())+len(f.GetHeaders()) == 0:
-		return invalid("the filter selects all pending events, which requires the field all")
+		return invalid("the filter selects all pending events; set the field \"all\" to confirm")
 	}
 	list, err := s.list(&almanacv1.EventsListRequest{Topic: r.GetTopic(), Filter: r.GetFilter()})
 	if err != nil {

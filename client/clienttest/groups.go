@@ -119,7 +119,7 @@ func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error
 	case at != nil && m.GetAtMs() != 0 || m.GetRule() != 0 && (at != nil || m.GetAtMs() != 0):
 		return nil, invalid("only one of a start rule, a time and a position may be set")
 	case m.GetAtMs() < 0 || at.GetDueMs() < 0 || m.GetRule() > almanacv1.StartRule_START_RULE_LATEST:
-		return nil, invalid("a group must not start before 1970 or by an unknown rule")
+		return nil, invalid("a group's start time must not be before 1970, and its start rule must be a known one")
 	case m.GetRule() == almanacv1.StartRule_START_RULE_LATEST:
 		if t.next > 0 {
 			out.DueMs, out.Sequence = now, t.next-1

@@ -196,7 +196,8 @@ func (s *Server) stateOf(r interface {
 		c == almanacv1.Consistency_CONSISTENCY_BOUNDED && (r.GetMaxStalenessMs() < 1 || r.GetMaxStalenessMs() > hour),
 		c == almanacv1.Consistency_CONSISTENCY_VERSIONS &&
 			(r.GetMaxVersionsBehind() < 1 || r.GetMaxVersionsBehind() > 1000):
-		return 0, invalid("the consistency level requires a valid revision, staleness or version limit")
+		return 0, invalid("the read's revision, maximum staleness or maximum number of versions behind is not valid " +
+			"for its consistency level")
 	case at > s.revision:
 		return 0, StatusError(codes.OutOfRange, "future_revision",
 			"the revision is newer than the latest issued revision")

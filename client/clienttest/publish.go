@@ -116,7 +116,7 @@ func (t *topic) checkAtomic(r *almanacv1.PublishRequest) (results []*almanacv1.P
 			continue
 		}
 		cause := Error(codes.Code(bad.GetError().GetCode()), bad.GetError().GetDetail().GetReason(),
-			"another event of the atomic request could not be published")
+			"this event was not published, because another event of the same atomic request was rejected")
 		for range r.GetEvents() {
 			results = append(results, rejected(cause))
 		}
@@ -268,7 +268,7 @@ func (t *topic) validate(e *almanacv1.NewEvent) *almanacv1.Error {
 	case t.info.GetMaxHorizonMs() > 0 && ahead > t.info.GetMaxHorizonMs():
 		problem = "the due time is further ahead than the topic's limit"
 	case e.GetReplace() && (e.GetMessageId() == "" || e.ExpectLast != nil):
-		problem = "replace requires a message ID and cannot be combined with expect_last"
+		problem = "an event that sets the field \"replace\" must have a message ID and must not set expect_last"
 	case e.ExpectLast != nil && (len(e.GetOrderingKey()) == 0 || !t.info.GetKeyIndex()):
 		problem = "expect_last requires an ordering key and a topic with a key index"
 	default:

@@ -257,7 +257,7 @@ func (c clusterServer) ChangeChain(
 
 func (c clusterServer) Routes(_ *almanacv1.RoutesRequest, stream almanacv1.Cluster_RoutesServer) error {
 	if c.s.RouteList == nil {
-		return status.Error(codes.Unimplemented, "there are no routes")
+		return status.Error(codes.Unimplemented, "the fake server of package clienttest does not provide routes")
 	}
 	if err := stream.Send(&almanacv1.RoutesResponse{
 		Changed: c.s.RouteList, Nodes: c.s.NodeList, Complete: true,

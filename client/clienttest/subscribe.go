@@ -136,7 +136,7 @@ func (s *Server) join(stream almanacv1.Events_SubscribeServer, open *almanacv1.S
 	requested := &almanacv1.GroupPolicy{Mode: open.GetMode()}
 	proto.Merge(requested, open.GetPolicy())
 	if open.GetMode() != 0 && requested.GetMode() != open.GetMode() {
-		return nil, invalid("the mode must match the mode of the policy")
+		return nil, invalid("the subscription's mode must match the mode in the group policy that it specifies")
 	}
 	g := t.groups[open.GetGroup()]
 	if g == nil {

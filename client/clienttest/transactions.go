@@ -43,7 +43,8 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 	case len(r.GetReads()) > 0 && r.GetSnapshot() == 0:
 		return invalid("a commit with reads must specify a snapshot")
 	case r.GetSnapshot() > newest:
-		return StatusError(codes.OutOfRange, "future_revision", "the snapshot is above the newest revision")
+		return StatusError(codes.OutOfRange, "future_revision",
+			"the transaction's snapshot is newer than the latest issued revision")
 	}
 	for _, read := range r.GetReads() {
 		if err := checkSpan(read); err != nil {

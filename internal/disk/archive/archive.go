@@ -170,9 +170,8 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
 		return nil, fault.New(fault.Corrupt, "chunk %s of the backup is corrupt: it has changed since it was written",
 			c.path()).
-			WithRemedy("restore an earlier backup (almanac backup verify lists the intact ones), and move the " +
-				"corrupt file elsewhere " +
-				"so that new backups do not reuse it")
+			WithRemedy("restore an earlier backup (almanac backup verify lists the intact ones); also move the " +
+				"corrupt file elsewhere so that new backups do not reuse it")
 	}
 	return records, nil
 }

@@ -44,7 +44,8 @@ func openBucket(location string) (*bucket, error) {
 	if err != nil || u.Host == "" || u.RawQuery != "" && u.RawQuery != "credentials=machine" {
 		return nil, fault.New(fault.Invalid, "%q is not a valid S3 location", location).
 			WithRemedy(
-				"write s3://BUCKET/PREFIX, with %%25 for %% and %%3F for ?; the only option is ?credentials=machine")
+				"write s3://BUCKET/PREFIX; in the prefix, write \"%%\" as %%25 and \"?\" as %%3F; the only supported " +
+					"option is ?credentials=machine")
 	}
 	if err := s3utils.CheckValidBucketName(u.Host); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err, "%q is not a valid bucket name",
@@ -100,7 +101,8 @@ func (b *bucket) checkPrefix() error {
 	for segment := range strings.SplitSeq(strings.TrimSuffix(b.prefix, "/"), "/") {
 		if segment == "" && b.prefix != "" || segment == "." || segment == ".." || strings.Contains(segment, `\`) {
 			return fault.New(fault.Invalid, `the S3 prefix %q must not contain //, \, or a segment . or ..`, b.prefix).
-				WithRemedy("separate names by single slashes; an unset variable can leave a segment empty")
+				WithRemedy("separate names by single slashes, and check whether an unset shell variable left part of " +
+					"the prefix empty")
 		}
 	}
 	return nil
@@ -264,7 +266,7 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 			b.name, b.server).WithRemedy("free space in the bucket; almanac backup prune deletes old backups")
 	case strings.HasPrefix(response.Code, "ExpiredToken"):
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
-			WithRemedy("renew them, and run the command again")
+			WithRemedy("renew the credentials, and run the command again")
 	case isUntrusted(err):
 		return fault.Wrap(fault.Unavailable, err, "the certificate of %s is not trusted", b.server).
 			WithRemedy("check the endpoint's host name, or set AWS_CA_BUNDLE to a file with the certificate of its CA")
@@ -274,5 +276,5 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 		return fault.Wrap(fault.Unavailable, err, "%s is not responding",
 			b.server).WithRemedy("check AWS_ENDPOINT_URL and the network, and retry")
 	}
-	return fault.Wrap(fault.Invalid, err, "%s rejected a request", b.server)
+	return fault.Wrap(fault.Invalid, err, "the S3 server %s rejected a request", b.server)
 }

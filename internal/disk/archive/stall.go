@@ -12,7 +12,7 @@ import (
 // instead fail large transfers on slow links.
 const stallTimeout = time.Minute
 
-var errStalled = errors.New("the connection transferred no data for a minute")
+var errStalled = errors.New("the connection to the S3 server transferred no data for a minute")
 
 // stallDetector is an HTTP transport that aborts a request with errStalled if it makes no progress
 // while it sends its body, waits for the response or reads it.

@@ -320,7 +320,8 @@ func (d Dir) issuer() (*issuer, error) {
 	}
 	return nil, fault.New(fault.Invalid, "%s is not the key of a CA in %s", path, authorityFile).
 		WithRemedy(
-			"replace it with the PEM key of a CA in %s; or delete it if the node's certificate is issued externally",
+			"replace the key file with the PEM key of a CA in %s; if the node's certificate is issued externally, "+
+				"delete the key file instead",
 			authorityFile)
 }
 

@@ -34,8 +34,8 @@ const (
 func (d Dir) NewAuthority() error {
 	if d.has(authorityFile, authorityKeyFile) {
 		return fault.New(fault.AlreadyExists, "%s already contains a CA", d.Path).
-			WithRemedy("use the existing CA, or create another one in a new directory and append its %s to the one "+
-				"in this directory", authorityFile)
+			WithRemedy("use the existing CA; to add a second CA, create it in a new directory and append its %s to "+
+				"the file of that name in this directory", authorityFile)
 	}
 	key, text, err := newKey()
 	if err != nil {
@@ -89,7 +89,7 @@ func (d Dir) EnsureNode(hosts ...string) error {
 	}
 	if d.hasReplacement(ca) {
 		return fault.New(fault.Invalid,
-			"the node cannot renew %s, because it was not issued by the CA whose key is in %s",
+			"the node cannot renew %s, because that certificate was not issued by the CA whose key is in %s",
 			filepath.Join(d.Path, pairFile), authorityKeyFile).
 			WithRemedy("replace %s with the key of the issuing CA, or delete it", authorityKeyFile)
 	}
@@ -178,7 +178,7 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 		err = ca.trusted.Verify([]*x509.Certificate{cert}, now)
 	}
 	if err != nil {
-		return fault.Wrap(fault.Invalid, err, "the CA of %s cannot issue this certificate",
+		return fault.Wrap(fault.Invalid, err, "the CA whose key is in %s cannot issue the requested certificate",
 			filepath.Join(d.Path, authorityKeyFile)).
 			WithRemedy("use a CA that is allowed to sign for these names, or delete %s if the node's certificate is "+
 				"issued externally",

@@ -142,7 +142,8 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 	path := filepath.Join(d.path, convertingDir)
 	if exists(path) {
 		if err := (&Dir{path: path}).rejectForeign(); err != nil {
-			return fault.As(err).WithRemedy("move %s elsewhere: the conversion needs this name", path)
+			return fault.As(err).WithRemedy(
+				"move %s elsewhere: the conversion of the data directory needs that path for its temporary files", path)
 		}
 	}
 	if err := os.RemoveAll(path); err != nil {
@@ -197,7 +198,7 @@ func (d *Dir) finishConversion() error {
 		for _, move := range [][2]string{{part.old(d), part.old(former)}, {part.new(next), part.new(d)}} {
 			err := os.Rename(move[0], move[1])
 			if err != nil && !errors.Is(err, os.ErrNotExist) {
-				return ioFault(err, "cannot move %s", move[0])
+				return ioFault(err, "cannot move %s while converting the data directory", move[0])
 			}
 			if err := errors.Join(syncDir(filepath.Dir(move[1])), syncDir(filepath.Dir(move[0]))); err != nil {
 				return err

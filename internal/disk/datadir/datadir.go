@@ -159,7 +159,8 @@ func (d *Dir) checkFormat() error {
 	switch {
 	case !ok || n == FirstFormat && exists(d.Log()):
 		return fault.New(fault.Corrupt, "data directory %s: its FORMAT file is corrupt", d.path).
-			WithRemedy("copy %s from another node that runs the same version; no other file has been read",
+			WithRemedy(
+				"copy %s from another node that runs the same version; the rest of the directory has not been read",
 				filepath.Join(d.path, formatFile))
 	case n > Format:
 		return fault.New(fault.Unimplemented,
@@ -193,7 +194,8 @@ func (d *Dir) Instance() (base.InstanceID, error) {
 	id, err := strconv.ParseUint(strings.TrimSpace(text), 16, 64)
 	if err != nil || id == 0 {
 		return 0, fault.New(fault.Corrupt, "data directory %s: its INSTANCE file is corrupt", d.path).
-			WithRemedy("give the node an empty --data-dir; it has never joined a cluster with this directory")
+			WithRemedy(
+				"give the node an empty --data-dir; the node has never joined a cluster with the current directory")
 	}
 	return base.InstanceID(id), nil
 }

@@ -55,7 +55,8 @@ func LocalPath(path string) (string, error) {
 	if syntax := ShellSyntax(path); syntax != "" {
 		return "", fault.New(fault.Invalid, "the path %q contains %s, which only a shell interprets", path, syntax).
 			WithRemedy(
-				"write the full path without variables or quotes; if the name is meant literally, create it first")
+				"write the full path without variables or quotes; if these characters really are part of the name, " +
+					"create the path first")
 	}
 	return path, nil
 }

@@ -133,4 +133,4 @@ type SSTWriter interface {
 }
 
 // ErrBatchDone is returned if a batch is used after Commit or Close.
-var ErrBatchDone = fault.New(fault.Internal, "batch used after it was committed or closed")
+var ErrBatchDone = fault.New(fault.Internal, "a storage batch was used after it was committed or closed")

@@ -109,7 +109,7 @@ func (p *Pebble) prepare() error {
 func OpenError(dir string, err error) error {
 	f := fault.As(MapError(err))
 	if errors.Is(err, os.ErrNotExist) {
-		f = fault.New(fault.Corrupt, "a file is missing")
+		f = fault.New(fault.Corrupt, "a file of the store is missing")
 	}
 	return fault.Wrap(f.Kind, err, "cannot open the store in %s", dir).
 		WithRemedy("check the disk, and restore the store from a copy if its files are corrupt")

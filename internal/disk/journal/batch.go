@@ -148,7 +148,7 @@ func (j *Journal) apply(p *segment, at int64, writes []byte) error {
 			lower, upper := r.Bytes(), r.Bytes()
 			j.locations.remove(lower, upper, j.markDead)
 		default:
-			r.Fail("unknown write tag %d", write)
+			r.Fail("a journal commit contains a write with the unknown tag %d", write)
 		}
 	}
 	return r.End("a commit")

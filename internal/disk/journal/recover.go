@@ -130,10 +130,11 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		switch {
 		case err != nil:
 		case n == durable.segment && c.size < durable.size:
-			err = fault.New(fault.Corrupt, "its valid commits end at offset %d, but it was synced up to offset %d",
+			err = fault.New(fault.Corrupt,
+				"the file's valid commits end at offset %d, but it was synced up to offset %d",
 				c.size, durable.size)
 		case n == durable.segment && int64(len(file)) < durable.fileSize:
-			err = fault.New(fault.Corrupt, "it was truncated from %d bytes to %d", durable.fileSize, len(file))
+			err = fault.New(fault.Corrupt, "the file was truncated from %d bytes to %d", durable.fileSize, len(file))
 		case c.size > 0 || durable.segment == 0:
 			// Without a first frame, the salt is unknown. Only a journal of format 1, which has
 			// neither salts nor a HEAD file, can then be searched for later frames.
@@ -148,7 +149,7 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		// A power loss can interrupt the creation of a segment. A missing first frame is therefore
 		// acceptable, but only in the newest segment, and only if its predecessor exists.
 		if i < len(numbers)-1 || n > 1 && !slices.Contains(numbers, n-1) {
-			return 0, 0, engine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "its first frame is invalid"))
+			return 0, 0, engine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "the file's first frame is invalid"))
 		}
 	}
 	return 0, 0, nil
@@ -172,9 +173,9 @@ func (j *Journal) loadSegment(number uint32) error {
 	case err != nil:
 		return engine.CorruptFile(path, err)
 	case c.size == 0:
-		return engine.CorruptFile(path, fault.New(fault.Corrupt, "its first frame is invalid"))
+		return engine.CorruptFile(path, fault.New(fault.Corrupt, "the file's first frame is invalid"))
 	case previous != nil && previous.size != c.previousSize:
-		err = fault.New(fault.Corrupt, "its valid commits end at offset %d, but it was synced up to offset %d",
+		err = fault.New(fault.Corrupt, "the file's valid commits end at offset %d, but it was synced up to offset %d",
 			previous.size, c.previousSize)
 		return engine.CorruptFile(j.path(previous.number), err)
 	}

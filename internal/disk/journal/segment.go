@@ -88,7 +88,7 @@ func (s segmentStart) frame() []byte {
 func readSegmentStart(writes []byte) (s segmentStart, err error) {
 	r := codec.NewReader(writes)
 	if r.Byte() != writeBegin {
-		return s, fault.New(fault.Corrupt, "its first frame is not a segment header")
+		return s, fault.New(fault.Corrupt, "the file's first frame is not a segment header")
 	}
 	format := r.Uvarint()
 	if format != currentFormat && format != unsaltedFormat && !r.Failed() {
@@ -136,7 +136,8 @@ func checkTail(file []byte, number uint32, c segmentContent) error {
 			continue
 		}
 		if h, _, ok := frameAt(file, number, c.salt, at); ok && int64(h.synced) > c.size {
-			return fault.New(fault.Corrupt, "the commit at offset %d was synced but is invalid", c.size)
+			return fault.New(fault.Corrupt, "the commit at offset %d is invalid, although it had been synced to disk",
+				c.size)
 		}
 	}
 	return nil

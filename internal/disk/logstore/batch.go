@@ -59,7 +59,8 @@ func (b *Batch) touch(l *Log) *meta {
 			l.next = l.published
 		case !l.b.finalized:
 			b.recordError(fault.New(fault.Internal,
-				"log of range %d: a batch writes to it before the previous batch is finalized", l.r).OnRange(l.r))
+				"log of range %d: a batch cannot write to the log until the previous batch is finalized",
+				l.r).OnRange(l.r))
 		}
 		b.logs = append(b.logs, staged{l: l, before: l.next, prev: l.b})
 		l.b = b
@@ -81,7 +82,8 @@ func (b *Batch) Append(l *Log, entries []base.Entry) {
 	m := b.touch(l)
 	if lo := entries[0].Index; lo <= m.truncated.Index || lo > m.last.Index+1 {
 		b.recordError(fault.New(fault.Internal,
-			"log of range %d: cannot append at index %d, which is neither in nor directly after its entries [%d, %d]",
+			"log of range %d: cannot append at index %d: the index must be within the log's entries [%d, %d] or "+
+				"directly after them",
 			l.r, lo, m.truncated.Index+1, m.last.Index).OnRange(l.r))
 		return
 	}

@@ -81,7 +81,7 @@ func (l *Log) Initial() (record []byte, ok bool, err error) {
 	}
 	body, ok := verifyChecksum(key, v)
 	if !ok {
-		return nil, false, corrupt(l.r, "the first state record fails its checksum")
+		return nil, false, corrupt(l.r, "the record of the range's initial state fails its checksum")
 	}
 	return body, true, nil
 }
@@ -158,7 +158,7 @@ func (l *Log) Entries(lo, hi uint64, maxBytes int) ([]base.Entry, error) {
 }
 
 // errFull stops the scan in Entries when maxBytes is reached.
-var errFull = errors.New("size limit reached")
+var errFull = errors.New("the log entries read so far have reached the requested maximum size")
 
 func (l *Log) entryIndex(key []byte) (uint64, error) {
 	if len(key) != 18 || key[9] != recordEntry {
@@ -186,7 +186,9 @@ func (l *Log) load(key, value []byte) (err error) {
 		case err != nil:
 			return err
 		case index != m.last.Index+1 && m.last == m.truncated:
-			return corrupt(l.r, "it starts at index %d but was truncated at %d", index, m.truncated.Index)
+			return corrupt(l.r,
+				"the first entry has index %d, but must directly follow the truncation point at index %d",
+				index, m.truncated.Index)
 		case index != m.last.Index+1:
 			return corrupt(l.r, "entry %d is missing", m.last.Index+1)
 		}

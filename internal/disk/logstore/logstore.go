@@ -32,7 +32,7 @@ func Open(e engine.KV) (*Store, error) {
 	var l *Log
 	err := s.e.Scan([]byte{keyRange}, []byte{keyRange + 1}, func(key, value []byte) error {
 		if len(key) < 10 {
-			return fault.New(fault.Corrupt, "log store: key %x is too short for the record of a range", key)
+			return fault.New(fault.Corrupt, "log store: key %x is too short to be the key of a range's record", key)
 		}
 		if r := base.RangeID(binary.BigEndian.Uint64(key[1:])); l == nil || l.r != r {
 			l = &Log{s: s, r: r, published: meta{exists: true}}

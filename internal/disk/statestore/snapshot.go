@@ -233,7 +233,7 @@ func (i *Installer) stageState(state []byte) (span base.Span, err error) {
 	}
 	if st.Descriptor.Range != i.r {
 		return span, fault.New(fault.Internal,
-			"cannot install the state record of range %d with a snapshot of range %d",
+			"cannot install a snapshot: the state record belongs to range %d, but the snapshot belongs to range %d",
 			st.Descriptor.Range, i.r).OnRange(i.r)
 	}
 	w := i.s.e.NewSST()

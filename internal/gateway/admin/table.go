@@ -68,7 +68,7 @@ func (m *metric) draw(c chart, labels ...string) *metric {
 // Options.Groups limits their cardinality.
 var (
 	nodeInfo = read("almanac_node_info", gauge, "", []string{"version"},
-		"Always 1. The label is the node's version.")
+		"Always 1. The label `version` holds the node's version of Almanac.")
 	nodeUp = read("almanac_node_up", gauge, "", nil,
 		"1 while the node can serve; 0 once it has failed and must be restarted.")
 	nodeMember = read("almanac_node_member", gauge, "", nil,
@@ -76,17 +76,18 @@ var (
 	nodeMemoryLimit = read("almanac_node_memory_limit_bytes", gauge, "bytes", nil,
 		"Memory budget set by --memory.")
 	memoryBudget = read("almanac_memory_budget_bytes", gauge, "bytes", []string{"part"},
-		"Memory budget of each component. The budget of the part queues applies separately to each peer "+
-			"and message class.")
+		"Memory budget of each component: `block_cache`, `memtables`, `queues` (send queues to other nodes) or "+
+			"`heads` (the cache of the newest key versions). The `queues` budget applies separately to each peer and "+
+			"message class.")
 	memoryUsed = read("almanac_memory_used_bytes", gauge, "bytes", []string{"part"},
-		"Memory used by each component whose usage is measured.")
+		"Memory that each component uses. Components that do not measure their usage are omitted.")
 	nodeDiskSize = read("almanac_node_disk_size_bytes", gauge, "bytes", nil,
 		"Size of the file system that holds the data directory.")
 	nodeDiskFree = read("almanac_node_disk_free_bytes", gauge, "bytes", nil,
 		"Free space on the file system that holds the data directory.")
 	nodeDiskScarce = read("almanac_node_disk_scarce", gauge, "", nil,
-		"1 while disk space is low, that is, below the node's reserve. The node's ranges then reject new "+
-			"data.")
+		"1 while free disk space is below the node's reserve, which is normally 5% of the disk, between 64 MiB and 1 "+
+			"GiB. Ranges that this node leads then reject new data.")
 	nodeLogDropped = read("almanac_log_lines_dropped_total", counter, "lines", nil,
 		"Log lines dropped because the log output was not read fast enough.")
 	nodeAuditLost = read("almanac_audit_lines_lost_total", counter, "lines", nil,
@@ -99,86 +100,92 @@ var (
 	rangesLed = read("almanac_ranges_led", gauge, "ranges", nil,
 		"Ranges that this node leads.")
 	rangesServing = read("almanac_ranges_serving", gauge, "ranges", nil,
-		"Ranges that this node leads and is ready to serve. Lower than almanac_ranges_led only briefly "+
-			"after an election.")
+		"Ranges that this node leads and is ready to serve. The value is normally equal to `almanac_ranges_led`, but "+
+			"is briefly lower after an election.")
 	rangesLeaderless = read("almanac_ranges_without_leader", gauge, "ranges", nil,
-		"Ranges that have a replica on this node and no known leader. This node cannot write to them.")
+		"Ranges that have a replica on this node but no known leader. Writes to these ranges through this node "+
+			"cannot succeed.")
 	rangesApplyLag = read("almanac_ranges_max_apply_lag_entries", gauge, "log entries", nil,
-		"Log entries that are committed but not yet applied; the maximum over this node's replicas.")
+		"Largest number of log entries that any replica on this node has committed but not yet applied.")
 	rangesUncommitted = read("almanac_ranges_max_uncommitted_entries", gauge, "log entries", nil,
-		"Log entries that are waiting for a quorum; the maximum over the ranges that this node leads.")
+		"Largest number of log entries that are waiting for a quorum in any range that this node leads.")
 	historyBytes = read("almanac_history_bytes", gauge, "bytes", nil,
-		"Size of overwritten and deleted key versions in ranges that this node leads, including versions "+
-			"that await garbage collection.")
+		"Size of old key versions (overwritten or deleted) in ranges that this node leads. Includes versions that "+
+			"are waiting for garbage collection.")
 	historyFreed = counted("almanac_history_freed_bytes_total", counter, "bytes", nil,
 		"Bytes of old key versions that MVCC garbage collection deleted on this node.")
 
 	readsServed = read("almanac_reads_total", counter, "reads", []string{"path"},
-		"Reads served by this node's replicas, by path: clean (the replica was known to be up to date), "+
-			"tail (it queried the tail of its chain first), `orderer` (it queried the Raft leader or chain "+
-			"head first) or local (the read allowed stale data).").
+		"Reads served by this node's replicas. The label `path` shows how the replica made sure that its data was "+
+			"current: `clean` (it already knew), `tail` (it queried the tail of its chain), `orderer` (it queried "+
+			"the Raft leader or chain head) or `local` (no check, because the read allowed stale data).").
 		draw(chartIncrease)
 	chainQuestions = read("almanac_chain_questions_total", counter, "questions", nil,
-		"Version queries that this node's replicas sent to the tail of their chain. Several reads may "+
-			"share one query.")
+		"Queries that this node's replicas sent to the tail of their chain to learn which writes are committed. "+
+			"Several reads may share one query.")
 	chainLease = read("almanac_chain_lease_seconds", gauge, "seconds", nil,
-		"Time left on this node's lease, during which its chain replicas may serve clean reads locally.")
+		"Time left on this node's chain lease. While the lease lasts, the node's chain replicas may read keys that "+
+			"have no write in progress without querying the tail.")
 	chainReplicas = read("almanac_chain_replicas", gauge, "replicas", []string{"role"},
-		"Chain replicas on this node, by role: serving, joining, syncing or out.")
+		"Chain replicas on this node, by role: `serving` (a full member), `joining` (accepts new writes but may lack "+
+			"earlier ones), `syncing` (is receiving the data that it lacks) or `out` (does not participate).")
 	chainDirty = read("almanac_chain_dirty_entries", gauge, "log entries", nil,
-		"Log entries that this node's chain replicas have accepted but not applied. A read of a key that "+
-			"they write must query the tail.")
+		"Log entries that this node's chain replicas have accepted but not yet applied. To read a key that one of "+
+			"these entries writes, a replica must first query the tail of its chain.")
 	chainChanges = counted("almanac_chain_changes_total", counter, "changes", []string{"cause"},
-		"Chain reconfigurations, by cause: command (requested by a user), silent (a node is unresponsive "+
-			"or has lost its data), leaving (the head is about to leave), failing (a replica is delaying the "+
-			"others, or its node is stopping), restarted, repaired, replaced, unfed (the tail cannot reach a "+
-			"replica that needs to catch up), balance (the head moves to another node) or protocol (a switch "+
-			"to or from Raft). Counted only on the leader of the system range.")
+		"Changes to the members or order of replication chains. Only the leader of the system range counts them. The "+
+			"label `cause` is one of: `command` (requested by a user), `silent` (a node is unresponsive or has lost "+
+			"its data), `leaving` (the head is about to leave), `failing` (a replica is delaying the others, or its "+
+			"node is stopping), `restarted`, `repaired`, `replaced`, `unfed` (the tail cannot reach a replica that "+
+			"needs to catch up), `balance` (the head moves to another node) or `protocol` (a switch to or from Raft).")
 	chainsUnavailable = counted("almanac_chains_unavailable", gauge, "chains", nil,
-		"Chains that are unavailable because no replica that is known to have all data is responding. "+
-			"Reported only by the leader of the system range.")
+		"Replication chains that are unavailable because none of their up-to-date replicas responds. Only the leader "+
+			"of the system range reports this metric.")
 	repairBytes = counted("almanac_repair_bytes_total", counter, "bytes", []string{"by"},
 		"Bytes that this node's replicas received in order to catch up, by method: snapshot or log.")
 
 	oraclePhase = read("almanac_oracle_phase", gauge, "", []string{"phase"},
-		"1 for the current phase of this node's timestamp oracle: idle (another node leads the system "+
-			"range), anchoring, starting, waiting or issuing.")
+		"1 for the current phase of this node's timestamp oracle. The phases are `idle` (this node does not lead the "+
+			"system range), `anchoring` (collecting the voters' clocks to set oracle time), `starting` (applying the "+
+			"first log entry of the new term), `waiting` (until oracle time passes the previous oracle's upper "+
+			"bound) and `issuing` (normal operation).")
 	oracleIssued = read("almanac_oracle_issued_total", counter, "timestamps", nil,
-		"Timestamps issued. All oracle metrics except the phase are exported only by the leader of the "+
-			"system range.")
+		"Timestamps that the oracle has issued. Only the leader of the system range exports this metric and the "+
+			"other oracle metrics, apart from `almanac_oracle_phase`.")
 	oracleOffset = read("almanac_oracle_clock_offset_seconds", gauge, "seconds", []string{"node"},
-		"Offset of each system range voter's wall clock from the median of those clocks. Positive means "+
-			"ahead.")
+		"How far a node's wall clock is ahead of the median clock; negative if it is behind. Covers the nodes that "+
+			"are voters of the system range.")
 	oracleOutside = read("almanac_oracle_clocks_outside", gauge, "nodes", nil,
 		"Voters of the system range whose wall clock differs from the median by more than "+
 			"--max-clock-offset.")
 	oracleAhead = read("almanac_oracle_ahead_seconds", gauge, "seconds", nil,
-		"How far oracle time is ahead of the median wall clock. The oracle corrects the difference "+
-			"gradually.")
+		"How far oracle time (the clock behind the cluster's timestamps) is ahead of the nodes' median wall clock. "+
+			"The oracle corrects the difference gradually.")
 	oracleRounds = read("almanac_oracle_rounds_total", counter, "rounds", []string{"result"},
-		"Rounds in which the oracle polled the voters' clocks, by result: majority (a quorum responded) "+
-			"or failed.")
+		"Rounds in which the timestamp oracle polled the wall clocks of the system range's voters, by result: "+
+			"`majority` (a quorum responded) or `failed`.")
 	oracleSteps = read("almanac_oracle_steps_total", counter, "steps", nil,
-		"Times that oracle time jumped forward because it was too far behind the median wall clock.")
+		"Times that the timestamp oracle moved its clock forward in one jump, because the clock was too far behind "+
+			"the nodes' median wall clock.")
 	oracleStepped = read("almanac_oracle_stepped_seconds_total", counter, "seconds", nil,
-		"Total size of the forward jumps of oracle time.")
+		"Total time that the timestamp oracle's clock skipped by jumping forward.")
 	oracleContinued = read("almanac_oracle_continued_total", counter, "times", nil,
-		"Failovers in which oracle time jumped forward to the upper bound that the previous oracle had "+
-			"persisted.")
+		"Failovers in which the new timestamp oracle moved its clock forward to the previous oracle's persisted "+
+			"upper bound. The jump keeps timestamps increasing.")
 	oracleTransfers = read("almanac_oracle_transfers_total", counter, "times", nil,
 		"Times that this node transferred leadership of the system range because its own clock was wrong.")
 	oracleBoundRetries = read("almanac_oracle_bound_retries_total", counter, "times", nil,
 		"Times that the oracle retried persisting its timestamp upper bound because the write was not "+
 			"applied in time. An increase means that the system range is slow.")
 	oracleBoundStalls = read("almanac_oracle_bound_stalls_total", counter, "requests", nil,
-		"Timestamp requests rejected because the oracle had reached its persisted upper bound.")
+		"Timestamp requests that the oracle rejected because it had reached its upper bound on timestamps and had "+
+			"not yet persisted a higher bound.")
 
 	sessionsOpen = read("almanac_sessions_open", gauge, "sessions", nil,
 		"Subscription sessions on ranges that this node leads. A subscriber has one session for each "+
 			"range of its topic.")
 	eventsOverdue = read("almanac_events_overdue_seconds", gauge, "seconds", nil,
-		"How overdue the oldest event is that should have fired but has not, in ranges that this node "+
-			"leads.")
+		"Time since the due time of the oldest event that is still waiting to fire, in ranges that this node leads.")
 	eventsPending = read("almanac_events_pending", gauge, "events", nil,
 		"Events that are not due yet, in ranges that this node leads.")
 	eventsUndelivered = read("almanac_events_undelivered", gauge, "events", nil,
@@ -187,85 +194,92 @@ var (
 	eventsInFlight = read("almanac_events_in_flight", gauge, "events", nil,
 		"Events delivered to consumers and not yet acked, in ranges that this node leads.")
 	eventsRetrying = read("almanac_events_retrying", gauge, "events", nil,
-		"Events in the retry lists of consumer groups, in ranges that this node leads.")
+		"Events that are waiting for redelivery in the retry lists of consumer groups, in ranges that this node leads.")
 	eventsDead = read("almanac_events_dead", gauge, "events", nil,
 		"Events in dead-letter queues, in ranges that this node leads.")
 	partitionsPaused = read("almanac_partitions_paused", gauge, "partitions", []string{"reason"},
-		"Partitions in which a consumer group that has members receives no new events, by reason: paused "+
-			"(by a user), window_full, retry_full or memory.")
+		"Partitions in which delivery of new events to a consumer group has stopped although the group has members. "+
+			"The label `reason` is `paused` (by a user), `window_full` (too many events were acked after one that is "+
+			"still unacked), `retry_full` (too many events await redelivery) or `memory` (the node's memory limit "+
+			"for unacked events is reached).")
 	groupLag = read("almanac_group_lag_events", gauge, "events", []string{"topic", "group"},
 		"Due events that a consumer group has not finished processing, in ranges that this node leads. "+
-			"Groups beyond --metrics-groups are summed in a group named other with an empty topic.")
+			"`--metrics-groups` limits how many groups have their own series. The remaining groups are summed in one "+
+			"series, with the group `other` and an empty topic.")
 	groupAge = read("almanac_group_lag_seconds", gauge, "seconds", []string{"topic", "group"},
-		"Time since the oldest event in a consumer group's lag became due.")
+		"Time since the due time of the oldest event that a consumer group has not finished processing.")
 	eventsPublished = counted("almanac_events_published_total", counter, "events", []string{"result"},
 		"Events that publishers sent to this node, by result: accepted, duplicate or failed.").
 		draw(chartIncrease, "accepted")
 	eventsCancelled = counted("almanac_events_cancelled_total", counter, "events", []string{"answer"},
-		"Events that this node's clients tried to cancel, by result.")
+		"Events that this node's clients tried to cancel, by result: `cancelled` (before it was due), `withdrawn` "+
+			"(due, but not yet delivered), `handed_out` (possibly delivered already), `already_cancelled` or "+
+			"`not_found`.")
 	eventsDelivered = counted("almanac_events_delivered_total", counter, "events", nil,
 		"Deliveries to this node's subscribers, including redeliveries.").draw(chartIncrease)
 	eventsRedelivered = counted("almanac_events_redelivered_total", counter, "events", nil,
 		"Deliveries of an event that had already been delivered to the same consumer group.")
 	deliveryLateness = measured("almanac_delivery_lateness_seconds", latenessBuckets, "seconds", nil,
-		"Time from an event's due time to its first delivery to a consumer group, with millisecond "+
-			"resolution. Includes the initial backlog of a new group.").draw(chartMax)
+		"Time from an event's due time to its first delivery to a consumer group, with millisecond resolution. A new "+
+			"group that starts with a backlog of old events causes high values.").draw(chartMax)
 	eventsAcked = counted("almanac_events_acked_total", counter, "events", []string{"outcome"},
-		"Events that this node's subscribers acked or nacked, by outcome: done, already (settled "+
-			"earlier), not_found, window_full, expired (the delivery is no longer valid), retrying, dead or "+
-			"failed.")
+		"Events that this node's subscribers acked or nacked, by outcome: `done` (acked), `already` (acked or nacked "+
+			"earlier), `not_found` (no such due event), `window_full` (the group's ack window or retry list is "+
+			"full), `expired` (the delivery is no longer valid), `retrying` (will be redelivered), `dead` (in the "+
+			"dead-letter queue) or `failed` (an error occurred).")
 
 	eventsSettled = counted("almanac_events_settled_total", counter, "events", []string{"as"},
 		"Results of deliveries to consumer groups, in ranges that this node leads: acked, failed (will be "+
 			"retried) or dead (moved to the dead-letter queue).")
 	eventsRefused = counted("almanac_events_refused_total", counter, "events", []string{"by"},
-		"Events rejected by ranges that this node leads, by the topic limit that was exceeded: quota or "+
-			"rate.")
+		"Events that were rejected because they exceeded a limit of their topic, in ranges that this node leads. The "+
+			"label `by` names the limit: `quota` or `rate`.")
 	eventsDropped = counted("almanac_events_dropped_total", counter, "events", nil,
 		"Events that a hard retention limit deleted before a consumer group had processed them, in ranges "+
 			"that this node leads.")
 	retentionFreed = counted("almanac_retention_freed_bytes_total", counter, "bytes", nil,
 		"Bytes of events that retention deleted, in ranges that this node leads.")
 	sweeps = counted("almanac_sweeps_total", counter, "partitions", nil,
-		"Retention passes. Each pass deletes a partition's expired events, message IDs, dead letters and "+
-			"request deduplication records.")
+		"Retention passes. Each pass deletes the expired data of one partition: events, message IDs, dead letters "+
+			"and request deduplication records.")
 
 	requestDuration = measured("almanac_request_duration_seconds", durationBuckets, "seconds",
 		[]string{"service", "method", "code"},
-		"Time from receiving a call to responding to it. Includes calls within KV.Stream and acks within "+
-			"Events.Subscribe (method Ack).")
+		"Time from receiving a call to responding to it. Includes each call within a `KV.Stream` stream. Acks within "+
+			"an `Events.Subscribe` stream are included as the method `Ack`.")
 	writes = counted("almanac_writes_total", counter, "writes", nil,
 		"Successful key writes by this node's clients. Every transaction counts as one write.").draw(chartIncrease)
 	transactions = counted("almanac_transactions_total", counter, "transactions", []string{"ranges", "end"},
-		"Optimistic transactions of this node's clients, by ranges (one or several) and end: committed, "+
-			"conflict (another write changed the read set), unknown (the deadline expired) or `refused` (any "+
-			"other error).")
+		"Optimistic transactions of this node's clients. The label `ranges` shows whether the transaction involved "+
+			"`one` range or `several`. The label `end` is the outcome: `committed`, `conflict` (another write "+
+			"changed data that the transaction had read), `unknown` (the deadline expired) or `refused` (any other "+
+			"error).")
 	transactionAttempts = measured("almanac_transaction_attempts", attemptBuckets, "attempts", nil,
 		"Commit attempts that this node made per transaction. More than one indicates contention.")
 	transactionDuration = measured("almanac_transaction_duration_seconds", durationBuckets, "seconds",
 		[]string{"ranges"},
-		"Time from receiving a transaction to committing it, by ranges (one or several). Excludes "+
-			"transactions that did not commit.")
+		"Time from receiving a transaction to committing it. The label `ranges` shows whether the transaction "+
+			"involved `one` range or `several`. Excludes transactions that did not commit.")
 	lockWait = measured("almanac_lock_wait_seconds", durationBuckets, "seconds", nil,
 		"Time that requests on this node waited for transaction locks. Excludes requests that encountered "+
 			"no lock.")
 	locksHeld = read("almanac_locks", gauge, "locks", nil,
 		"Locks held by multi-range transactions, in ranges that this node leads.")
 	locksOldest = read("almanac_locks_oldest_seconds", gauge, "seconds", nil,
-		"Age of the oldest transaction lock. `almanac cluster locks` shows why it is still held.")
+		"Age of the oldest transaction lock. Run `almanac cluster locks` to see why the lock is still held.")
 	commandsParked = read("almanac_commands_parked", gauge, "commands", nil,
 		"Writes that are waiting in a lock wait queue for a conflicting transaction to finish, in ranges "+
 			"that this node leads.")
 	guardsWaiting = read("almanac_guards_waiting", gauge, "events", nil,
-		"Due events whose guards have not been evaluated yet, in ranges that this node leads. At most "+
-			"1,000 are counted per range.")
+		"Due events whose guard (a condition on keys) has not been evaluated yet, in ranges that this node leads. At "+
+			"most 1,000 events are counted per range.")
 	transactionRecoveries = counted("almanac_transaction_recoveries_total", counter, "transactions",
 		[]string{"outcome"},
-		"Recoveries that this node ran for transactions whose coordinator was unresponsive, by outcome: "+
-			"committed, aborted, unanswered (a range did not respond, so the recovery will be retried) or "+
-			"alive (the coordinator was still active, so nothing was done).")
+		"Attempts by this node to finish a transaction whose coordinator seemed unresponsive. The label `outcome` is "+
+			"`committed`, `aborted`, `unanswered` (a range did not respond, so the attempt will be repeated) or "+
+			"`alive` (the coordinator was still active, so nothing was done).")
 	requestsInFlight = counted("almanac_requests_in_flight", gauge, "requests", nil,
-		"Calls in flight, excluding calls within streams.")
+		"Client calls that this node is currently handling. Excludes calls within streams.")
 	requestsRefused = counted("almanac_requests_refused_total", counter, "requests", []string{"by"},
 		"Requests that admission control rejected as busy, by reason: memory (the memory budget for "+
 			"requests is exhausted) or range (the range is overloaded).")
@@ -290,7 +304,7 @@ var (
 	storeStalls = counted("almanac_store_write_stalls_total", counter, "times", []string{"store"},
 		"Times that writes had to wait for flushes and compactions, by store: log or state.")
 	storeStalled = counted("almanac_store_write_stalled", gauge, "", []string{"store"},
-		"1 while writes wait for flushes and compactions.")
+		"1 while writes to the store are stalled, waiting for flushes and compactions.")
 	storeSlow = counted("almanac_store_slow_operations_total", counter, "operations", []string{"store"},
 		"Disk operations that took longer than 2 s.")
 	storeFull = counted("almanac_store_disk_full_total", counter, "operations", []string{"store"},
@@ -298,7 +312,8 @@ var (
 	storeErrors = counted("almanac_store_background_errors_total", counter, "errors", []string{"store"},
 		"Failed flushes, compactions and removals of old log files. The node retries them.")
 	storeCorruptions = counted("almanac_store_corruptions_total", counter, "errors", []string{"store"},
-		"Corruptions detected: checksum mismatches when reading a file, and logs whose end is missing.")
+		"Corruptions detected in the store. Counts checksum mismatches in files, and replica logs that have lost "+
+			"their last entries.")
 	storeFlushes = counted("almanac_store_flushes_total", counter, "flushes", []string{"store"},
 		"Memtables flushed to disk.")
 )

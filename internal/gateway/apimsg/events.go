@@ -66,8 +66,8 @@ func CheckAttempts(m *almanacv1.Ack) error {
 func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	positions, attempts := m.GetPositions(), m.GetAttempts()
 	if len(attempts) != 1 && len(attempts) != len(positions) || slices.Contains(attempts, 0) {
-		return nil, fault.New(fault.Invalid, "the nack has %d positions and %d attempt numbers, but needs one "+
-			"non-zero number in total or one per position",
+		return nil, fault.New(fault.Invalid, "the nack has %d positions and %d attempt numbers; it needs either one "+
+			"attempt number per position or a single one for all, and none may be 0",
 			len(positions), len(attempts)).
 			WithRemedy("send the attempt number that came with each delivery")
 	}

@@ -44,6 +44,6 @@ func RecvLimit(ctx context.Context) (bytes int, declared bool, err error) {
 func TooLarge(what string, size, limit int) *fault.Error {
 	return fault.New(fault.TooLarge, "%s has %d bytes, which exceeds the client's receive limit of %d bytes",
 		what, size, limit).
-		WithRemedy("raise the client's maximum size of a received message (in Go: grpc.MaxCallRecvMsgSize) and its "+
-			"header %s", RecvLimitHeader)
+		WithRemedy("raise the client's maximum size of a received message (in Go: grpc.MaxCallRecvMsgSize), and "+
+			"declare the new size in the header %s", RecvLimitHeader)
 }

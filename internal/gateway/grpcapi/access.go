@@ -136,8 +136,8 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 	if root := after.Users[rbac.Root]; !snapshot.Rules.On && root != nil && len(root.Password) > 0 {
 		return nil
 	}
-	remedy := "authenticate as an administrator with a long-lived credential: almanac token add roots root " +
-		">FILE, then --token-file FILE"
+	remedy := "authenticate as an administrator with a long-lived credential: create one with almanac token add " +
+		"roots root >FILE, then pass --token-file FILE"
 	was, _ := snapshot.User(rbac.Root)
 	if root, _ := after.User(rbac.Root); root.Since != was.Since { // the change would also revoke a new token of root
 		remedy = "authenticate with a password (--user root), or as another user with the admin permission"

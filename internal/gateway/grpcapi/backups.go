@@ -182,7 +182,8 @@ func (s *backupsServer) Load(
 	case r.Open:
 		err = s.backups.Open(ctx, targets)
 	case len(targets) != 1:
-		err = fault.New(fault.Invalid, "a restore request without check or open must have exactly one target, not %d",
+		err = fault.New(fault.Invalid, "a restore request must have exactly one target unless it sets the field "+
+			"\"check\" or \"open\", but this request has %d targets",
 			len(targets))
 	case targets[0].ID == 0:
 		err = s.backups.CreateTarget(ctx, &targets[0], r.Resume)

@@ -78,7 +78,7 @@ func requestSpan(r spanRequest) (base.Span, error) {
 		}
 	}
 	if named > 1 {
-		return base.Span{}, fault.New(fault.Invalid, "end, prefix and to_end are mutually exclusive").
+		return base.Span{}, fault.New(fault.Invalid, "the fields end, prefix and to_end are mutually exclusive").
 			WithRemedy("set at most one of them")
 	}
 	switch {

@@ -145,7 +145,8 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 // largest scans all ranges page by page, and returns the largest ones that match the request.
 func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
 	if r.Largest > maxSortedRanges || len(r.RangeIds) > maxSortedRanges {
-		return nil, s.status(fault.New(fault.Invalid, "largest and range_ids are limited to %d ranges",
+		return nil, s.status(fault.New(fault.Invalid,
+			"the fields \"largest\" and \"range_ids\" can each select at most %d ranges",
 			maxSortedRanges).WithRemedy("request fewer ranges"))
 	}
 	page := &almanacv1.RangesRequest{Keyspace: r.Keyspace, Topic: r.Topic, Key: r.Key, Page: r.Page}

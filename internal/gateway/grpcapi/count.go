@@ -39,8 +39,8 @@ func (s *eventsServer) count(
 	if r.StepMs != 0 {
 		if r.By != almanacv1.EventStep_EVENT_STEP_UNSPECIFIED || r.StepMs < time.Second.Milliseconds() {
 			return nil, fault.New(fault.Invalid,
-				"step_ms is %d, but must be at least 1000 and cannot be combined with by",
-				r.StepMs).WithRemedy("set either by, or a step_ms of 1000 or more")
+				"step_ms is %d, but must be at least 1000 and cannot be combined with the field \"by\"",
+				r.StepMs).WithRemedy("set either the field \"by\" or a step_ms of 1000 or more")
 		}
 		c.StepMS, begin = r.StepMs, func(ms int64) int64 { return ms }
 	}
@@ -58,7 +58,7 @@ func (s *eventsServer) count(
 			return time.Date(y, m, d, 0, 0, 0, 0, zone).UnixMilli()
 		}
 	default:
-		return nil, fault.New(fault.Invalid, "by has the unknown value %d", r.By)
+		return nil, fault.New(fault.Invalid, "the field \"by\" has the unknown value %d", r.By)
 	}
 	steps, err := s.timeline.Count(ctx, r.Topic, c)
 	if err != nil {

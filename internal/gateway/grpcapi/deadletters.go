@@ -51,7 +51,7 @@ func (s *deadLettersServer) Get(
 	err := s.withSelection(ctx, r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		if l.Number == nil {
 			return fault.New(fault.Invalid, "the request specifies no dead letter").
-				WithRemedy("set its partition and number")
+				WithRemedy("set the dead letter's partition and number")
 		}
 		err := s.groups.DeadLetters(ctx, l, 1, func(p base.Partition, letters []timeline.DeadLetter) error {
 			resp.Letter = deadLetterMessage(p, &letters[0])

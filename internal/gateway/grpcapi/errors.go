@@ -65,8 +65,8 @@ var remedies = [...]string{
 	fault.Busy:           "reduce the request rate, and retry",
 	fault.Compacted:      "read at a newer revision",
 	fault.FutureRevision: "use a revision that a read or write returned",
-	fault.Corrupt: "check the node's log; with three replicas, a restarted node rebuilds its data from the other " +
-		"two, even with an empty data directory",
+	fault.Corrupt: "check the node's log; with three replicas, restart the node, if necessary with an empty " +
+		"data directory: it rebuilds its data from the other two replicas",
 	fault.WrongCluster:     "check that all addresses belong to the same cluster",
 	fault.Uninitialized:    "form a cluster: almanac init",
 	fault.Unimplemented:    "upgrade all nodes to a newer version",

@@ -101,7 +101,8 @@ func checkTopic(r *wire.CreateTopic) error {
 	if r.Partitions > catalogue.MaxPartitions {
 		return fault.New(fault.Invalid, "%d partitions exceed the limit of %d",
 			r.Partitions, catalogue.MaxPartitions).
-			WithRemedy("use fewer partitions; a topic's partitions share its ranges in any case")
+			WithRemedy(
+				"use fewer partitions; several partitions share each range, so more partitions do not mean more ranges")
 	}
 	if err := catalogue.CheckLimits(&r.Limits); err != nil {
 		return err
@@ -327,7 +328,8 @@ func (s *eventsServer) publishResponse(
 		return nil, err
 	}
 	if len(results) != count {
-		return nil, fault.New(fault.UnknownOutcome, "publishing %d events returned %d results", count, len(results))
+		return nil, fault.New(fault.UnknownOutcome,
+			"the outcome of the publish is unknown: the node got %d results for %d events", len(results), count)
 	}
 	all := make([]struct {
 		published        almanacv1.Published

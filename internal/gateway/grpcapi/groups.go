@@ -146,7 +146,7 @@ func startOf(m *almanacv1.GroupStart) (timeline.Start, error) {
 	switch {
 	case set > 1:
 		return timeline.Start{}, fault.New(fault.Invalid,
-			"a group's start must set at most one of rule, at_ms and position")
+			"a group's start must set at most one of the fields \"rule\", \"at_ms\" and \"position\"")
 	case m.GetAtMs() < 0 || at.GetDueMs() < 0:
 		return timeline.Start{}, fault.New(fault.Invalid, "a group's start time must not be before 1970")
 	case at != nil && at.GetSequence() > 0:

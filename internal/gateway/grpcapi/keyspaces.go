@@ -208,10 +208,11 @@ func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspac
 func (s *keyspacesServer) splitKeys(n uint32, at [][]byte) ([][]byte, error) {
 	switch {
 	case n > 0 && len(at) > 0:
-		return nil, fault.New(fault.Invalid, "ranges and split_at are both set").WithRemedy("set only one of them")
+		return nil, fault.New(fault.Invalid, "the fields ranges and split_at are both set").
+			WithRemedy("set only one of them")
 	case n > catalogue.MaxCuts+1:
 		return nil, fault.New(fault.Invalid, "cannot pre-split a keyspace into %d ranges",
-			n).WithRemedy("request at most %d; ranges split automatically as they grow", catalogue.MaxCuts)
+			n).WithRemedy("request at most %d ranges; ranges split automatically as they grow", catalogue.MaxCuts+1)
 	}
 	cuts := slices.SortedFunc(slices.Values(at), bytes.Compare)
 	for _, key := range cuts {

@@ -146,7 +146,8 @@ func singleResult(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Time
 		return mvcc.RangeResult{}, 0, err
 	}
 	if len(reply.Results) != 1 {
-		return mvcc.RangeResult{}, 0, fault.New(fault.Internal, "a single read returned %d results", len(reply.Results))
+		return mvcc.RangeResult{}, 0, fault.New(fault.Internal,
+			"a read with one operation returned %d results instead of one", len(reply.Results))
 	}
 	revision := reply.At
 	for i := range reply.Results[0].KVs {

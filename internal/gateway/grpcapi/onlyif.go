@@ -28,7 +28,8 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 	case n > mvcc.MaxGuardCompares:
 		return nil, fault.New(fault.TooLarge, "the guard has %d compares, but the limit is %d",
 			n, mvcc.MaxGuardCompares).
-			WithRemedy("compare a span, or a single key that summarizes the others")
+			WithRemedy(
+				"use fewer compares: compare a whole span of keys at once, or a single key that summarizes the others")
 	}
 	id, err := s.keys.GuardKeyspace(ctx, r.GetKeyspace())
 	if err != nil {

@@ -37,8 +37,8 @@ func (s *eventsServer) get(ctx context.Context, r *almanacv1.EventsGetRequest) (
 	if found == nil {
 		return nil, fault.New(fault.NotFound, "topic %q has no such event", r.Topic).
 			WithRemedy(
-				"if the event has an ordering key, specify that key with the message ID, or use its partition and " +
-					"position")
+				"if the event has an ordering key, specify that key together with the message ID; or identify the " +
+					"event by its partition and position")
 	}
 	event, err := s.storedEvents(ctx, found.Listed)
 	if err != nil {
@@ -75,7 +75,7 @@ func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
 			WithRemedy("set exactly one of them")
 	case placed && len(r.GetOrderingKey()) > 0, named && r.GetPartition() != 0:
 		return ref, fault.New(fault.Invalid,
-			"an ordering key is only allowed with a message ID, and a partition only with a handle")
+			"an event reference may set an ordering key only with a message ID, and a partition only with a handle")
 	case r.GetHandle().GetDueMs() < 0:
 		return ref, fault.New(fault.Invalid, "the handle's due_ms must not be negative").
 			WithRemedy("use the position that publish returned")
@@ -285,7 +285,7 @@ func (s *eventsServer) cancelWhere(
 			WithRemedy("cancel due events individually, by message ID or handle")
 	case filter.All() && filter.FromMS == 0 && filter.ToMS == 0 && !r.All:
 		return fault.New(fault.Invalid, "the filter selects all pending events").
-			WithRemedy("narrow the filter, or set all to confirm")
+			WithRemedy("narrow the filter, or set the field \"all\" to confirm")
 	}
 	from, err := markOf(r.Token)
 	if err != nil {

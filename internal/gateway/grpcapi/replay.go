@@ -62,17 +62,18 @@ func replayOf(r *almanacv1.EventsReplayRequest) (what events.Replay, from events
 	switch {
 	case r.GetFilter().GetStates() != almanacv1.EventStates_EVENT_STATES_UNSPECIFIED:
 		return what, from, fault.New(fault.Invalid,
-			"the filter of a replay must not set states, because only due events are replayed").
+			"the filter of a replay must not set the field \"states\", because only due events are replayed").
 			WithRemedy("omit states")
 	case !(r.Speed >= 0) || math.IsInf(r.Speed, 0):
 		return what, from, fault.New(fault.Invalid, "the replay speed is %v, but must be finite and not negative",
 			r.Speed).WithRemedy("use 1 for the original pace of the events, or 0 for full speed")
 	case r.Rate > 0 && r.Group == "":
-		return what, from, fault.New(fault.Invalid, "rate is only allowed when replaying to a group").
-			WithRemedy("specify the group, or use speed instead")
+		return what, from, fault.New(fault.Invalid, "the field \"rate\" is only allowed when replaying to a group").
+			WithRemedy("specify the group, or use the field \"speed\" instead")
 	case r.Follow && (r.Speed > 0 || r.Group != "" || r.GetFilter().GetToMs() > 0):
-		return what, from, fault.New(fault.Invalid, "follow cannot be combined with to_ms, speed or group").
-			WithRemedy("omit either follow, or to_ms, speed and group")
+		return what, from, fault.New(fault.Invalid,
+			"the field \"follow\" cannot be combined with to_ms, speed or group").
+			WithRemedy("omit \"follow\", or omit the other three fields")
 	case at != nil && r.Partition == nil:
 		return what, from, fault.New(fault.Invalid, "a position requires a partition").
 			WithRemedy("specify the partition that contains the position")

@@ -49,8 +49,8 @@ func (s *transactionsServer) reservationOf(ctx context.Context, r *almanacv1.Tur
 		return nil, fault.New(fault.Invalid, "a key reservation requires a request ID").
 			WithRemedy("set the request ID with which the transaction will commit")
 	case len(r.GetSpans()) == 0 || len(r.GetSpans()) > mvcc.MaxOps || len(r.GetReads()) > mvcc.MaxOps:
-		return nil, fault.New(fault.Invalid, "a key reservation must have 1 to %d spans, and at most that many reads",
-			mvcc.MaxOps)
+		return nil, fault.New(fault.Invalid, "a key reservation must have 1 to %d spans and at most %d reads",
+			mvcc.MaxOps, mvcc.MaxOps)
 	case r.GetSnapshot() > uint64(base.MaxTimestamp), len(r.GetReads()) > 0 && r.GetSnapshot() == 0:
 		return nil, fault.New(fault.Invalid, "snapshot %d is not a valid revision for the transaction's reads",
 			r.GetSnapshot()).

@@ -87,8 +87,9 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	for _, b := range x.order {
 		outcomes, err := s.events.Settle(ctx, []timeline.SettleBatch{b.SettleBatch})
 		if err == nil && len(outcomes) != len(b.indexes) {
-			err = fault.New(fault.UnknownOutcome, "settling %d events returned %d results",
-				len(b.indexes), len(outcomes))
+			err = fault.New(fault.UnknownOutcome,
+				"the outcome of the acks and nacks is unknown: the node got %d results for %d events",
+				len(outcomes), len(b.indexes))
 		}
 		for i, at := range b.indexes {
 			if err != nil {

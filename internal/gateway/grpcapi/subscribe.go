@@ -42,7 +42,7 @@ func receiveOpen(stream almanacv1.Events_SubscribeServer) (*almanacv1.SubscribeO
 	first, err := stream.Recv()
 	if errors.Is(err, io.EOF) {
 		return nil, 0, fault.New(fault.Invalid, "the stream ended before the client sent an open message").
-			WithRemedy("send open first")
+			WithRemedy("send a message with the field \"open\" first")
 	}
 	if err != nil {
 		return nil, 0, err
@@ -50,7 +50,7 @@ func receiveOpen(stream almanacv1.Events_SubscribeServer) (*almanacv1.SubscribeO
 	open := first.GetOpen()
 	if open == nil {
 		return nil, 0, fault.New(fault.Invalid, "the first message of a Subscribe stream must be an open message").
-			WithRemedy("send open first")
+			WithRemedy("send a message with the field \"open\" first")
 	}
 	if err := checkPolicy(open.GetPolicy()); err != nil {
 		return nil, 0, err

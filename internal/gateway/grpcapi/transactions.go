@@ -108,7 +108,8 @@ func (s *transactionsServer) updateOf(
 	opCount := 0
 	for i, item := range r.Items {
 		if item.GetIfPending() && item.GetCancel() == nil {
-			return nil, nil, fault.New(fault.Invalid, "item %d of the transaction sets if_pending but is not a cancel",
+			return nil, nil, fault.New(fault.Invalid,
+				"item %d of the transaction sets if_pending, which is valid only for an item that cancels events",
 				i).
 				WithRemedy("set if_pending only together with cancel")
 		}

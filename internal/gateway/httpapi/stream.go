@@ -98,7 +98,7 @@ func (x *exchange) frame(event string, line []byte) []byte {
 }
 
 // errLimitReached ends a stream once the client has received as many items as it requested.
-var errLimitReached = errors.New("the requested limit was reached")
+var errLimitReached = errors.New("the stream has sent the requested number of items")
 
 // stream invokes a server-streaming method. fill populates the request, and send is called for each
 // response message.

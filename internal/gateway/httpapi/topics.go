@@ -41,7 +41,7 @@ func (x *exchange) topics() error {
 func (x *exchange) badTopicPathError() error {
 	return httpError{http.StatusNotFound,
 		fault.New(fault.Invalid, "the path %q is not a valid topic path", x.r.URL.Path).
-			WithRemedy("use %[1]sTOPIC/ followed by tail, events, groups/GROUP/events or groups/GROUP/acks",
+			WithRemedy("use %[1]sTOPIC/ followed by one of these: tail, events, groups/GROUP/events, groups/GROUP/acks",
 				topicsPath)}
 }
 
@@ -151,5 +151,6 @@ func checkMillis(parameter string, ms, lowest int64) error {
 	}
 	return fault.New(fault.Invalid,
 		"the parameter %s must be in milliseconds since 1970, but %d would be in the year %d",
-		parameter, ms, time.UnixMilli(ms).UTC().Year()).WithRemedy("multiply seconds since 1970 by 1000")
+		parameter, ms, time.UnixMilli(ms).UTC().Year()).
+		WithRemedy("if the value is in seconds since 1970, multiply it by 1000")
 }

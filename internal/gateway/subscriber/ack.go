@@ -173,7 +173,9 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 		var err error
 		outcomes, err = a.subscriber.Events.Settle(a.ctx, bodies)
 		if err == nil && len(outcomes) != events {
-			err = fault.New(fault.Internal, "settling %d events returned %d results", events, len(outcomes))
+			err = fault.New(fault.Internal,
+				"a request to ack or nack %d events returned %d results instead of one per event",
+				events, len(outcomes))
 		}
 		if err != nil {
 			failed = a.subscriber.Message(err)

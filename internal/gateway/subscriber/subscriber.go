@@ -186,8 +186,8 @@ func (c *subscriber) receive() error {
 		default:
 			return fault.New(fault.Invalid,
 				"a message on an open Subscribe stream must set credit, acks, nacks or extend").
-				WithRemedy("send open only as the first message, and send only message types that this server " +
-					"version supports")
+				WithRemedy("set the field \"open\" only in the first message, and send only message types that this " +
+					"server version supports")
 		}
 	}
 }
@@ -196,7 +196,9 @@ func (c *subscriber) receive() error {
 func (c *subscriber) extend(m *almanacv1.SubscribeExtend) error {
 	const day = 24 * 3600 * 1000
 	if m.GetByMs() <= 0 || m.GetByMs() > day || len(m.GetPositions()) > c.MaxCredits {
-		return fault.New(fault.Invalid, "cannot extend %d ack deadlines by %d ms", len(m.GetPositions()), m.GetByMs()).
+		return fault.New(fault.Invalid,
+			"cannot extend %d ack deadlines by %d ms: the number of events or the duration is out of range",
+			len(m.GetPositions()), m.GetByMs()).
 			WithRemedy("extend at most %d events at once, by 1 ms to 24 h", c.MaxCredits)
 	}
 	c.sub.Extend(base.Partition(m.GetPartition()), apimsg.Positions(m.GetPositions()),

@@ -79,7 +79,8 @@ func (c *Call) Hold(n int) error {
 	if c.held.Add(int64(n)) > maxCallBytes(p) {
 		c.held.Add(-int64(n))
 		return fault.New(fault.TooLarge,
-			"the request and its response need more than %d MiB, the limit per request under this node's --memory",
+			"the request and its response need more than %d MiB, which is the most that this node's --memory allows "+
+				"for one request",
 			maxCallBytes(p)>>20).
 			WithRemedy("read in pages by setting a limit, write in smaller batches, or give the node more memory")
 	}

@@ -162,8 +162,7 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 	var invalid x509.CertificateInvalidError
 	if errors.As(err, &invalid) && invalid.Reason == x509.Expired {
 		return nil, fault.Wrap(fault.Unavailable, err,
-			"the certificate of the node at %s has expired or is not valid yet, unless the clock of this machine "+
-				"is wrong",
+			"the certificate of the node at %s has expired or is not valid yet, according to this machine's clock",
 			addr).
 			WithRemedy("check this machine's clock; if it is correct, give that node a new certificate")
 	}

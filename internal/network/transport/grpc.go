@@ -68,7 +68,8 @@ func handshakeGRPC(conn net.Conn, addr string, ours handshake) (io.ReadWriteClos
 			case c := <-conns:
 				return c, nil
 			default:
-				return nil, errors.New("the connection was lost") // prevents gRPC from redialing; the link does that
+				// Prevent gRPC from redialing, because the link reconnects by itself.
+				return nil, errors.New("the gRPC connection to the peer was lost")
 			}
 		}))
 	if err != nil {

@@ -59,7 +59,8 @@ func (t *Links) Send(to base.NodeID, class Class, msgs ...wire.Message) bool {
 	for i := range msgs {
 		n := wire.Size(&msgs[i])
 		if n > MaxMessage {
-			t.opts.Logger.Error("message too large for a peer", "node", to, "class", class, "bytes", n)
+			t.opts.Logger.Error("dropped a message that is too large to send to a peer", "node", to, "class", class,
+				"bytes", n)
 			t.opts.Listener.Dropped(to, class, len(msgs))
 			return false
 		}

@@ -122,7 +122,7 @@ func (o Options) withDefaults() (Options, error) {
 	for class := range o.Queues {
 		q := &o.Queues[class]
 		if q.Bytes < 0 || q.Count < 0 {
-			return o, fault.New(fault.Invalid, "the bounds of a transport's queues must not be negative")
+			return o, fault.New(fault.Invalid, "the size limits of a transport's send queues must not be negative")
 		}
 		if q.Bytes == 0 {
 			q.Bytes = defaultBounds[class].Bytes

@@ -151,7 +151,7 @@ func (x *EventReadReply) Decode(b []byte) error {
 		hasOutcomes := false
 		if readFlags(d, &s.Estimated, &hasOutcomes); hasOutcomes {
 			if s.Waiting, s.Dead = d.Uvarint(), d.Uvarint(); s.Waiting|s.Dead == 0 {
-				d.Fail("the optional outcomes of a count must not be 0 when present")
+				d.Fail("the optional counts of waiting and dead events must not both be 0 when present")
 			}
 		}
 	})
@@ -180,7 +180,7 @@ func flags(first, second bool) (b byte) {
 func readFlags(d *codec.Reader, first, second *bool) {
 	b := d.Byte()
 	if b > 3 {
-		d.Fail("unknown flags %#x", b)
+		d.Fail("a flags byte has the value %#x, but only its two lowest bits are defined", b)
 	}
 	*first, *second = b&1 != 0, b&2 != 0
 }

@@ -45,7 +45,7 @@ func (x *CreateKeyspace) Check() error {
 	}
 	if len(x.Cuts) > catalogue.MaxCuts {
 		return fault.New(fault.Invalid, "too many initial ranges for a keyspace (%d)", len(x.Cuts)+1).
-			WithRemedy("request at most %d; ranges split automatically as they grow", catalogue.MaxCuts)
+			WithRemedy("request at most %d ranges; ranges split automatically as they grow", catalogue.MaxCuts+1)
 	}
 	for i, key := range x.Cuts {
 		if len(key) == 0 || i > 0 && bytes.Compare(x.Cuts[i-1], key) >= 0 {

@@ -502,7 +502,7 @@ func (x *PlacementReply) readTrailer(d *codec.Reader) {
 		x.Problems[i].Nodes, x.Problems[i].Ranges = codec.List(d, 1, readNodeID), codec.List(d, 1, readRangeID)
 	}
 	if !slices.ContainsFunc(x.Problems, Problem.hasIDs) {
-		d.Fail("the optional trailer must not be empty when present")
+		d.Fail("the optional node and range IDs of the problems must not all be empty when present")
 	}
 }
 

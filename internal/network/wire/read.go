@@ -145,7 +145,7 @@ func (x *ReadRequest) Decode(b []byte) error {
 			}
 		}
 		if !slices.ContainsFunc(x.Reads, usesVersionOptions) {
-			d.Fail("the optional version options must not all be empty when present")
+			d.Fail("the optional section with the reads' version options is present, but no read uses such an option")
 		}
 	}
 	return d.End("ReadRequest")

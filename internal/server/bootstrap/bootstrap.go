@@ -220,7 +220,8 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 		return nil, err
 	}
 	if nodes := len(req.Bootstrap.Nodes); req.Node == 0 || uint64(req.Node) > uint64(nodes) {
-		return nil, fault.New(fault.Invalid, "invalid offer: the cluster has %d nodes, but the offered node ID is %d",
+		return nil, fault.New(fault.Invalid,
+			"the offer to join a new cluster is invalid: the cluster has %d nodes, but the offered node ID is %d",
 			nodes, req.Node).
 			WithRemedy("run the same release on all nodes")
 	}

@@ -58,7 +58,8 @@ func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 		return fault.New(fault.Invalid, "two processes are running as node %d, on copies of one data directory", n.Node)
 	case !is.After(was):
 		return fault.New(fault.Invalid,
-			"the data directory is stale: node %d has since run on a newer directory or on a newer state of this one",
+			"the data directory is stale: node %d has since run with another data directory, or with a more recent "+
+				"copy of this one",
 			n.Node)
 	case elsewhere:
 		return fault.New(fault.Unavailable, "another process is currently running as node %d", n.Node)

@@ -130,7 +130,7 @@ func decodeIdentity(record []byte) (*Identity, error) {
 	for _, flag := range [...]*bool{&id.AccessControl, &id.FormedWithAccessControl} {
 		if r.Len() > 0 {
 			if *flag = r.Bool(); r.Len() == 0 && !*flag {
-				r.Fail("its last optional flag is false and should have been omitted")
+				r.Fail("the record's last optional flag is false and should have been omitted")
 			}
 		}
 	}

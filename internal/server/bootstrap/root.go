@@ -57,7 +57,7 @@ func decodeRoot(record []byte) (*rbac.Snapshot, error) {
 	var root rbac.User
 	rbac.ReadUser(&r, &root)
 	if !rules.On || root.Name != rbac.Root || root.Deleted {
-		r.Fail("they do not restrict access to root")
+		r.Fail("the records must have access control enabled and must contain the user root")
 	}
 	if err := r.End(what); err != nil {
 		return nil, err

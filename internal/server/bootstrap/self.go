@@ -61,8 +61,8 @@ func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 		// The log store is always written before the copy. If its record is older, it has lost
 		// writes.
 		return fault.New(fault.Corrupt,
-			"the log store dates from start %d of instance %d, but this node has already reached "+
-				"start %d of instance %d: the log's end is lost",
+			"the log store has lost its latest writes: it dates from start %d of instance %d, but this node has "+
+				"already reached start %d of instance %d",
 			id.Starts, id.Directory, saved.Starts, saved.Directory)
 	}
 	id.Starts++

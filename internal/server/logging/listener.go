@@ -41,7 +41,8 @@ func Listener(log *slog.Logger) observe.Listener {
 			log.Info("installed a snapshot", "range", s.Range, "index", s.Index)
 		},
 		DiskScarce: func(s observe.Space) {
-			log.Warn("low disk space status changed", "scarce", s.Scarce, "free_bytes", s.Free, "reserve_bytes",
+			log.Warn("free disk space has crossed the reserve, below which the node rejects new data", "scarce",
+				s.Scarce, "free_bytes", s.Free, "reserve_bytes",
 				s.Reserve)
 		},
 		DiskFull: func(store string) {

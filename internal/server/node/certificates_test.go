@@ -338,7 +338,7 @@ func TestUntrustedNodeCannotJoin(t *testing.T) {
 	}{
 		"another CA":      {given(t, newAuthority(t)), 0, "was signed by an unknown CA"},
 		"no certificates": {"", 0, "--certs"},
-		"a wrong clock":   {given(t, ca), 3, "unless the clock of this machine is wrong"},
+		"a wrong clock":   {given(t, ca), 3, "according to this machine's clock"},
 	} {
 		logged, log := io.Pipe()
 		told := make(chan struct{})

@@ -115,7 +115,8 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	if snapshot.Rules.On {
 		// Only log a failure here, because a full disk must not delay a revocation.
 		if err := h.node.self.SaveRoot(snapshot); err != nil {
-			h.node.opts.Logger.Warn("cannot save root's credentials; after a restart, root will need a quorum",
+			h.node.opts.Logger.Warn("cannot save the credentials of user root; after a restart, this node will need "+
+				"a quorum to authenticate root",
 				"err", err)
 		}
 		err = h.node.self.SetAccessControl(true)
@@ -138,7 +139,9 @@ func (h *heartbeats) fallBackToRoot() {
 	h.fellBack = true
 	snapshot, err := h.node.self.SavedRoot()
 	if err != nil {
-		h.node.opts.Logger.Warn("cannot authenticate root without a quorum", "err", err)
+		h.node.opts.Logger.Warn(
+			"cannot load the saved credentials of user root, so this node cannot authenticate root without a quorum",
+			"err", err)
 	} else if snapshot != nil {
 		h.authorizer.InstallRoot(snapshot)
 	}

@@ -122,7 +122,7 @@ func TestStaleDataDirectoryIsRejected(t *testing.T) {
 	o := options[2]
 	o.DataDir = old
 	f := failed(t, start(t, o))
-	if !strings.Contains(f.Text, "node 3 has since run on a newer") {
+	if !strings.Contains(f.Text, "node 3 has since run with another data directory") {
 		t.Errorf("%q", f.Text)
 	}
 	// A supervisor that starts it again and again gets nowhere.

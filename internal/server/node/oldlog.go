@@ -42,7 +42,7 @@ func (s *stores) journalInUse() (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	found := errors.New("found a record")
+	found := errors.New("the journal contains at least one record")
 	err = j.Scan(nil, nil, func(_, _ []byte) error { return found })
 	if errors.Is(err, found) {
 		return true, j.Close()

@@ -97,18 +97,30 @@ type Limits struct {
 const maxBatchBytes = 24 << 20
 
 func (l *Limits) validate() error {
-	for _, v := range []int{
-		l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes, l.BatchEvents, l.Connections, int(l.MaxScheduleAhead),
-	} {
-		if v < 0 {
-			return fault.New(fault.Invalid, "limits must not be negative").
-				WithRemedy("use positive limits, or omit them")
+	type limit struct {
+		flag  string
+		value int
+	}
+	sizes := []limit{
+		{"max-key", l.KeyBytes}, {"max-etcd-request", l.EtcdBytes},
+		{"max-payload", l.PayloadBytes}, {"max-batch", l.BatchBytes},
+	}
+	others := []limit{
+		{"max-batch-events", l.BatchEvents}, {"max-connections", l.Connections},
+		{"max-due-ahead", int(l.MaxScheduleAhead)},
+	}
+	for _, v := range append(others, sizes...) {
+		if v.value < 0 {
+			return fault.New(fault.Invalid, "--%s must not be negative", v.flag).
+				WithRemedy("use a positive limit, or omit the flag")
 		}
 	}
-	if largest := max(l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes); largest > maxBatchBytes {
-		return fault.New(fault.Invalid, "a limit of %d bytes exceeds the maximum size of a message between nodes",
-			largest).
-			WithRemedy("use limits of at most %d bytes", maxBatchBytes)
+	for _, v := range sizes {
+		if v.value > maxBatchBytes {
+			return fault.New(fault.Invalid, "--%s of %d bytes exceeds the maximum size of a message between nodes",
+				v.flag, v.value).
+				WithRemedy("use a limit of at most %d bytes", maxBatchBytes)
+		}
 	}
 	return nil
 }

@@ -78,8 +78,8 @@ func (s *stores) quarantine(what string) error {
 	if err != nil {
 		return err
 	}
-	s.logger.Error("a store is corrupt; both stores were quarantined and their replicas are lost: the cluster "+
-		"recreates them for every range that still has a quorum",
+	s.logger.Error("a store is corrupt; both stores were quarantined and their replicas are lost; the cluster "+
+		"recreates the replicas of every range that still has a quorum",
 		"damage", what, "set_aside", strings.Join(aside, " "),
 		"remedy", "check the disk; remove the quarantined stores once `almanac cluster status` reports no problems")
 	return nil
@@ -92,7 +92,9 @@ func (s *stores) repairable(corruption error) error {
 	id, err := bootstrap.SavedIdentity(s.dir)
 	switch {
 	case err != nil:
-		return fault.Wrap(f.Kind, corruption, "the backup copy of the node's identity is unreadable too: %v", err).
+		return fault.Wrap(f.Kind, corruption,
+			"cannot repair the corrupt store, because the backup copy of the node's identity is unreadable too: %v",
+			err).
 			WithRemedy("%s", fault.As(err).Remedy)
 	case id == nil:
 		return f
@@ -112,7 +114,7 @@ func (s *stores) repairable(corruption error) error {
 	}
 	if _, ok := id.System.ReplicaOn(id.Node); ok && len(id.System.Replicas) == 1 {
 		return fault.Wrap(f.Kind, corruption,
-			"this node holds the only replica of the system range, so there is nothing to repair it from").
+			"this node holds the only replica of the system range, so there is nothing to repair this node from").
 			WithRemedy(remedy, s.dir.Path())
 	}
 	return nil
@@ -140,7 +142,7 @@ func (s *stores) onCorruption(store string, err error) {
 	if merr := s.dir.MarkCorrupt(err.Error(), time.Now()); merr != nil {
 		s.logger.Error("cannot record that a store is corrupt", "err", merr)
 	}
-	s.fail(fault.Wrap(fault.Corrupt, err, "this node needs new stores").
+	s.fail(fault.Wrap(fault.Corrupt, err, "this node must stop, because its stores have to be replaced").
 		WithRemedy("check the disk, then start the node again: it quarantines its stores and gets new replicas from " +
 			"other nodes"))
 }

@@ -133,7 +133,7 @@ func TestMisbehavingGroupMembers(t *testing.T) {
 		says string
 	}{
 		{"no attempts", &almanacv1.Nack{Positions: here}, "0 attempt numbers"},
-		{"attempt 0", &almanacv1.Nack{Positions: here, Attempts: []uint32{0}}, "non-zero number"},
+		{"attempt 0", &almanacv1.Nack{Positions: here, Attempts: []uint32{0}}, "none may be 0"},
 		{"negative delay", &almanacv1.Nack{Positions: here, Attempts: []uint32{1}, DelayMs: -1}, "delay"},
 		{"long delay", &almanacv1.Nack{Positions: here, Attempts: []uint32{1}, DelayMs: 1 << 50}, "delay"},
 		{"no partition", &almanacv1.Nack{Partition: 1, Positions: here, Attempts: []uint32{1}}, "no partition 1"},
