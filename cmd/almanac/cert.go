@@ -20,9 +20,11 @@ func newCertCommand(a *cli.App) *cobra.Command {
 		Long: `Create and inspect TLS certificates for nodes and users. Nodes and clients use them to encrypt
 connections and to authenticate each other (mutual TLS).
 
-The files are named as in Kubernetes: ca.crt, tls.crt and tls.key. --certs is the directory of
-the certificate authority (CA), ./certs by default. Keep its ca.key secret: that key can issue a
-certificate for any node or user.`,
+The files have the same names as in Kubernetes: ca.crt, tls.crt and tls.key.
+
+For the commands that create certificates, --certs is the directory of the certificate authority
+(CA). The default directory is ./certs. Keep the file ca.key in that directory secret, because
+anyone who has it can issue a certificate for any node or user.`,
 		Example: "almanac cert ca\nalmanac cert node db-1.example 10.0.0.1\nalmanac cert user root",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
@@ -30,8 +32,12 @@ certificate for any node or user.`,
 	dir := func() certs.Dir { return certs.Dir{Path: cmp.Or(a.Certs, "certs"), Now: time.Now} }
 	cert.AddCommand(
 		&cobra.Command{
-			Use:     "ca",
-			Short:   "Create the certificate authority (CA) of a cluster",
+			Use:   "ca",
+			Short: "Create the certificate authority (CA) of a cluster",
+			Long: `Create the certificate authority (CA) of a cluster. The command writes two files to the
+directory given by --certs, which defaults to ./certs:
+  ca.crt  the CA's certificate, which every node and client needs
+  ca.key  the CA's private key, which signs certificates; keep it secret`,
 			Example: "almanac cert ca --certs certs",
 			Args:    cli.CheckArgs,
 			RunE: func(*cobra.Command, []string) error {
@@ -44,10 +50,15 @@ certificate for any node or user.`,
 		},
 		&cobra.Command{
 			Use: "node HOST...", Short: "Create a certificate for a node",
-			Long: `Create a certificate for a node. The files are written to a subdirectory of --certs that is
-named after the first HOST. List every host name and IP address that clients and other nodes use
-to reach the node. A node that has ca.key issues its own certificate and does not need this
-command.`,
+			Long: `Create a certificate for a node. As HOST arguments, list every host name and IP address that
+clients and other nodes use to reach the node.
+
+The certificate is signed by the certificate authority (CA) in the directory given by --certs,
+which defaults to ./certs. The new files are written to a subdirectory named after the first
+HOST, such as certs/db-1.example.
+
+You do not need this command if you copy the CA's files ca.crt and ca.key to the node. The node
+then issues its own certificate.`,
 			Example: "almanac cert node db-1.example 10.0.0.1", Args: atLeastOneArg("HOST"),
 			RunE: func(_ *cobra.Command, hosts []string) error {
 				d := dir()
@@ -61,9 +72,13 @@ command.`,
 		&cobra.Command{
 			Use:   "user NAME",
 			Short: "Create a client certificate for a user",
-			Long: `Create a client certificate for a user. The files are written to a subdirectory of --certs that
-is named after the user. To authenticate as that user, pass the subdirectory to other commands
-with --certs.`,
+			Long: `Create a client certificate for the user NAME.
+
+The certificate is signed by the certificate authority (CA) in the directory given by --certs,
+which defaults to ./certs. The new files are written to a subdirectory named after the user,
+such as certs/root.
+
+To authenticate as the user, pass that subdirectory to other commands, as in --certs certs/root.`,
 			Example: "almanac cert user root",
 			Args:    cli.CheckArgs,
 			RunE: func(_ *cobra.Command, args []string) error {

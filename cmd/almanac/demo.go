@@ -37,17 +37,25 @@ func newDemoCommand(a *cli.App) *cobra.Command {
 		Example: "almanac demo --exit",
 		Short:   "Start a local cluster and run a guided tour of it",
 		Long: `Start a local cluster and run a guided tour of it. Each node runs as a separate process. The
-tour writes keys, schedules events, commits an order in a transaction, kills a node during a
-later order, reads everything back, receives the events, splits a range of keys, and replaces
-the dead node with a new one.
+tour has these steps:
+  1. Write keys.
+  2. Schedule events.
+  3. Commit a sample shop order in one transaction.
+  4. Kill a node while more orders are being committed.
+  5. Read the data back.
+  6. Receive the scheduled events.
+  7. Split a range (shard) in two.
+  8. Replace the dead node with a new node.
 
-Afterwards the cluster keeps running until you press Ctrl-C, unless you pass --exit.`,
+After the tour, the cluster keeps running until you press Ctrl-C. To stop it automatically, pass
+--exit.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return d.run(cmd.Context()) },
 	}
 	cmd.Flags().IntVar(&d.nodes, "nodes", 3, "number of nodes, 1 to 9")
 	cmd.Flags().BoolVar(&d.exit, "exit", false, "stop the cluster and exit after the tour")
-	cmd.Flags().BoolVar(&d.secure, "secure", false, "encrypt all connections with TLS, and authenticate as root")
+	cmd.Flags().BoolVar(&d.secure, "secure", false,
+		"encrypt all connections with TLS, and authenticate as the user \"root\"")
 	cmd.Flags().StringVar(&d.dir, "data-dir", "",
 		"directory for data and logs (default: a temporary directory, removed on exit)")
 	return cmd

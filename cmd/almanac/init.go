@@ -12,12 +12,12 @@ func newInitCommand(a *cli.App) *cobra.Command {
 		Use:     "init",
 		Example: "almanac init --endpoints 127.0.0.1:7400",
 		Short:   "Initialize a new cluster from nodes that were started with --join",
-		Long: `Initialize a new cluster from nodes that were started with --join. The nodes must list each
-other in --join. Run this command once, against any of them. It fails until a majority of those
-nodes is reachable.
+		Long: `Initialize a new cluster. First start each node with "almanac start --join", listing the peer
+addresses of all nodes. Then run this command once, with --endpoints set to any one of the
+nodes. The command fails if it cannot reach a majority of the nodes.
 
-It is safe to retry the command, or to run it against several nodes at once, because a single
-node makes the decision. If the cluster is already initialized, the command reports that.`,
+It is safe to retry the command, or to run it against several nodes at once. Only one cluster is
+created. If the cluster is already initialized, the command reports that.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {

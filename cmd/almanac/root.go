@@ -42,29 +42,36 @@ var commands = []func(*cli.App) *cobra.Command{
 	newVersionCommand,
 }
 
-const rootHelp = `Almanac is a distributed key-value store with a built-in event scheduler. It stores keys with
-their past versions, and events that it delivers when they are due. To try it, run
-"almanac demo". To run a server, use "almanac start".
+const rootHelp = `Almanac is a distributed key-value store with a built-in event scheduler. It stores keys
+together with their past versions. It also stores events, and delivers each event at its due
+time. To try Almanac, run "almanac demo". To run a server, use "almanac start".
 
-Output: results go to stdout, messages and progress to stderr. With -o json, each result is one
-JSON object on its own line. Event positions are strings. Revisions are numbers, repeated as
-strings in <field>_str. Bytes that are not valid UTF-8 appear in <field>_base64.
+Output: results go to stdout. Messages and progress go to stderr.
+
+JSON output: with -o json, each result is one JSON object on its own line. An event's position
+(its place in a partition) is a string. A revision (the timestamp of a write) appears twice: as
+a number in <field>, and as a string in <field>_str. A value that is not valid UTF-8 appears
+base64-encoded in <field>_base64.
 
 Times: use RFC 3339, milliseconds since 1970, or a form such as "2026-11-29 09:00",
-"29.11.2026 9:00", "Nov 29 9am", "monday 17:30", "tomorrow 9:00" or "09:00". A time is local
-unless you pass --tz or append an offset, as in "9:00 +0530". Ambiguous dates (01/02/2027) are
-rejected, and so are times that a daylight saving change skips or repeats. Where a time must be
-in the past, "monday" means last Monday.
+"29.11.2026 9:00", "Nov 29 9am", "monday 17:30", "tomorrow 9:00" or "09:00". Times are in the
+local time zone. For another zone, pass --tz or append an offset, as in "9:00 +0530". Ambiguous
+dates such as 01/02/2027 are rejected. Times that a daylight saving change skips or repeats are
+also rejected. If a flag expects a time in the past, "monday" means last Monday.
 
-Durations: 100ms, 90m, 1d12h or 2w. A day is 24 hours.
+Durations: use a form such as 100ms, 90m, 1d12h or 2w. A day is 24 hours.
 
-Sizes: 512MiB, 256Mi and 512m use powers of 1024; 1GB and 1G use powers of 1000.
+Sizes: 512MiB, 256Mi and 512m use powers of 1024. 1GB and 1G use powers of 1000.
 
-Connecting: if no node responds, a command fails after 3 seconds, or after --request-timeout if
-you pass that flag.
+Connecting: a command fails if it cannot connect to any node within 3 seconds. To change this
+timeout, pass --request-timeout.
 
-Default limits: 4 KiB per key, 1.5 MiB per etcd request, 4 MiB per event payload, and 16 MiB or
-10,000 events per batch. An event can be scheduled up to 100 years ahead.
+Default limits:
+  key            4 KiB
+  etcd request   1.5 MiB
+  event payload  4 MiB
+  event batch    16 MiB and 10,000 events
+  due time       up to 100 years ahead
 
 Exit codes: 0 success, 1 error, 2 invalid usage, 3 timeout.`
 

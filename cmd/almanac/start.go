@@ -32,16 +32,25 @@ func newStartCommand(a *cli.App) *cobra.Command {
 		Use:     "start [--data-dir DIR]",
 		Example: "almanac start --data-dir /var/lib/almanac",
 		Short:   "Run a server node",
-		Long: `Run a server node. The node stores its data in --data-dir, ./almanac-data by default. SIGTERM or
-Ctrl-C shuts it down gracefully, and a second signal stops it immediately.
+		Long: `Run a server node. The node stores its data in the directory given by --data-dir. SIGTERM or
+Ctrl-C shuts the node down gracefully. A second signal stops it immediately.
 
-Without --join, a new node forms a single-node cluster. With --join, a new node joins the
-cluster that one of the listed nodes belongs to. If there is no cluster yet, it waits until you
-run "almanac init". A node that already has data rejoins its cluster and ignores --join.
+Joining: without --join, a new node forms a single-node cluster. With --join, a new node
+contacts the listed nodes and joins their cluster. If those nodes have no cluster yet, the node
+waits until you run "almanac init". A node that already has data ignores --join and rejoins its
+previous cluster.
 
-Every flag can also be set in a YAML file (--config) or in an environment variable. For example,
---data-dir is data-dir in the file and ALMANAC_DATA_DIR in the environment. Flags override the
-environment, which overrides the file.`,
+TLS: a node that is reachable from other machines uses TLS by default. If you do not pass
+--certs, the node keeps its certificates in the subdirectory "certs" of its data directory.
+
+Leases: a node whose machine is paused by a hypervisor may briefly serve stale reads when it
+resumes. To prevent that, pass --leases=false. Each read, write and batch of events then takes
+one more round trip between nodes. Reads with the consistency level "local" are not affected.
+
+Configuration: you can also set every flag in a YAML file (--config) or in an environment
+variable. For example, the flag --data-dir corresponds to the YAML key "data-dir" and to the
+variable ALMANAC_DATA_DIR. Flags override environment variables, and environment variables
+override the file.`,
 		Args: cli.CheckArgs,
 	}
 	flags := cmd.Flags()

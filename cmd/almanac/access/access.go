@@ -14,14 +14,17 @@ import (
 
 // grantsHelp describes the syntax of grants. It is appended to several help texts.
 const grantsHelp = `
-A grant is a permission, written in one of these forms:
-  read:shop/orders/17    read the key orders/17 in the keyspace shop (write: works the same way)
-  read:shop/orders/*     read all keys with the prefix orders/
-  write:shop/[a,m)       write the keys from a up to, but not including, m
-  publish:mail-*         publish to one topic or, with *, to all topics with a prefix
-  subscribe:mail-*       subscribe to such topics
-  manage:shop/*          create, change and delete the keyspace shop
-  manage:mail            create, change and delete the topic mail
+A grant is a permission. These examples show the forms that GRANT can take:
+  read:shop/orders/17    read the key "orders/17" in the keyspace "shop"
+  read:shop/orders/*     read all keys in "shop" that start with "orders/"
+  read:shop/[a,m)        read the keys in "shop" from "a" (inclusive) to "m" (exclusive)
+  write:shop/orders/*    write keys; "write:" accepts the same three forms as "read:"
+  publish:mail           publish to the topic "mail"
+  publish:mail-*         publish to all topics whose names start with "mail-"
+  subscribe:mail         subscribe to the topic "mail"
+  subscribe:mail-*       subscribe to all topics whose names start with "mail-"
+  manage:shop/*          create, change and delete the keyspace "shop"
+  manage:mail            create, change and delete the topic "mail"
   view                   view the state of the cluster
   admin                  change the cluster and manage permissions`
 
@@ -82,8 +85,8 @@ func warnPending(a *cli.App, pending string) {
 func newCheckCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "check USER GRANT",
-		Short:   "Check whether a user has a permission, and explain why",
-		Long:    "Check whether a user has a permission, and explain why.\n" + grantsHelp,
+		Short:   "Check whether a user has a permission, and explain the result",
+		Long:    "Check whether a user has a permission, and explain why it is allowed or denied.\n" + grantsHelp,
 		Example: "almanac access check ann read:shop/orders/17",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

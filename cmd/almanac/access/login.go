@@ -17,8 +17,8 @@ func NewLoginCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "login USER",
 		Short: "Log in with a password and print a temporary token",
-		Long: `Log in with a password and print a temporary token. The command prompts for the password, unless
-you pass --password-file. Save the token in a file, and pass that file to other commands with
+		Long: `Log in with a password and print a temporary token. The password is read from --password-file,
+or else from a prompt. Save the token in a file, and pass that file to other commands with
 --token-file.`,
 		Example: "almanac login ann\nalmanac login ann --password-file password --ttl 8h",
 		Args:    cli.CheckArgs,
@@ -40,7 +40,8 @@ you pass --password-file. Save the token in a file, and pass that file to other 
 			})
 		},
 	}
-	cmd.Flags().StringVar(&file, "password-file", "", "read the password from this file, or from stdin if it is -")
+	cmd.Flags().StringVar(&file, "password-file", "",
+		"file that contains the password. Pass - to read the password from stdin")
 	cli.SpanVar(cmd.Flags(), &ttl, "ttl", time.Hour, "how long the token is valid, at most 8h")
 	cli.Alias(cmd.Flags(), "ttl", "for")
 	return cmd

@@ -43,8 +43,8 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add USER [GRANT...]",
 		Short: "Create a user",
-		Long: "Create a user with the given grants and roles. The user can authenticate with a password\n" +
-			"(--new-password-file) or with a token (see \"almanac token add\").\n" + grantsHelp,
+		Long: "Create a user. Each GRANT argument gives the user a permission. The user can authenticate with a\n" +
+			"password (see --new-password-file) or with a token (see \"almanac token add\").\n" + grantsHelp,
 		Example: "almanac user add ann read:shop/orders/* publish:mail-* --role staff",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -75,7 +75,8 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "alter USER [GRANT...]",
 		Short: "Change a user's permissions, roles or password",
-		Long: "Change a user's permissions, roles or password. Each GRANT is added; use --remove to remove one.\n" +
+		Long: "Change a user's permissions, roles or password. Each GRANT argument gives the user a permission.\nTo " +
+			"take a permission away, use --remove.\n" +
 			grantsHelp,
 		Example: "almanac user alter ann write:shop/orders/* --remove publish:mail-*\nalmanac user alter ann --revoke",
 		Args:    cli.CheckArgs,
@@ -125,7 +126,7 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 	password, err := a.ReadPassword(cmd.Context(), file, "password")
 	if err == nil && password == "" {
 		err = cli.Usage(errors.New("the new password is empty"),
-			"supply a password; to remove one, run almanac user alter USER --no-password")
+			"supply a password; to remove the user's password instead, run `almanac user alter USER --no-password`")
 	}
 	return password, err
 }
@@ -133,14 +134,15 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 // newPasswordFlag adds --new-password-file, which sets the password of the user being created or
 // changed. The global --password-file authenticates the caller instead.
 func newPasswordFlag(cmd *cobra.Command, file *string) {
-	cmd.Flags().StringVar(file, newPasswordFile, "", "read the new password from this file, or from stdin if it is -")
+	cmd.Flags().StringVar(file, newPasswordFile, "",
+		"file that contains the user's new password. Pass - to read the password from stdin")
 }
 
 // removeFlag adds --remove. A grant for a key span contains a comma, so the flag is repeated for
 // each grant instead of taking a comma-separated list.
 func removeFlag(cmd *cobra.Command, grants *[]string) {
 	cmd.Flags().StringArrayVar(grants, "remove", nil,
-		"grant to remove, written exactly as the list command shows it; may be repeated")
+		"grant to remove, written exactly as \"almanac user list\" or \"almanac role list\" shows it. May be repeated")
 }
 
 // NewRoleCommand returns almanac role.
@@ -172,7 +174,8 @@ func newRoleAddCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "add ROLE [GRANT...]",
 		Short: "Create a role",
-		Long: "Create a role with the given grants. Assign it with \"almanac user alter USER --role ROLE\".\n" +
+		Long: "Create a role, which is a named set of permissions. Each GRANT argument gives the role a\npermission. " +
+			"To assign the role to a user, run \"almanac user alter USER --role ROLE\".\n" +
 			grantsHelp,
 		Example: "almanac role add staff read:shop/* view",
 		Args:    cli.CheckArgs,
@@ -195,7 +198,8 @@ func newRoleAlterCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "alter ROLE [GRANT...]",
 		Short: "Add or remove the permissions of a role",
-		Long: "Add or remove the permissions of a role. Each GRANT is added; use --remove to remove one.\n" +
+		Long: "Add or remove the permissions of a role. Each GRANT argument gives the role a permission. To\ntake a " +
+			"permission away, use --remove.\n" +
 			grantsHelp,
 		Example: "almanac role alter staff write:shop/* --remove view",
 		Args:    cli.CheckArgs,
@@ -221,8 +225,8 @@ func NewTokenCommand(a *cli.App) *cobra.Command {
 		Use:     "token",
 		Example: "almanac token add billing ann >billing.token",
 		Short:   "Create, list and revoke API tokens",
-		Long: `Create, list and revoke API tokens. A token is a secret with which a program authenticates as a
-user, without a password.`,
+		Long: `Create, list and revoke API tokens. A token is a secret that lets a program authenticate as a
+user without a password.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}
@@ -247,11 +251,12 @@ func newTokenAddCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add TOKEN USER [GRANT...]",
 		Short: "Create an API token for a user and print its secret",
-		Long: `Create an API token for a user and print its secret. TOKEN is a name for the token. The secret
-is printed only once and cannot be retrieved later. Pass it to commands with --token-file, or
-over HTTP in the header "Authorization: Bearer SECRET".
+		Long: `Create an API token for a user and print its secret. TOKEN is a name that you choose for the
+token. The secret is printed only once, so save it in a file. To authenticate, pass that file to
+other commands with --token-file. Over HTTP, send the header "Authorization: Bearer SECRET".
 
-The token has the permissions of USER. If you list grants, it is further restricted to those.
+By default, the token has all permissions of USER. To restrict the token to some of those
+permissions, list them as GRANT arguments.
 ` + grantsHelp,
 		Example: "almanac token add billing ann --ttl 90d >billing.token",
 		Args:    cli.CheckArgs,
@@ -259,7 +264,7 @@ The token has the permissions of USER. If you list grants, it is further restric
 			t := &almanacv1.Token{Name: args[0], User: args[1], Grants: args[2:]}
 			if ttl < 0 {
 				return cli.Usage(errors.New("--ttl must not be negative"),
-					"omit it for a token that never expires")
+					"to create a token that never expires, omit --ttl")
 			}
 			if ttl > 0 {
 				t.EndMs = time.Now().Add(ttl).UnixMilli()
@@ -274,7 +279,8 @@ The token has the permissions of USER. If you list grants, it is further restric
 			})
 		},
 	}
-	cli.SpanVar(cmd.Flags(), &ttl, "ttl", 0, "how long the token is valid (default: until it is deleted)")
+	cli.SpanVar(cmd.Flags(), &ttl, "ttl", 0,
+		"how long the token is valid. With 0, the token never expires (default: until it is deleted)")
 	cli.Alias(cmd.Flags(), "ttl", "for")
 	return cmd
 }

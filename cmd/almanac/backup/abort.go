@@ -24,7 +24,7 @@ func abortRestores(ctx context.Context, a *cli.App, c *client.Client) error {
 	}
 	if response.GetAborted() == nil {
 		return fault.New(fault.Unimplemented, "the node's version does not support aborting a restore").
-			WithRemedy("upgrade all nodes, or run the restore again until it succeeds")
+			WithRemedy("upgrade all nodes; alternatively, finish the restore by running it again")
 	}
 	var list []*cli.Record
 	for _, o := range response.GetAborted().GetOwners() {

@@ -41,16 +41,21 @@ func newCreateCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create TO",
 		Short: "Back up all keys and events as a consistent snapshot",
-		Long: `Back up all keys and events as a consistent snapshot. TO is a directory on this machine or an
-s3:// URL. The backup contains every write that was acknowledged before the command started, and
-none that started after it finished, as if all nodes had lost power at the same instant.
+		Long: `Back up all keys and events as a consistent snapshot. TO is the destination: a directory on this
+machine or an s3:// URL.
 
-Writes pause for a few milliseconds while the snapshot is taken. Backups are incremental: data
-that the previous backup in TO already contains is not sent again. They are also throttled to
-protect client traffic, so they are slow on busy machines unless you pass --no-throttle.
+The backup captures the whole cluster at a single instant while the command runs. It therefore
+contains every write that was acknowledged before the command started. Writes pause for a few
+milliseconds while the snapshot is taken.
 
-If a range (a shard of the data) has lost the majority of its replicas, no consistent snapshot
-is possible. Use --exclude to omit the affected keyspace or topic and back up the rest.`,
+Backups are incremental. Data that is already in the previous backup at the destination is not
+sent again.
+
+Backups are throttled to protect client traffic, so they are slow on busy machines. To back up
+at full speed, pass --no-throttle.
+
+The backup fails if any range (a shard of the data) has lost the majority of its replicas. To
+back up the remaining data, pass --exclude with the name of the affected keyspace or topic.`,
 		Example: `almanac backup create /mnt/backups
 almanac backup create s3://company-backups/almanac
 almanac backup create /mnt/backups --exclude carts`,
@@ -64,10 +69,10 @@ almanac backup create /mnt/backups --exclude carts`,
 		},
 	}
 	cmd.Flags().StringArrayVar(&s.exclude, "exclude", nil,
-		"omit the keyspace or topic (or both) with this name; may be repeated")
+		"name of a keyspace or topic to leave out of the backup. May be repeated")
 	cli.Alias(cmd.Flags(), "exclude", "without")
 	cmd.Flags().BoolVar(&s.noThrottle, "no-throttle", false,
-		"read as fast as the nodes can, even if that slows down their clients")
+		"back up at full speed, even if that slows down other clients of the cluster")
 	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
 	return cmd
 }
@@ -105,8 +110,9 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 // location.
 func (s *backupRun) warn() {
 	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
-		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of %s; "+
-			"restore will need --backup NAME, so give each cluster its own location\n",
+		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of other "+
+			"clusters (%s). Restoring from this location will require --backup NAME. To avoid that, give each "+
+			"cluster its own location\n",
 			s.manifest.Cluster, cli.Printable([]byte(strings.Join(others, ", "))))
 	}
 	for i := range s.manifest.Omitted {
@@ -168,7 +174,8 @@ func (s *backupRun) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse,
 	defer cancel()
 	notice := time.AfterFunc(15*time.Second, func() {
 		fmt.Fprintln(s.app.Err,
-			"no consistent snapshot yet, because not all ranges could be paused at once; the node keeps trying")
+			"still waiting for a consistent snapshot: the node could not pause writes on all ranges (shards) at the "+
+				"same time, and keeps retrying")
 	})
 	defer notice.Stop()
 	return s.client.Backups.Begin(ctx, s.exclude...)

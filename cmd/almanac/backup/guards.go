@@ -101,8 +101,8 @@ func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 		if t.Name == t.owner.Keyspace && t.Name != "default" && !t.Complete && !t.GuardsCanWait {
 			if same, _ := w.sameCluster(ctx); same {
 				w.warn(
-					"some nodes run an earlier release, so guards in existing topics will treat keyspace %q as empty "+
-						"until all nodes are upgraded", t.Name)
+					"some nodes run an earlier release; until all nodes are upgraded, event guards (delivery "+
+						"conditions) in existing topics will treat keyspace %q as empty", t.Name)
 			}
 		}
 		if t.owner.Topic == "" || t.Complete {
@@ -128,26 +128,30 @@ func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64) error {
 	switch k := w.keyspaces[id]; {
 	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
-		w.warn("guards in topic %q were waiting for their keyspace to be restored, and wait until it exists",
+		w.warn("topic %q has event guards (delivery conditions) on a keyspace that was still waiting to be restored "+
+			"when the backup was taken; the guarded events are not delivered until that keyspace exists",
 			topic.Name)
 	case k == nil:
 		same, err := w.sameCluster(ctx)
 		if err == nil && !same {
-			w.warn("guards in topic %q read a keyspace that was deleted before the backup or excluded from it; "+
-				"they are evaluated as if it had no keys", topic.Name)
+			w.warn("topic %q has event guards (delivery conditions) on a keyspace that is not in the backup, because "+
+				"it was deleted or excluded; the guards will treat that keyspace as empty", topic.Name)
 		}
 		return err
 	case k.restored != nil && k.restored.Name != k.owner.Keyspace:
-		w.warn("guards in topic %q read the restored keyspace %q in place of %q",
+		w.warn(
+			"event guards (delivery conditions) in topic %q will read the restored keyspace %q instead of keyspace %q",
 			topic.Name, k.restored.Name, k.owner.Keyspace)
 	case k.restored != nil:
 	case k.existing == 0 && !topic.GuardsCanWait:
-		return fault.New(fault.Invalid, "guards in topic %q read keyspace %q, which does not exist, "+
-			"and not all nodes run a version in which guards can wait for it", topic.Name, k.owner.Keyspace).
+		return fault.New(fault.Invalid, "topic %q has event guards (delivery conditions) on keyspace %q, which does "+
+			"not exist; some nodes run an earlier release that cannot wait for a missing keyspace", topic.Name,
+			k.owner.Keyspace).
 			WithRemedy("restore or create the keyspace first, or upgrade all nodes")
 	case k.existing == 0:
-		w.warn("guards in topic %q read keyspace %q, which does not exist; their events wait until you restore it "+
-			"(--keyspace %[3]s) or create it", topic.Name, k.owner.Keyspace, fault.ShellQuote(k.owner.Keyspace))
+		w.warn("topic %q has event guards (delivery conditions) on keyspace %q, which does not exist; the guarded "+
+			"events are not delivered until you create the keyspace or restore it with --keyspace %[3]s", topic.Name,
+			k.owner.Keyspace, fault.ShellQuote(k.owner.Keyspace))
 	default:
 		return w.checkFilled(ctx, topic, k)
 	}
@@ -170,9 +174,10 @@ func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedK
 	for _, err := range w.client.WithKeyspace(name).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true}) {
 		return err // nil if the keyspace has a key
 	}
-	problem := fmt.Sprintf("guards in topic %q read the keyspace %q, which is empty in this cluster, "+
-		"so the wrong events may be delivered", topic.Name, name)
-	remedy := "delete the empty keyspace, and restore both together: add --keyspace " + fault.ShellQuote(name)
+	problem := fmt.Sprintf("topic %q has event guards (delivery conditions) on keyspace %q, which is empty in this "+
+		"cluster; the guards may therefore deliver or skip the wrong events", topic.Name, name)
+	remedy := "delete the empty keyspace; then, to restore it together with the topic, add --keyspace " +
+		fault.ShellQuote(name)
 	switch {
 	case w.confirmed:
 		w.warn("%s", problem)
@@ -180,9 +185,9 @@ func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedK
 	case k.omitted:
 		remedy = "the backup omits that keyspace, so write its keys first"
 	case k.existing == uint64(base.DefaultKeyspace):
-		remedy = "restore both together: add --keyspace " + name
+		remedy = "to restore the keyspace together with the topic, add --keyspace " + name
 	}
-	return fault.New(fault.Invalid, "%s", problem).WithRemedy("%s; or add --yes to restore the topic anyway", remedy)
+	return fault.New(fault.Invalid, "%s", problem).WithRemedy("%s; to restore the topic anyway, add --yes", remedy)
 }
 
 // sameCluster reports whether the backup was taken from the cluster that it is restored into.

@@ -38,8 +38,8 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 		Use:   "verify FROM",
 		Short: "Check the backups at a location for missing or corrupt data",
 		Long: `Check the backups at a location for missing or corrupt data. FROM is a directory on this machine
-or an s3:// URL. The command reads all data, lists the intact backups, and reports an error for
-each of the others.`,
+or an s3:// URL. The command reads all data of every backup. It lists the intact backups, and
+reports an error for each backup that is not intact.`,
 		Example: "almanac backup verify /mnt/backups",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -16,19 +16,26 @@ func newPruneCommand(a *cli.App) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "prune FROM --keep 30d",
-		Short: "Delete old backups and the data that only they use",
-		Long: `Delete the backups that are older than --keep, such as 36h, 30d, 2w, 6mo or 1y. A month counts
-as 31 days and a year as 366. The unit m means minutes. FROM is a directory on this machine or
-an s3:// URL.
+		Short: "Delete old backups, and the data that no remaining backup needs",
+		Long: `Delete the backups that are older than the duration given by --keep. FROM is the location of the
+backups: a directory on this machine or an s3:// URL.
 
-An old backup is deleted only if a later backup of the same cluster replaces it: one that is
-intact and omits nothing that the old one has. The newest complete backup of each cluster is
-therefore kept, whatever its age.
+Write the duration like 36h, 30d, 2w, 6mo or 1y. The unit "mo" means months, and "m" means
+minutes. A month counts as 31 days, and a year as 366 days.
 
-Backups store their data in chunks, which they share. To check that the later backup is intact,
-prune reads the chunks in which the two differ. Chunks that no backup uses are deleted once they
-are a week old, because a backup in progress may still need them. Files that Almanac did not
-write are never deleted.`,
+An old backup is deleted only if a newer backup can replace it. The newer backup must:
+  - be a backup of the same cluster,
+  - be intact, and
+  - not exclude any keyspace or topic that the old backup contains.
+As a result, the newest complete backup of each cluster is never deleted.
+
+Backups store their data in files called chunks, and several backups can share a chunk. To check
+that the newer backup is intact, the command reads the chunks that differ between the two
+backups.
+
+The command also deletes chunks that no backup uses. It keeps chunks that are less than a week
+old, because a backup in progress may still need them. It never deletes files that Almanac did
+not write.`,
 		Example: "almanac backup prune /mnt/backups --keep 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -44,7 +51,8 @@ write are never deleted.`,
 				return err
 			}
 			if keep.mayMeanMonths {
-				doing := fmt.Sprintf("deleting backups older than %s (for months, write mo)", &keep)
+				doing := fmt.Sprintf("deleting backups older than %s (\"m\" means minutes; write \"mo\" for months)",
+					&keep)
 				if err := a.Confirm(yes, false, doing); err != nil {
 					return err
 				}
@@ -64,7 +72,7 @@ write are never deleted.`,
 			return a.List([]*cli.Record{r})
 		},
 	}
-	cmd.Flags().Var(&keep, "keep", "how long to keep backups, for example 30d, 6mo or 1y")
+	cmd.Flags().Var(&keep, "keep", "how long to keep backups, such as 30d, 6mo or 1y. This flag is required")
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }

@@ -32,27 +32,32 @@ func NewRestoreCommand(a *cli.App) *cobra.Command {
 	var r restoreFlags
 	cmd := &cobra.Command{
 		Use:   "restore FROM",
-		Short: "Restore a backup, entirely or only selected keyspaces and topics",
-		Long: `Restore a backup, entirely or only selected keyspaces and topics. FROM is a directory on this
-machine or an s3:// URL.
+		Short: "Restore a whole backup, or selected keyspaces and topics from it",
+		Long: `Restore a whole backup, or selected keyspaces and topics from it. FROM is the location of the
+backup: a directory on this machine or an s3:// URL. Clients cannot read or write the restored
+data until the restore is complete.
 
-A keyspace or topic to restore must not exist in the cluster, unless you restore it under a new
-name, as in --keyspace orders=orders-before. The keyspace named default always exists, so it
-must be empty instead. Clients cannot read or write the restored data until the restore is
-complete.
+A restore does not overwrite an existing keyspace or topic. If the name is already in use,
+restore under a new name, as in --keyspace orders=orders-before.
 
-Keys are restored with their history up to the time of the backup. Consumer groups are restored
-paused, because they would receive events again that they may have processed after the backup.
+The keyspace "default" is an exception, because it always exists. You can restore into it if it
+is empty. Doing so erases the old versions of any keys that were deleted from it. If the backup
+lacks some of those versions, the command first prints a warning. On a terminal, it also asks
+for confirmation.
 
---at restores keyspaces to an earlier point in time. Topics have no such history, and are always
-restored as of the backup.
+Keys are restored together with their past versions. To restore keyspaces as they were at some
+time before the backup, pass --at. Topics are always restored as they were at the time of the
+backup.
 
-Restoring into default erases its history of deleted keys. If that history has changes that the
-backup lacks, the command warns first, and asks for confirmation on a terminal.
+Consumer groups are paused after the restore. Otherwise they would immediately receive events
+that they may already have processed since the backup was taken.
 
-If a restore was interrupted, run it again: it starts over, or continues with --resume. To
-abandon it, run "almanac restore --abort" without FROM. That deletes the keyspaces and topics
-named "NAME (being restored)" and makes default usable again.`,
+If a restore is interrupted, you have three options:
+  - To continue it, run the same command with --resume.
+  - To start over, run the same command without --resume.
+  - To abandon it, run "almanac restore --abort". This deletes the partly restored keyspaces
+    and topics, which are listed as "NAME (being restored)". It also makes the keyspace
+    "default" usable again.`,
 		Example: `almanac restore /mnt/backups
 almanac restore /mnt/backups --topic reminders
 almanac restore /mnt/backups --keyspace orders=orders-before
@@ -70,21 +75,23 @@ almanac restore --abort`,
 		},
 	}
 	cmd.Flags().StringVar(&r.backup, "backup", "",
-		"name of the backup to restore (default: the latest, if all backups are of one cluster)")
+		"name of the backup to restore, as shown by \"almanac backup list\" (default: the latest, if all backups are "+
+			"of one cluster)")
 	cmd.Flags().StringArrayVar(&r.keyspaces, "keyspace", nil,
-		"restore only this keyspace; use OLD=NEW to rename it; may be repeated")
+		"restore only this keyspace. Write OLD=NEW to restore it under a new name. May be repeated")
 	cmd.Flags().StringArrayVar(&r.topics, "topic", nil,
-		"restore only this topic; use OLD=NEW to rename it; may be repeated")
+		"restore only this topic. Write OLD=NEW to restore it under a new name. May be repeated")
 	cmd.Flags().StringVar(&r.at, "at", "",
-		"restore keyspaces as of this time or revision, which must be before the backup")
+		"restore keyspaces as they were at this time or revision (write timestamp). It must be earlier than the backup")
 	cmd.Flags().BoolVar(&r.users, "users", false,
-		"also restore users, roles and passwords, but not tokens; root is never changed")
-	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore of the same data")
+		"also restore users, roles and passwords. Tokens are not restored, and the user \"root\" is not changed")
+	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore instead of starting over")
 	cmd.Flags().BoolVar(&r.noThrottle, "no-throttle", false,
-		"load more data concurrently, which slows down other clients of the cluster")
+		"restore at full speed, even if that slows down other clients of the cluster")
 	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
-	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check the cluster and read the backup, but change nothing")
-	cmd.Flags().BoolVar(&r.abort, "abort", false, "discard the data of all unfinished restores; takes no FROM")
+	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check that the restore would work, without changing anything")
+	cmd.Flags().BoolVar(&r.abort, "abort", false,
+		"discard the data of all unfinished restores. Omit FROM with this flag")
 	cli.YesFlag(cmd, &r.yes)
 	return cmd
 }
@@ -141,7 +148,8 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, location string) err
 			w.meter.Clear()
 			if err != nil {
 				return cli.Partial(err,
-					"run the command again with --resume to continue, or abandon it: almanac restore --abort")
+					"to continue the restore, run the command again with --resume; to abandon it, run `almanac "+
+						"restore --abort`")
 			}
 		}
 		if err := a.List(results(m, targets)); err != nil {
@@ -181,7 +189,7 @@ func setRestoreRevision(targets []target, when string) error {
 		}
 	}
 	if !found {
-		return cli.Usage(errors.New("--at requires a keyspace to restore, because only keys have a history"),
+		return cli.Usage(errors.New("--at applies only to keyspaces, but this restore includes no keyspace"),
 			"omit --at; topics are always restored as of the backup")
 	}
 	return nil

@@ -44,30 +44,37 @@ type benchFlags struct {
 }
 
 // loadHelp explains how all benchmarks except `bench chain` generate load and report results.
-const loadHelp = `Each of the --clients sends a request, waits for the response, and then sends the next. With
---rate, requests are instead sent on a fixed schedule, regardless of earlier responses, as long
-as at most --clients are outstanding. Latency is then measured from the scheduled time. --batch
-puts several operations into one request: a transaction of keys, or a batch of events. The same
---seed generates the same keys.
+const loadHelp = `By default, each client sends a request and waits for the response before it sends the next
+request. With --rate, requests are sent on a fixed schedule instead, and latency is measured
+from each request's scheduled time. In both modes, --clients limits the number of concurrent
+requests.
 
-In the results, "operations" counts operations, while latencies are per request. "refused"
-counts operations that an overloaded server rejected until the client stopped retrying, and
-"errors" counts all other failures.`
+--batch puts several operations into one request. Operations on keys are batched as a
+transaction. Runs with the same --seed use the same keys.
+
+In the results, throughput is measured in operations, and latency is measured per request.
+Failed operations are counted in two fields:
+  refused  operations that an overloaded server kept rejecting until the client stopped retrying
+  errors   operations that failed for any other reason`
 
 // workHelp describes each benchmark, by the name of its subcommand.
 var workHelp = map[string]string{
-	"kv": `The benchmark writes to the keyspace, so do not use one that holds important data. Before it
-measures reads, it writes any missing keys, --batch per request. A scan counts each key that it
-reads as one operation.`,
-	"txn": `The benchmark writes to the keyspace, so do not use one that holds important data. --shape
-selects the transaction:
-  transfer  reads and writes two keys that are far apart, so they may be in different ranges
-  hot       reads and writes the same key as all other transactions, which causes conflicts
-  consume   acks --batch events, and for each of them writes a key and publishes an event`,
+	"kv": `The benchmark overwrites keys, so do not run it on a keyspace that holds important data. Before
+it measures reads, it creates any of its keys that do not exist yet. With --op scan, each key
+that is read counts as one operation. For the values of --consistency, see
+"almanac kv get --help".`,
+	"txn": `The benchmark overwrites keys, so do not run it on a keyspace that holds important data.
+
+--shape selects what each transaction does:
+  transfer  reads and writes two keys that are far apart, and so may be in different shards
+  hot       reads and writes one key that all transactions share, which causes conflicts
+  consume   acks a batch of events; for each acked event, writes a key and publishes a new event`,
 	"event": `The benchmark creates its own topic, and deletes it afterwards.`,
-	"timer": `The benchmark publishes --count events whose due times are spread over --over, and receives
-them. The reported latencies are the delays between due time and delivery. It creates its own
-topic and, except with --pending, deletes it afterwards.`,
+	"timer": `The benchmark publishes events with future due times, and then receives them. Each reported
+latency is the delay between an event's due time and its delivery.
+
+The benchmark creates its own topic, and deletes it afterwards. With --pending, the topic is
+kept.`,
 }
 
 // NewCommand returns almanac bench.
@@ -76,7 +83,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 		Use:     "bench",
 		Example: "almanac bench kv",
 		Short:   "Generate load and measure throughput and latency",
-		Long: "Generate load and measure throughput and latency. Results go to stdout, progress to stderr.\n\n" +
+		Long: "Generate load and measure throughput and latency. Results go to stdout, and progress to stderr.\n\n" +
 			loadHelp,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
@@ -86,7 +93,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 		newWorkCommand(a, "txn", "Benchmark read-modify-write transactions", benchTxn),
 		newWorkCommand(a, "event", "Benchmark publishing and receiving events that are due immediately",
 			benchEvent),
-		newWorkCommand(a, "timer", "Benchmark how late scheduled events are delivered", benchTimer),
+		newWorkCommand(a, "timer", "Benchmark the delivery delay of scheduled events", benchTimer),
 		newChainCommand(a),
 	)
 	return bench
@@ -136,44 +143,52 @@ var hiddenFlags = map[string][]string{
 // register adds the flags of the benchmark named work.
 func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
 	flags.StringVar(&f.api, "api", "almanac",
-		"API to use: almanac, or etcd for any server that implements the etcd v3 API")
-	flags.StringVar(&f.target, "target", "auto", "where to send requests: auto (the client chooses), all (evenly to "+
-		"all endpoints), or leader (only to the range's leader)")
+		"API to use: \"almanac\" or \"etcd\". With \"etcd\", you can benchmark any server that implements the "+
+			"etcd v3 API")
+	flags.StringVar(&f.target, "target", "auto", "where to send requests: \"auto\" lets the client choose, \"all\" "+
+		"spreads them evenly over the endpoints, and \"leader\" sends them to the leader of the shard")
 	flags.IntVar(&f.clients, "clients", 16, "number of concurrent clients")
 	flags.IntVar(&f.batch, "batch", 0, "number of operations per request (default 1)")
 	flags.IntVar(&f.size, "size", 256, "size of each value or payload, in bytes")
 	flags.BoolVar(&f.ids, "ids", false, "give each event a 16-byte message ID")
 	flags.IntVar(&f.groups, "groups", 1, "number of consumer groups, each of which receives all events")
 	flags.IntVar(&f.members, "members", 1, "number of members in each consumer group")
-	flags.IntVar(&f.nacked, "nack-percent", 0, "percentage of events that the groups reject (nack) on every delivery")
+	flags.IntVar(&f.nacked, "nack-percent", 0, "percentage of events that consumers always reject (nack)")
 	flags.IntVar(&f.held, "hold", 0,
-		"delay the acks of this many initial events by 30s in the first member of each group")
+		"simulate a slow consumer: one member of each group waits 30s before it acks its first N events, where N is "+
+			"this value")
 	flags.IntVar(&f.keys, "keys", 10_000, "number of distinct keys")
-	flags.BoolVar(&f.ordered, "ordered", false, "deliver events with the same ordering key one at a time, in order")
+	flags.BoolVar(&f.ordered, "ordered", false,
+		"deliver events that have the same ordering key one at a time, in order")
 	cli.SpanVar(flags, &f.duration, "duration", 10*time.Second,
-		"how long to run; with --count, it applies only if you pass it")
+		"how long to run. If you pass --count without --duration, there is no time limit")
 	flags.Int64Var(&f.count, "count", 0, "stop after this many operations")
 	flags.Float64Var(&f.rate, "rate", 0,
-		"total operations per second, sent on a fixed schedule; 0 means as fast as possible")
-	cli.SpanVar(flags, &f.over, "over", 5*time.Second, "spread the due times over this period")
+		"target number of operations per second across all clients; 0 means as fast as possible")
+	cli.SpanVar(flags, &f.over, "over", 5*time.Second,
+		"length of the period over which the events' due times are spread")
 	flags.Int64Var(&f.pending, "pending", 0,
-		"instead of measuring delivery, publish this many far-future events and report rate and memory use")
-	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "how far in the future the events of --pending are due")
+		"publish this many events without waiting for their delivery, and report the publish rate and memory use")
+	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "with --pending: how far in the future the events are due")
 	flags.Uint64Var(&f.seed, "seed", 1, "seed for all random choices")
 
-	const orderingKeys = "number of distinct ordering keys; events have keys only if you pass this flag or --ordered"
+	const orderingKeys = "number of distinct ordering keys. Events get ordering keys only if you pass --keys or " +
+		"--ordered"
 	switch work {
 	case "kv":
-		flags.StringVar(&f.op, "op", "put", "operation: put, get, mixed (half of each), or scan (read all keys)")
+		flags.StringVar(&f.op, "op", "put",
+			"operation to measure: \"put\", \"get\", \"mixed\" (half puts, half gets) or \"scan\" (read all keys)")
 		flags.StringVar(&f.consistency, "consistency", "linearizable", keys.Consistencies)
-		flags.IntVar(&f.hot, "hot", 0, "use only this many of the keys, to create a hot spot; 0 means all")
-		flags.Lookup("target").Usage += "; a node ID sends all reads to that node"
+		flags.IntVar(&f.hot, "hot", 0,
+			"send all requests to only this many keys, to create a hot spot; 0 means no hot spot")
+		flags.Lookup("target").Usage += ". To send all reads to one node, pass its ID"
 	case "txn":
 		flags.StringVar(&f.op, "shape", "transfer", "kind of transaction: transfer, hot or consume")
 		flags.Lookup("batch").Usage = "with --shape consume: number of events per transaction (default: 100)"
 		flags.Lookup("ids").Usage = "with --shape consume: give each consumed event a 16-byte message ID"
 	case "event":
-		flags.StringVar(&f.op, "op", "put", "operation: put (publish), get (receive), or mixed (both at once)")
+		flags.StringVar(&f.op, "op", "put", "operation to measure: \"put\" (publish), \"get\" (receive) or \"mixed\" "+
+			"(publish and receive concurrently)")
 		flags.Lookup("keys").Usage = orderingKeys
 	case "timer":
 		flags.StringVar(&f.op, "op", "put", "has no effect")
@@ -225,17 +240,18 @@ func (f *benchFlags) check(work string) error {
 		return cli.Usagef("--api etcd cannot be combined with --shape consume, because etcd has no events")
 	case work == "txn" && !consumes && (f.batch > 1 || f.keys < 2):
 		return cli.Usagef(
-			"--shape transfer and hot do not support --batch, and require --keys to be at least 2")
+			"with --shape transfer or --shape hot, --batch must be 1 and --keys must be at least 2")
 	case work != "txn" && f.op != "put" && f.op != "get" && f.op != "mixed" && (f.op != "scan" || work != "kv"):
-		return cli.Usagef("--op must be put, get, mixed or (for bench kv only) scan, not %q", f.op)
+		return cli.Usagef("--op must be put, get or mixed, not %q; `bench kv` also accepts scan", f.op)
 	case f.api != "almanac" && f.api != "etcd":
 		return cli.Usagef("--api must be almanac or etcd, not %q", f.api)
 	case f.target != "auto" && f.target != "all" && f.target != "leader" &&
 		(f.node() == 0 || work != "kv" || f.api == "etcd"):
-		return cli.Usagef("--target must be auto, all, leader or (for bench kv with Almanac's API) a node ID, not %q",
+		return cli.Usagef(
+			"--target must be auto, all or leader, not %q; `bench kv` with --api almanac also accepts a node ID",
 			f.target)
 	case f.hot < 0 || f.hot > 0 && (f.hot > f.keys || f.hot < f.batch || f.op == "scan"):
-		return cli.Usagef("--hot must be between --batch and --keys, and cannot be combined with --op scan")
+		return cli.Usagef("--hot must be at least --batch and at most --keys; it cannot be combined with --op scan")
 	case f.consistency != "" && f.consistency != "linearizable" && (f.api == "etcd" || f.op == "scan" || f.batch > 1):
 		return cli.Usagef("--consistency cannot be combined with --api etcd, --op scan, or a --batch above 1")
 	case f.api == "etcd" && work != "kv" && work != "txn":

@@ -46,25 +46,38 @@ func figureNames() []string {
 	return names
 }
 
-const chainBenchHelp = `Reproduce the experiments of the paper on CRAQ, the chain replication protocol that Almanac
-implements (Terrace and Freedman, USENIX ATC 2009). For each chain length, the command starts a
-temporary cluster on this machine, with one process per chain member. FIGURE is one or more of:
-  throughput  reads, writes and compare-and-sets per second, by chain length
-  mixed       reads of 16 keys, while writes to those keys rise from zero to the chain's maximum
-  split       how many of those reads are clean, that is, served without querying the tail
-  latency     latency of reads, of reads of a key being written, and of writes, by chain length
-  failure     reads and writes over time, while the head, a middle member and the tail are
-              killed and restarted
+const chainBenchHelp = `Benchmark CRAQ, the chain replication protocol that Almanac implements. The command reproduces
+the experiments of the CRAQ paper (Terrace and Freedman, USENIX ATC 2009). For each chain
+length, it starts a temporary cluster on this machine, with one process per replica.
 
-In the results, mode craq means that all members serve reads, and mode cr that only the tail
-does, as in plain chain replication. Mode raft is a Raft keyspace with the same number of
-replicas on the same nodes.
+In a chain, writes enter at the first replica (the head) and are committed by the last replica
+(the tail). In CRAQ, every replica serves reads. A replica must query the tail only if the key
+has an uncommitted write.
 
-All members share this machine, so compare the total CPU time per read instead of reads per
-second. If it stays constant as the chain grows, read throughput would scale linearly with one
-machine per member. In mixed, the CPU time per read excludes the cost of the writes, which is
-measured separately. In failure, writes stall until the dead node's read lease has certainly
-expired. Reads stall only if the tail is dead, and only for keys that are being written.`
+Each FIGURE argument selects one experiment:
+  throughput  measures reads, writes and compare-and-sets per second for each chain length
+  mixed       measures reads of 16 keys while the write rate on those keys rises from zero to
+              the maximum
+  split       runs the same load as "mixed", and measures the share of "clean" reads, which are
+              served without querying the tail
+  latency     measures read and write latency for each chain length, including reads of a key
+              that is being written
+  failure     measures reads and writes over time while replicas are killed and restarted: the
+              head, a middle replica and the tail
+
+The results compare these modes:
+  craq  all replicas serve reads
+  cr    only the tail serves reads, as in plain chain replication
+  raft  Raft replaces the chain, with the same number of replicas on the same nodes
+
+All replicas share this machine's CPUs, so reads per second do not show how the chain scales.
+Compare the CPU time per read instead. If that time is the same for longer chains, then read
+throughput would grow linearly with one machine per replica. In the "mixed" experiment, the CPU
+time of writes is measured separately and is not counted toward reads.
+
+Expect pauses in the "failure" experiment. Writes pause until the read lease of the killed
+replica has expired. Reads pause only when the tail is killed, and only for keys that are being
+written.`
 
 func newChainCommand(a *cli.App) *cobra.Command {
 	f := &chainFlags{}
@@ -102,8 +115,9 @@ func newChainCommand(a *cli.App) *cobra.Command {
 	}
 	flags := cmd.Flags()
 	flags.IntSliceVar(&f.members, "members", nil,
-		"chain lengths to measure, each 1 to 9 (default: depends on the figure)")
-	flags.IntSliceVar(&f.sizes, "size", nil, "value sizes to measure, in bytes (default: depends on the figure)")
+		"comma-separated chain lengths to measure, from 1 to 9 replicas (default: depends on the figure)")
+	flags.IntSliceVar(&f.sizes, "size", nil,
+		"comma-separated value sizes to measure, in bytes (default: depends on the figure)")
 	flags.IntVar(&f.clients, "clients", 64, "number of concurrent clients")
 	cli.SpanVar(flags, &f.duration, "duration", 2*time.Second, "duration of each measurement")
 	flags.Uint64Var(&f.seed, "seed", 1, "seed for all random choices")
@@ -116,7 +130,7 @@ func (f *chainFlags) check(names []string) error {
 			return cli.Usagef("--members must be between 1 and %d, not %d", base.MaxChain, n)
 		}
 		if n < 3 && (slices.Contains(names, "failure") || slices.Contains(names, "split")) {
-			return cli.Usagef("the figures failure and split require chains of at least 3 members, not %d", n)
+			return cli.Usagef("the experiments \"failure\" and \"split\" require --members to be at least 3, not %d", n)
 		}
 	}
 	for _, size := range f.sizes {
@@ -146,7 +160,7 @@ func (f *figure) show(ctx context.Context, a *cli.App, flags *chainFlags) error 
 	for _, n := range members {
 		measured, err := f.points(ctx, a, flags, n, sizes)
 		if err != nil {
-			return fmt.Errorf("figure %s, chain of %d: %w", f.name, n, err)
+			return fmt.Errorf("experiment %s with a chain of %d replicas: %w", f.name, n, err)
 		}
 		points = append(points, measured...)
 	}

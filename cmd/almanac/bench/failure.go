@@ -94,7 +94,7 @@ func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	work.Go(func() { o.follow(background) })
 	for _, place := range []string{"head", "middle", "tail"} {
 		if err := o.kill(ctx, place); err != nil {
-			return nil, fmt.Errorf("failure of the %s member: %w", place, err)
+			return nil, fmt.Errorf("testing a failure of the chain's %s replica: %w", place, err)
 		}
 	}
 	return o.points, nil
@@ -126,7 +126,7 @@ func (o *outage) kill(ctx context.Context, place string) error {
 	position := map[string]uint32{"head": 1, "middle": 2, "tail": uint32(len(now.GetMembers()))}[place]
 	i := slices.IndexFunc(now.GetMembers(), func(m *almanacv1.ChainMember) bool { return m.GetPosition() == position })
 	if i < 0 {
-		return errors.New("the chain has no member at the position to kill")
+		return errors.New("cannot kill the chosen replica: the chain has no replica at that position")
 	}
 	o.place, o.victim = place, now.GetMembers()[i].GetNodeId()
 	process, err := o.process(ctx, o.victim)

@@ -47,12 +47,12 @@ type App struct {
 func (a *App) Flags(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringSliceVar(&a.Endpoints, "endpoints", defaultEndpoints(),
-		"addresses of one or more nodes, as host:port or as host for port 7400 (env ALMANAC_ENDPOINTS)")
+		"comma-separated node addresses, each as host:port. The port defaults to 7400 (env ALMANAC_ENDPOINTS)")
 	flags.StringVar(&a.Certs, "certs", config.Getenv("ALMANAC_CERTS"),
-		"directory with ca.crt, tls.crt and tls.key, to connect with TLS (env ALMANAC_CERTS)")
+		"directory of the TLS certificate files ca.crt, tls.crt and tls.key (env ALMANAC_CERTS)")
 	flags.StringVarP(&a.output, "output", "o", "text", "output format: text or json")
 	SpanVar(flags, &a.Timeout, "request-timeout", 30*time.Second,
-		"timeout for each request; if you pass it, also the timeout for connecting")
+		"maximum time to wait for the response to each request")
 	a.credentials.flags(root)
 	root.SetFlagErrorFunc(flagError)
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {

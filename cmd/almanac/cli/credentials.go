@@ -27,8 +27,9 @@ func (p *credentials) flags(root *cobra.Command) {
 	flags.StringVar(&p.tokenFile, "token-file", config.Getenv("ALMANAC_TOKEN_FILE"),
 		"authenticate with the token in this file (env ALMANAC_TOKEN_FILE)")
 	flags.StringVar(&p.user, "user", "",
-		"authenticate as this user; prompts for the password unless you pass --password-file")
-	flags.StringVar(&p.passwordFile, "password-file", "", "read the password from this file, or from stdin if it is -")
+		"user to authenticate as. The password is read from --password-file, or else from a prompt")
+	flags.StringVar(&p.passwordFile, "password-file", "",
+		"file that contains the password. Pass - to read the password from stdin")
 	flags.BoolVar(&p.insecure, "insecure", false, "allow sending tokens and passwords to other machines without TLS")
 }
 

@@ -10,15 +10,17 @@ import (
 // KeyspaceVar adds the flag that chooses a keyspace for reading and writing keys.
 func KeyspaceVar(flags *pflag.FlagSet, name *string) {
 	flags.StringVar(name, "keyspace", config.Getenv("ALMANAC_KEYSPACE"),
-		"keyspace (namespace of keys) to use; if empty, the keyspace named default (env ALMANAC_KEYSPACE)")
+		"keyspace (namespace of keys) to use. If not set, the keyspace named \"default\" is used (env "+
+			"ALMANAC_KEYSPACE)")
 }
 
 // PlacementFlags adds the flags for the placement constraint (`--in`) and the leader preference
 // (`--leaders-in`).
 func PlacementFlags(flags *pflag.FlagSet, in, leaders *string) {
 	flags.StringVar(in, "in", "",
-		"place all replicas on nodes with this locality label, such as region=eu; empty means any node")
-	flags.StringVar(leaders, "leaders-in", "", "prefer leaders on nodes with this locality label; empty means any node")
+		"place replicas only on nodes that have this locality label, such as region=eu. An empty value allows any node")
+	flags.StringVar(leaders, "leaders-in", "", "prefer to place leaders on nodes that have this locality label, such "+
+		"as zone=a. An empty value means no preference")
 }
 
 // Alias makes alias a hidden second name for the flag name, which must already be defined. Both

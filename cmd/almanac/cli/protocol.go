@@ -15,7 +15,8 @@ type ProtocolChange struct {
 
 // Flags adds --protocol and the flags that control waiting for the change.
 func (p *ProtocolChange) Flags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&p.To, "protocol", "", "switch to this replication protocol: raft or chain")
+	cmd.Flags().StringVar(&p.To, "protocol", "",
+		"switch to this replication protocol: \"raft\" or \"chain\" (chain replication)")
 	p.WaitFlags.Flags(cmd)
 }
 

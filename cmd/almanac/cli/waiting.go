@@ -21,7 +21,7 @@ type WaitFlags struct {
 func (w *WaitFlags) Flags(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&w.NoWait, "no-wait", false, "start the operation and return without waiting for it to finish")
 	SpanVar(cmd.Flags(), &w.timeout, "timeout", 0,
-		"how long to wait for the operation, which continues after a timeout; 0 means no limit")
+		"how long to wait for the operation to finish; 0 means no limit. A timeout does not cancel the operation")
 }
 
 // pollInterval is how often Until checks the progress of an operation.

@@ -102,8 +102,8 @@ func NameOfZone(zone *time.Location) (string, error) {
 	case zone == unknownZone:
 		return "", errUnknownZone()
 	case err != nil || name == "":
-		return "", Usage(errors.New("counting by time interval requires a named time zone, and this zone has no name"),
-			"specify one with --tz, such as Europe/Berlin")
+		return "", Usage(errors.New("--by requires a time zone with a name, but the current time zone has no name"),
+			"pass a zone name with --tz, such as Europe/Berlin")
 	}
 	return name, nil
 }

@@ -20,19 +20,25 @@ func newChainsCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "chains [RANGE]",
 		Example: "almanac cluster chains --keyspace prices\nalmanac cluster chains 7",
-		Short:   "List the ranges that use chain replication, and their state",
-		Long: `List the ranges that use chain replication, and their state. A range is a shard of the data. In
-a chain, writes enter at the first replica (the head) and are committed by the last (the tail).
+		Short:   "List the ranges (shards) that use chain replication, and their state",
+		Long: `List the ranges that use chain replication, and their state. A range is a shard of the data. To
+show only one range, pass its ID as RANGE.
 
-Each row shows the nodes from head to tail, and what the chain is waiting for, if anything. A
-replica that is not serving is marked with its role:
-  joining  receives new writes but may lack earlier ones; this lasts less than a second
-  syncing  is copying missing data from the tail; to speed up large ranges, raise the cluster
-           setting snapshot-rate
-  out      its node was unresponsive, unreachable or too slow; start it, or check its disk and
-           network; after dropping out three times in ten minutes, it waits a minute to rejoin
-  orphan   the chain was recovered without this replica's data; use "almanac cluster chain
-           recover" or "almanac cluster chain discard"`,
+The replicas of such a range form a chain. Writes enter at the first replica (the head) and are
+committed by the last replica (the tail). Each row lists the chain's nodes from head to tail. If
+a chain is waiting for something, the row also shows the reason.
+
+A replica that is not serving requests has one of these labels:
+  joining  The replica receives new writes, but may still lack earlier writes. This state lasts
+           less than a second.
+  syncing  The replica is copying missing data from the tail. To speed up the copy, raise the
+           cluster setting "snapshot-rate".
+  out      The replica was dropped from the chain because its node was unreachable or too slow.
+           Start the node, or check its disk and network. A replica that is dropped three
+           times in ten minutes must wait one minute before it rejoins.
+  orphan   The replica was left out when the chain was recovered from another node's data. To
+           delete the replica, run "almanac cluster chain discard". To use its data instead,
+           run "almanac cluster chain recover".`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			id := uint64(0)
@@ -60,7 +66,7 @@ replica that is not serving is marked with its role:
 	}
 	cmd.Flags().StringVar(&keyspace, "keyspace", "", "list only ranges of this keyspace")
 	cmd.Flags().StringVar(&topic, "topic", "", "list only ranges of this topic")
-	cmd.Flags().Uint64Var(&node, "node", 0, "list only ranges with a replica on the node with this ID")
+	cmd.Flags().Uint64Var(&node, "node", 0, "list only ranges that have a replica on this node (a node ID)")
 	return cmd
 }
 
@@ -68,11 +74,12 @@ func newChainCommand(a *cli.App) *cobra.Command {
 	chain := &cobra.Command{
 		Use:     "chain",
 		Example: "almanac cluster chain reorder 7 2 3 1",
-		Short:   "Change the replicas of a range that uses chain replication",
-		Long: `Change the replicas of a range that uses chain replication. A range is a shard of the data. In a
-chain, writes enter at the first replica (the head), pass through all others, and are committed
-by the last (the tail). "almanac cluster chains" shows the range and node IDs that these
-commands take.`,
+		Short:   "Change the replicas of a range (shard) that uses chain replication",
+		Long: `Change the replicas of a range that uses chain replication. A range is a shard of the data, and
+its replicas form a chain. Writes enter at the first replica (the head), travel along the chain,
+and are committed by the last replica (the tail).
+
+The subcommands take range IDs and node IDs. To look them up, run "almanac cluster chains".`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}
@@ -87,13 +94,17 @@ func newChainReorderCommand(a *cli.App) *cobra.Command {
 		Use:     "reorder RANGE NODE...",
 		Example: "almanac cluster chain reorder 7 2 3 1",
 		Short:   "Change the order of the nodes in a replication chain",
-		Long: `Change the order of the nodes in a replication chain. List the IDs of all nodes that writes pass
-through, from the new head, where writes enter, to the new tail, which commits them.
-"almanac cluster chains" shows range IDs and the current order.`,
+		Long: `Change the order of the nodes in a replication chain. The chain consists of the replicas of one
+range (shard). Writes enter at its first node (the head) and are committed by its last node (the
+tail).
+
+RANGE is the ID of the range. The NODE arguments are node IDs in the new order, starting with
+the head. List every node that writes currently pass through. To see the range IDs and the
+current order, run "almanac cluster chains".`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) < 2 {
-				return cli.Usagef("arguments are missing: pass the range ID, then all nodes that its writes pass " +
-					"through, as shown by almanac cluster chains")
+				return cli.Usagef("arguments are missing: pass the range ID, followed by the IDs of the chain's " +
+					"nodes in the new order; see `almanac cluster chains`")
 			}
 			return nil
 		},
@@ -118,18 +129,16 @@ func newChainAddCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "add RANGE NODE",
 		Example: "almanac cluster chain add 7 4\nalmanac cluster chain add 7 4 --at 1",
-		Short:   "Add a replica on another node to a replication chain",
-		Long: `Add a replica on another node to a replication chain. RANGE and NODE are IDs; see
-"almanac cluster chains" and "almanac cluster nodes". The command waits until the replica is
-serving.
+		Short:   "Add a replica to a replication chain",
+		Long: `Add a replica to a replication chain. The chain consists of the replicas of one range (shard).
+RANGE is the ID of the range, as shown by "almanac cluster chains". NODE is the ID of the node
+that gets the new replica, as shown by "almanac cluster nodes".
 
-The new replica first copies the range's data, and then joins at the end of the chain, as its
-tail. It never joins as the head, where writes enter, because the head must have all data. With
---at, the chain is reordered once the replica is serving, so --at 1 does make it the head in
-that second step.
+The new replica copies the range's data and joins at the end of the chain. If you pass --at, the
+replica then moves to that position. The command waits until the replica is serving requests.
 
-If the chain already has as many replicas as its keyspace or topic specifies, its target number
-of replicas increases by one.`,
+Each chain has a target number of replicas, which it inherits from its keyspace or topic. If the
+chain is already at its target, this command raises the target by one.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			node, err := parseID("NODE", args[1])
@@ -146,7 +155,7 @@ of replicas increases by one.`,
 		},
 	}
 	cmd.Flags().Uint32Var(&at, "at", 0,
-		"final position of the replica in the chain, where 1 is the head; 0 means the tail")
+		"position of the new replica in the chain: 1 is the first (the head), and 0 means the last (the tail)")
 	w.Flags(cmd)
 	return cmd
 }
@@ -206,9 +215,12 @@ func newChainRemoveCommand(a *cli.App) *cobra.Command {
 		Use:     "remove RANGE NODE",
 		Example: "almanac cluster chain remove 7 4",
 		Short:   "Remove a node's replica from a replication chain",
-		Long: `Remove a node's replica from a replication chain. The replica is not replaced: the chain's
-target number of replicas decreases by one. RANGE and NODE are IDs, as shown by
-"almanac cluster chains".`,
+		Long: `Remove a node's replica from a replication chain. The chain consists of the replicas of one
+range (shard). RANGE is the ID of the range, and NODE is the ID of the node. To look them up,
+run "almanac cluster chains".
+
+The command also lowers the chain's target number of replicas by one, so the cluster does not
+replace the removed replica.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			node, err := parseID("NODE", args[1])
@@ -229,27 +241,31 @@ func newChainRecoverCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "recover RANGE --from NODE",
 		Example: "almanac cluster chain recover 7 --from 2 --accept-data-loss",
-		Short:   "Restart a replication chain from one node's data, accepting data loss",
-		Long: `Restart a replication chain from one node's data, accepting data loss. Acknowledged writes may
-be lost.
+		Short:   "Restart a replication chain from one node's data; acknowledged writes may be lost",
+		Long: `Restart a replication chain from one node's data. Acknowledged writes that this node lacks are
+lost. The chain consists of the replicas of one range (shard). RANGE is the ID of the range, as
+shown by "almanac cluster chains".
 
-Use this command only if the last node that had all of the range's data is permanently lost, and
-make sure that it is no longer running. If that node does return, its replica becomes an orphan:
-it keeps its data but serves nothing, until you recover from it or discard it.
+Use this command only if all nodes with up-to-date replicas are permanently lost. First make
+sure that those nodes are no longer running.
 
-Without --accept-data-loss, the command changes nothing and reports what would be lost.`,
+If a lost node does return later, its replica becomes an orphan, which keeps its data but serves
+no requests. You can delete the orphan with "almanac cluster chain discard". To use the orphan's
+data instead, run this command again with the orphan's node as --from.
+
+Without --accept-data-loss, the command only reports what would be lost, and changes nothing.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if from == 0 {
-				return cli.Usagef("--from is missing: specify the node whose data to keep; almanac cluster chains " +
-					"shows how much each node has")
+				return cli.Usagef("--from is missing: pass the ID of the node whose data to keep; to see how much " +
+					"data each node has, run `almanac cluster chains`")
 			}
 			return changeChain(cmd.Context(), a, cli.WaitFlags{NoWait: true}, args[0], &almanacv1.ChangeChainRequest{
 				Change: &almanacv1.ChangeChainRequest_Recover{Recover: from}, AcceptDataLoss: accept,
 			})
 		},
 	}
-	cmd.Flags().Uint64Var(&from, "from", 0, "ID of the node whose data the chain continues with")
+	cmd.Flags().Uint64Var(&from, "from", 0, "ID of the node whose data is used to restart the chain")
 	acceptVar(cmd, &accept)
 	return cmd
 }
@@ -259,11 +275,15 @@ func newChainDiscardCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "discard RANGE NODE",
 		Example: "almanac cluster chain discard 7 1 --accept-data-loss",
-		Short:   "Delete an orphaned replica of a replication chain",
-		Long: `Delete an orphaned replica of a replication chain. A replica becomes an orphan when its chain is
-recovered from another node's data with "almanac cluster chain recover". It may hold the only
-copy of some acknowledged writes, so the command requires --accept-data-loss. RANGE and NODE are
-IDs, as shown by "almanac cluster chains".`,
+		Short:   "Delete an orphaned replica, which was left out when its chain was recovered",
+		Long: `Delete an orphaned replica of a replication chain. An orphan is a replica that was left out when
+"almanac cluster chain recover" restarted the chain from another node's data.
+
+RANGE is the ID of the range (shard), and NODE is the ID of the node that has the orphan. To
+look them up, run "almanac cluster chains".
+
+The orphan may hold the only copy of some acknowledged writes, so you must pass
+--accept-data-loss.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			node, err := parseID("NODE", args[1])

@@ -22,7 +22,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 		Example: "almanac cluster status",
 		Short:   "Inspect and administer the cluster's nodes, ranges and settings",
 		Long: `Inspect and administer the cluster's nodes, ranges and settings. Data is sharded into ranges.
-Each range has replicas on several nodes, one of which is its leader.`,
+Each range has replicas on several nodes, and one replica is the range's leader.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}
@@ -38,9 +38,11 @@ func newStatusCommand(a *cli.App) *cobra.Command {
 		Use:     "status",
 		Example: "almanac cluster status",
 		Short:   "Show a summary of the cluster's health",
-		Long: `Show a summary of the cluster's health. It includes the number of live nodes, the ranges
-(shards) that lack replicas or a leader, the state of the timestamp oracle, and any problems
-that need attention.`,
+		Long: `Show a summary of the cluster's health. The summary includes:
+  - the number of live nodes
+  - the ranges (shards) that have too few replicas or no leader
+  - the state of the timestamp oracle, the service that issues timestamps for writes
+  - any problems that need attention`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -101,12 +103,17 @@ func newRangesCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "ranges [KEY]",
 		Example: "almanac cluster ranges --by bytes --limit 10\nalmanac cluster ranges user/1",
-		Short:   "List the ranges (shards), or show the one that contains a key",
-		Long: `List the ranges (shards), or show the one that contains a key. With KEY, the command also
-explains why the range's replicas are on their nodes. The size columns are:
+		Short:   "List the ranges (shards), or show the range that contains a key",
+		Long: `List the ranges (shards) of the cluster. If you pass KEY, the command shows only the range that
+contains that key. It then also explains why the range's replicas were placed on their current
+nodes.
+
+The size columns are:
   SIZE  size of the range's files, including old versions of keys
-  LIVE  size of the current data, as a full scan would return it
-  OLD   size of overwritten and deleted versions, kept as long as the keyspace's --history`,
+  LIVE  size of the current data, without old versions
+  OLD   size of the old versions, which are overwritten or deleted values
+
+The keyspace's history setting determines how long old versions are kept.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if by != "key" && by != "bytes" {
@@ -157,8 +164,8 @@ explains why the range's replicas are on their nodes. The size columns are:
 	}
 	cmd.Flags().StringVar(&keyspace, "keyspace", "", "list only ranges of this keyspace")
 	cmd.Flags().StringVar(&topic, "topic", "", "list only ranges of this topic")
-	cmd.Flags().Uint64Var(&node, "node", 0, "list only ranges with a replica on the node with this ID")
-	cmd.Flags().StringVar(&by, "by", "key", "sort order: key, or bytes for the largest first")
+	cmd.Flags().Uint64Var(&node, "node", 0, "list only ranges that have a replica on this node (a node ID)")
+	cmd.Flags().StringVar(&by, "by", "key", "sort order: \"key\" (by start key) or \"bytes\" (largest first)")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of ranges to list; 0 means all")
 	return cmd
 }
@@ -169,8 +176,8 @@ func newRoutingCommand(a *cli.App) *cobra.Command {
 		Use:     "routing",
 		Example: "almanac cluster routing --keyspace default",
 		Short:   "Show the routing table that clients use to find the node for a key",
-		Long: `Show the routing table that clients use to find the node for a key. Each row is a range (a shard
-of the data), with its start and end keys, its leader and its replicas.`,
+		Long: `Show the routing table that clients use to find the node for a key. Each row describes one range
+(a shard of the data). It shows the range's start key, end key, leader and replicas.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -209,10 +216,14 @@ func newSplitCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "split [KEY]",
 		Example: "almanac cluster split user/5\nalmanac cluster split --topic reminders --partition 4",
-		Short:   "Split a range (shard) in two, at a key or at a partition of a topic",
-		Long: `Split a range (shard) in two, at a key or at a partition of a topic. The new range starts at
-KEY, or at --partition of --topic. Its replicas are on the same nodes as those of the original
-range, so no data is moved.`,
+		Short:   "Split a range (shard) in two",
+		Long: `Split a range (shard) in two.
+
+To split a range of a keyspace, pass KEY, which becomes the first key of the new range. To split
+a range of a topic, pass --topic and --partition. That partition becomes the first partition of
+the new range.
+
+No data is moved, because the new range stays on the same nodes as the original range.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 1 {
@@ -234,7 +245,7 @@ range, so no data is moved.`,
 		},
 	}
 	cli.KeyspaceVar(cmd.Flags(), &a.Keyspace)
-	cmd.Flags().StringVar(&request.Topic, "topic", "", "split a range of this topic")
-	cmd.Flags().Uint32Var(&request.Partition, "partition", 0, "first partition of the new range")
+	cmd.Flags().StringVar(&request.Topic, "topic", "", "topic whose range to split; use with --partition")
+	cmd.Flags().Uint32Var(&request.Partition, "partition", 0, "with --topic: partition at which the new range starts")
 	return cmd
 }

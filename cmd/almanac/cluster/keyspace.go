@@ -22,9 +22,11 @@ func NewKeyspaceCommand(a *cli.App) *cobra.Command {
 	keyspace := &cobra.Command{
 		Use:     "keyspace",
 		Example: "almanac keyspace create orders",
-		Short:   "Manage keyspaces, the separate namespaces for keys",
-		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		Short:   "Manage keyspaces, which are separate namespaces for keys",
+		Long: `Manage keyspaces. A keyspace is a separate namespace for keys, with its own settings. Its keys
+are divided into shards, which are called ranges.`,
+		Args: cobra.ArbitraryArgs,
+		RunE: cli.Group,
 	}
 	keyspace.AddCommand(newKeyspaceCreateCommand(a), newKeyspaceAlterCommand(a), newKeyspaceDescribeCommand(a),
 		newKeyspaceListCommand(a),
@@ -78,16 +80,20 @@ func (h *history) Type() string { return "duration" }
 
 func (p *policy) flags(flags *pflag.FlagSet) {
 	flags.Uint32Var(&p.replicas, "replicas", 0,
-		"number of replicas of each range: 1, 3 or 5 with Raft, 1 to 9 with chains; 0 means the cluster's default")
+		"number of replicas of each range; 0 means the cluster's default. Raft allows 1, 3 or 5, and chain "+
+			"replication allows 1 to 9")
 	p.split = 96 << 20
-	flags.Var(&p.split, "split-size", "size above which a range is split automatically: 8MiB to 1GiB, or 0 for never")
+	flags.Var(&p.split, "split-size",
+		"split a range automatically when it exceeds this size, from 8MiB to 1GiB. 0 disables splitting by size")
 	flags.Uint32Var(&p.ranges, "ranges", 0,
-		"split into this many ranges, which divide the space of all possible keys evenly")
-	flags.StringSliceVar(&p.at, "split-at", nil, "split into ranges at these keys, separated by commas")
+		"split the keyspace into this many ranges, at evenly spaced keys. Use this if your keys start with "+
+			"random bytes")
+	flags.StringSliceVar(&p.at, "split-at", nil, "comma-separated keys at which to split the keyspace into ranges")
 	cli.PlacementFlags(flags, &p.in, &p.leaders)
 	p.history = -1
 	flags.Var(&p.history, "history",
-		"how long old versions of keys are kept: 10m or more, forever, or auto (one day, or less if disk space is low)")
+		"how long to keep old versions of keys: \"forever\", \"auto\", or a duration of at least 10m. \"auto\" means "+
+			"one day, or less if disk space is low")
 }
 
 func (p *policy) splitKeys() (cuts [][]byte) {
@@ -105,9 +111,8 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create KEYSPACE",
 		Short: "Create a keyspace",
-		Long: `Create a keyspace. A keyspace is a separate namespace for keys, with its own settings for
-replication and history. Its keys are sharded into ranges, the units in which the cluster
-replicates and moves data.`,
+		Long: `Create a keyspace. A keyspace is a separate namespace for keys, with its own settings. Its keys
+are divided into shards, which are called ranges. Each range is replicated on several nodes.`,
 		Example: "almanac keyspace create orders\nalmanac keyspace create orders --replicas 5 --split-at g,p",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -134,7 +139,8 @@ replicates and moves data.`,
 		},
 	}
 	p.flags(cmd.Flags())
-	cmd.Flags().StringVar(&request.Protocol, "protocol", "raft", "replication protocol: raft or chain")
+	cmd.Flags().StringVar(&request.Protocol, "protocol", "raft",
+		"replication protocol: \"raft\" or \"chain\" (chain replication)")
 	cmd.Flags().BoolVar(&request.IfNotExists, "if-not-exists", false,
 		"succeed without changes if the keyspace already exists")
 	return cmd
@@ -145,12 +151,12 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 	var protocol cli.ProtocolChange
 	cmd := &cobra.Command{
 		Use:   "alter KEYSPACE",
-		Short: "Change the settings of a keyspace, or split it into more ranges",
+		Short: "Change the settings of a keyspace, or split it into more ranges (shards)",
 		Long: `Change the settings of a keyspace, or split it into more ranges. A range is a shard of the
-keyspace. Only the settings whose flags you pass are changed.
+keyspace. The command changes only the settings that you pass as flags.
 
-With --protocol, the command waits until all ranges have switched protocol. --no-wait and
---timeout control that wait.`,
+If you change --protocol, the command waits until all ranges use the new protocol. To skip the
+wait, pass --no-wait. To limit the wait, pass --timeout.`,
 		Example: "almanac keyspace alter orders --replicas 5\nalmanac keyspace alter orders --protocol chain",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -236,9 +242,9 @@ func newKeyspaceCompactCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "compact KEYSPACE",
 		Short: "Discard old versions of keys to free disk space",
-		Long: `Discard old versions of keys to free disk space. The command discards the versions that were
-overwritten or deleted before --at. Reads as of that time or later still work, and reads as of
-earlier times fail. The disk space is freed within minutes.`,
+		Long: `Discard old versions of keys to free disk space. The command discards every version that was
+overwritten or deleted before the time given by --at. Afterwards, you can no longer read the
+keyspace as it was before that time. The disk space is freed within minutes.`,
 		Example: "almanac keyspace compact orders\nalmanac keyspace compact orders --at 'yesterday 9:00'",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -259,7 +265,8 @@ earlier times fail. The disk space is freed within minutes.`,
 			})
 		},
 	}
-	cmd.Flags().StringVar(&at, "at", "", "time or revision before which history is discarded (default: now)")
+	cmd.Flags().StringVar(&at, "at", "",
+		"discard the history before this time or revision (write timestamp) (default: now)")
 	return cmd
 }
 

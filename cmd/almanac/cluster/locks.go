@@ -17,20 +17,24 @@ func newLocksCommand(a *cli.App) *cobra.Command {
 		Use:     "locks",
 		Example: "almanac cluster locks\nalmanac cluster locks --keyspace shop --range 7",
 		Short:   "List the locks held by committing transactions",
-		Long: `List the locks held by committing transactions. The oldest locks come first. A transaction that
-spans several ranges (shards) uses two-phase commit: it locks the keys that it writes for a few
-milliseconds, and other requests for those keys wait. If the coordinating node dies, other nodes
-resolve the transaction after about a second.
+		Long: `List the locks held by committing transactions, oldest first.
 
-One range, the primary, records the outcome of the transaction. STATE is what it has recorded:
-  beginning  nothing yet
+A transaction that spans several ranges (shards) uses two-phase commit. While it commits, it
+locks the keys that it writes, normally for a few milliseconds. Other requests for those keys
+wait. If the node that coordinates the commit dies, other nodes commit or abort the transaction
+after about a second.
+
+Each transaction records its outcome in one of its ranges, called the primary range. The STATE
+column shows the state of the transaction in that range:
+  beginning  nothing is recorded yet
   prepared   the transaction may still commit or abort
   committed  the transaction has committed, and the lock is about to be released
   aborted    the transaction has aborted, and the lock is about to be released
   unknown    the primary range does not respond
 
-A lock persists while any range of its transaction is unavailable. After 10 seconds, the last
-column lists those ranges. To release the lock, bring their nodes back.`,
+A lock cannot be released while any range in its transaction is unavailable. For locks older
+than 10 seconds, the last column lists the unavailable ranges. To release such a lock, bring the
+nodes of those ranges back online.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {

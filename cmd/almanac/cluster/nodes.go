@@ -19,13 +19,13 @@ func newNodesCommand(a *cli.App) *cobra.Command {
 		Use:     "nodes",
 		Example: "almanac cluster nodes",
 		Short:   "List the nodes of the cluster",
-		Long: `List the nodes of the cluster. STATE is one of:
-  joining   has not sent a heartbeat yet
-  up        is healthy
-  suspect   has been unresponsive for 3 seconds
-  down      has been unresponsive for longer than the cluster setting down-after
-  draining  is moving its replicas or leaderships to other nodes
-  drained   has finished draining`,
+		Long: `List the nodes of the cluster. The STATE column shows one of these values:
+  joining   the node has not sent a heartbeat yet
+  up        the node is healthy
+  suspect   the node has been unresponsive for 3 seconds
+  down      the node has been unresponsive for longer than the cluster setting "down-after"
+  draining  the node is transferring its replicas or its leader roles to other nodes
+  drained   the node has finished draining`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -57,16 +57,19 @@ func newJoinCommand(a *cli.App) *cobra.Command {
 		Use:     "join PEER",
 		Example: "almanac cluster join 10.0.0.1:7401 --endpoints 10.0.0.4:7400",
 		Short:   "Make an uninitialized node join an existing cluster",
-		Long: `Make an uninitialized node join an existing cluster. --endpoints is the client address of the
-joining node. PEER is the peer address of a node in the cluster, or a comma-separated list, of
-which the first that responds is used.
+		Long: `Make an uninitialized node join an existing cluster. Set --endpoints to the client address of
+the joining node.
 
-The joining node must not belong to a cluster yet. That is the case if it was started with an
-empty data directory and with only its own address in --join.`,
+PEER identifies a node that is already in the cluster. Use the address on which that node
+listens for other nodes (port 7401 by default). You can list several addresses, separated by
+commas. The first node that responds is used.
+
+The joining node must not belong to a cluster yet. To start a node in that state, give it an
+empty data directory, and pass only its own peer address to "almanac start --join".`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(a.Endpoints) != 1 {
-				return cli.Usagef("--endpoints must be exactly the one node that is joining, but lists %d nodes",
+				return cli.Usagef("--endpoints must list only the joining node, but it lists %d nodes",
 					len(a.Endpoints))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -90,7 +93,8 @@ func waitForNodeState(
 	poll func(context.Context) (*almanacv1.Node, error),
 ) error {
 	fresh := true // n is current, so skip the first poll
-	remedy := "see almanac cluster nodes; to stop it: almanac cluster undrain " + strconv.FormatUint(n.GetNodeId(), 10)
+	remedy := "to follow the progress, run `almanac cluster nodes`; to stop the drain, run: almanac cluster undrain " +
+		strconv.FormatUint(n.GetNodeId(), 10)
 	if err := w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {
 		if !fresh {
 			next, err := poll(ctx)
@@ -135,12 +139,12 @@ func newDrainCommand(a *cli.App) *cobra.Command {
 		Use:     "drain NODE",
 		Example: "almanac cluster drain 3\nalmanac cluster drain 3 --leaders",
 		Short:   "Move all replicas off a node, before maintenance or removal",
-		Long: `Move all replicas off a node, before maintenance or removal. NODE is an ID, as shown by
-"almanac cluster nodes". The node keeps serving clients meanwhile. It stays drained until you
-run "almanac cluster undrain" or "almanac cluster remove".
+		Long: `Move all replicas off a node, before maintenance or removal. NODE is the node's ID, as shown by
+"almanac cluster nodes". The node keeps serving clients while its replicas move. It stays
+drained until you run "almanac cluster undrain" or "almanac cluster remove".
 
-With --leaders, the node keeps its replicas and only transfers the leadership of its ranges to
-other nodes. That is enough before brief maintenance.`,
+For brief maintenance, --leaders is enough. The node then keeps its replicas, and other nodes
+take over as leaders of its ranges (shards).`,
 	}, func(ctx context.Context, c *client.Client, id uint64) error {
 		n, err := c.Cluster.Drain(ctx, id, leaders)
 		if err != nil {
@@ -150,7 +154,8 @@ other nodes. That is enough before brief maintenance.`,
 			return drainingNode(ctx, c, id)
 		})
 	})
-	cmd.Flags().BoolVar(&leaders, "leaders", false, "transfer only the leadership of ranges, and keep the replicas")
+	cmd.Flags().BoolVar(&leaders, "leaders", false,
+		"keep the node's replicas, and only transfer its leader roles to other nodes")
 	w.Flags(cmd)
 	return cmd
 }
@@ -177,9 +182,9 @@ func newUndrainCommand(a *cli.App) *cobra.Command {
 	return newNodeCommand(a, &cobra.Command{
 		Use:     "undrain NODE",
 		Example: "almanac cluster undrain 3",
-		Short:   "Return a drained node to service, so that it gets replicas and leaders again",
-		Long: `Return a drained node to service, so that it gets replicas and leaders again. NODE is an ID, as
-shown by "almanac cluster nodes".`,
+		Short:   "Return a drained node to service, so that it can host replicas again",
+		Long: `Return a drained node to service, so that it can host replicas and act as a leader again. NODE
+is the node's ID, as shown by "almanac cluster nodes".`,
 	}, func(ctx context.Context, c *client.Client, id uint64) error {
 		n, err := c.Cluster.Undrain(ctx, id)
 		if err != nil {
@@ -194,10 +199,12 @@ func newRemoveCommand(a *cli.App) *cobra.Command {
 		Use:     "remove NODE",
 		Example: "almanac cluster remove 3",
 		Short:   "Permanently remove a drained or dead node from the cluster",
-		Long: `Permanently remove a drained or dead node from the cluster. NODE is an ID, as shown by
-"almanac cluster nodes". If the node is dead, other nodes start to replace its replicas
-immediately. The ID is never reused, and a process that is started with the node's data exits
-with an error.`,
+		Long: `Permanently remove a drained or dead node from the cluster. NODE is the node's ID, as shown by
+"almanac cluster nodes". If the node is dead, the cluster immediately starts to rebuild its
+replicas on other nodes.
+
+A removed node cannot rejoin, and its ID is never reused. If you start a node with the removed
+node's data directory, the process exits with an error.`,
 	}, func(ctx context.Context, c *client.Client, id uint64) error {
 		n, err := c.Cluster.Remove(ctx, id)
 		if err != nil {
@@ -213,13 +220,16 @@ func newLeaveCommand(a *cli.App) *cobra.Command {
 		Use:     "leave",
 		Example: "almanac cluster leave --endpoints 127.0.0.1:7410",
 		Short:   "Decommission a node: drain it, remove it from the cluster and stop it",
-		Long: `Decommission a node: drain it, remove it from the cluster and stop it. --endpoints selects the
-node. Its replicas move to other nodes, and its process then exits with code 0. If you interrupt
-the command, the node stays drained; run the command again to continue.`,
+		Long: `Decommission a node: drain it, remove it from the cluster and stop it. Set --endpoints to the
+address of that node. The node's replicas move to other nodes, and then the node's process exits
+with code 0.
+
+If you interrupt the command, the node stays drained. To finish the decommission, run the
+command again.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(a.Endpoints) != 1 {
-				return cli.Usagef("--endpoints must be exactly the one node that is leaving, but lists %d nodes",
+				return cli.Usagef("--endpoints must list only the leaving node, but it lists %d nodes",
 					len(a.Endpoints))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {

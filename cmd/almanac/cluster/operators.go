@@ -20,9 +20,9 @@ func newMoveCommand(a *cli.App) *cobra.Command {
 		Use:     "move RANGE --from NODE --to NODE",
 		Example: "almanac cluster move 7 --from 1 --to 4",
 		Short:   "Move a replica of a range (shard) to another node",
-		Long: `Move a replica of a range (shard) to another node. RANGE and NODE are IDs, as shown by
-"almanac cluster ranges" and "almanac cluster nodes". The command waits until the move is
-complete.`,
+		Long: `Move a replica of a range (shard) to another node. RANGE is a range ID, as shown by
+"almanac cluster ranges". NODE is a node ID, as shown by "almanac cluster nodes". The command
+waits until the move is complete.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("RANGE", args[0])
@@ -31,7 +31,8 @@ complete.`,
 			}
 			if from == 0 || to == 0 {
 				return cli.Usagef(
-					"--from and --to are required: the IDs of the replica's current node and of its new node")
+					"--from and --to are required: pass the ID of the replica's current node as --from, and the ID " +
+						"of its new node as --to")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				operator, err := c.Cluster.Move(cmd.Context(), id, from, to)
@@ -55,7 +56,8 @@ complete.`,
 
 // waitForMove waits until a replica has moved.
 func waitForMove(ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, id, from, to uint64) error {
-	remedy := fmt.Sprintf("see almanac cluster operators; to stop it: almanac cluster operators cancel %d", id)
+	remedy := fmt.Sprintf("to follow the progress, run `almanac cluster operators`; to stop the move, run: almanac "+
+		"cluster operators cancel %d", id)
 	return w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {
 		operators, err := c.Cluster.Operators(ctx, true)
 		if err != nil {
@@ -94,8 +96,9 @@ func newTransferCommand(a *cli.App) *cobra.Command {
 		Use:     "transfer-leader RANGE NODE",
 		Example: "almanac cluster transfer-leader 7 2",
 		Short:   "Transfer the leadership of a range (shard) to another node",
-		Long: `Transfer the leadership of a range (shard) to another node. RANGE and NODE are IDs, as shown by
-"almanac cluster ranges". The node must have a replica of the range.`,
+		Long: `Transfer the leadership of a range (shard) to another node. RANGE is the ID of the range, and
+NODE is the ID of the new leader. To look them up, run "almanac cluster ranges". The new leader
+must already have a replica of the range.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("RANGE", args[0])
@@ -122,10 +125,10 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "operators",
 		Example: "almanac cluster operators --all",
-		Short:   "List the replica changes in progress, and their reasons",
-		Long: `List the replica changes in progress, and their reasons. An operator is a sequence of steps that
-changes the replicas of one range (shard), for example to move a replica to another node or to
-replace one on a dead node.`,
+		Short:   "List the replica changes in progress, and the reason for each change",
+		Long: `List the replica changes in progress, and their reasons. Each change is called an operator, and
+consists of a sequence of steps on one range (shard). For example, an operator can move a
+replica to another node, or replace a replica whose node has died.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -148,13 +151,14 @@ replace one on a dead node.`,
 		},
 	}
 	cmd.Flags().BoolVar(&all, "all", false,
-		"also list operators that are queued or are waiting for a node with free capacity")
+		"also list changes that have not started, because they are queued or no node has free capacity")
 	cmd.AddCommand(&cobra.Command{
 		Use:     "cancel ID",
 		Example: "almanac cluster operators cancel 7",
 		Short:   "Cancel a replica move that a user requested",
-		Long: `Cancel a replica move that a user requested. ID is the operator's ID, as shown by
-"almanac cluster operators". Replicas that are already complete stay where they are.`,
+		Long: `Cancel a replica move that a user requested. ID identifies the move, as shown by
+"almanac cluster operators". If a new replica has already been copied completely, it stays on
+its node.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("ID", args[0])

@@ -27,11 +27,14 @@ func NewTopCommand(a *cli.App) *cobra.Command {
 		Example: "almanac top --by lag\nalmanac top --count 1",
 		Short:   "Show a live view of cluster problems, node load and consumer lag",
 		Long: `Show a live view of cluster problems, node load and consumer lag. On a terminal, the view
-refreshes every second until you press Ctrl-C. Otherwise each refresh is printed as one line of
-JSON.
+refreshes every second until you press Ctrl-C. If the output is not a terminal, each refresh is
+printed as one line of JSON.
 
-Operations are writes, reads, published events and deliveries, averaged over the last ten
-seconds. The consumer groups shown are those whose oldest event has waited longest.`,
+A node's load is shown in operations per second, averaged over the last ten seconds. Each write,
+read, published event and delivered event counts as one operation.
+
+The view also lists the consumer groups that are furthest behind, measured by the age of their
+oldest unprocessed event.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			order, ok := topOrders[by]
@@ -45,7 +48,8 @@ seconds. The consumer groups shown are those whose oldest event has waited longe
 		},
 	}
 	cmd.Flags().StringVar(&by, "by", "ops",
-		"sort nodes by ops (operations per second), bytes, or lag (events waiting for consumer groups)")
+		"sort the nodes by \"ops\" (operations per second), \"bytes\" (data size) or \"lag\" (events waiting for "+
+			"consumers)")
 	cmd.Flags().IntVar(&count, "count", 0, "exit after this many refreshes; 0 means no limit")
 	return cmd
 }

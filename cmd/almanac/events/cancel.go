@@ -22,21 +22,26 @@ func newEventCancelCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cancel TOPIC",
 		Short: "Cancel one event, or all pending events that match a filter",
-		Long: `Cancel one event, or all pending events that match a filter. A pending event is one that is not
-due yet.
+		Long: `Cancel one event, or all pending events that match a filter. An event is pending until its due
+time.
 
-To cancel one event, identify it with --id (and --key, if it has an ordering key), or with
---at-position and --partition. Its message ID stays reserved, so publishing that ID again has no
-effect. The command prints one of these results:
+To cancel one event, identify it in one of two ways:
+  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By position (its place in a partition): pass --partition and --at-position. Both values
+    are printed by "almanac event publish" and "almanac event list".
+
+The command then prints one of these results:
   cancelled          the event was pending, and will not be delivered
-  withdrawn          it was due but not delivered yet, and will not be delivered
-  handed_out         a subscriber may already have received it
-  already_cancelled  it was cancelled earlier
+  withdrawn          the event was already due, but was cancelled before any delivery
+  handed_out         too late: a subscriber may already have received the event
+  already_cancelled  the event was cancelled earlier
   not_found          there is no such event
 
-To cancel many pending events, select them with --from, --to, --id-prefix, --key or --header, or
-pass --all. --dry-run only counts them. If the command is interrupted, run it again to cancel
-the rest.`,
+The message ID of a cancelled event stays reserved. Publishing that ID again has no effect.
+
+To cancel many pending events, select them with the filters --from, --to, --id-prefix, --key and
+--header. To cancel every pending event, pass --all. If the command is interrupted, run it again
+to cancel the remaining events.`,
 		Example: `almanac event cancel reminders --id order-17/call
 almanac event cancel reminders --id-prefix order-17/ --dry-run`,
 		Args: cli.CheckArgs,
@@ -49,7 +54,7 @@ almanac event cancel reminders --id-prefix order-17/ --dry-run`,
 				// cancel more events than intended.
 				if flag := cmd.Flags().Lookup(name); flag.Changed && flag.Value.String() == "" {
 					return cli.Usage(fmt.Errorf("--%s must not be empty", name),
-						"give it a value, or omit it to cancel more events")
+						"give the flag a value, or omit the flag to cancel events without that filter")
 				}
 			}
 			return f.cancelMany(cmd, a, args[0])
@@ -70,7 +75,8 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 	for _, name := range []string{"from", "to", "id-prefix", "header", "all", "dry-run"} {
 		if cmd.Flags().Changed(name) {
 			return cli.Usagef(
-				"--%s selects many events, so it cannot be combined with --id, --at-position or --partition", name)
+				"--%s is for cancelling many events, so it cannot be combined with --id, --at-position or --partition",
+				name)
 		}
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
@@ -95,7 +101,8 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 		return cli.Usagef("--all cannot be combined with flags that filter events")
 	case !some && !f.all:
 		return cli.Usage(fmt.Errorf("no events are selected"),
-			"use --id for one event, a filter such as --id-prefix or --to for several, or --all")
+			"pass --id to cancel one event, a filter such as --id-prefix to cancel several, or --all to cancel every "+
+				"pending event")
 	}
 	m := cli.NewMeter(a)
 	o := client.CancelOptions{All: f.all, DryRun: f.dryRun, Progress: func(n client.Cancels) {

@@ -18,12 +18,12 @@ func newEventCountCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "count TOPIC",
 		Short: "Count the events of a topic, optionally per minute, hour or day",
-		Long: `Count the events of a topic, optionally per minute, hour or day. By default the command counts
-pending events, which are not due yet; --state selects others. --by groups the events by due
-time.
+		Long: `Count the events of a topic. By default, the command counts only pending events, which are
+events that are not due yet. To count due events, use --state. To get a separate count for each
+minute, hour or day, use --by.
 
-After reading 200,000 events, the command estimates the counts of intervals that have many
-events, and marks the estimates with ~. Pass --exact to read every event instead.`,
+Large counts may be estimates, which are marked with ~. The command starts to estimate after it
+has read 200,000 events. To get exact counts, pass --exact.`,
 		Example: "almanac event count reminders --by hour --to 'tomorrow 23:59'",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -56,8 +56,9 @@ events, and marks the estimates with ~. Pass --exact to read every event instead
 		},
 	}
 	f.add(cmd.Flags())
-	cmd.Flags().StringVar(&state, "state", "pending", "which events to count: pending (not due yet), due or all")
-	cmd.Flags().StringVar(&by, "by", "", "group the counts by due time: minute, hour or day")
+	cmd.Flags().StringVar(&state, "state", "pending",
+		"which events to count: \"pending\" (not due yet), \"due\" or \"all\"")
+	cmd.Flags().StringVar(&by, "by", "", "print a separate count for each \"minute\", \"hour\" or \"day\" of due time")
 	cmd.Flags().BoolVar(&exact, "exact", false, "read every event instead of estimating large counts")
 	return cmd
 }

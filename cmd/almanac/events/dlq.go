@@ -18,11 +18,13 @@ func NewDeadLettersCommand(a *cli.App) *cobra.Command {
 	dlq := &cobra.Command{
 		Use:     "dlq",
 		Example: "almanac dlq list reminders --group mail",
-		Short:   "Inspect, redrive and purge a consumer group's dead-letter queue",
-		Long: `Inspect, redrive and purge a consumer group's dead-letter queue. An event moves to the queue,
-and becomes a dead letter, when the group has failed to process it too many times or a consumer
-sends it there. It stays there until you redrive it (deliver it again) or purge it, or until the
-group's --dead-retention expires.`,
+		Short:   "Inspect, redeliver and delete the events in a consumer group's dead-letter queue",
+		Long: `Inspect, redrive and purge a consumer group's dead-letter queue. The queue holds the events that
+the group failed to process, which are called dead letters. An event moves to the queue after
+too many failed attempts, or when a consumer sends it there explicitly.
+
+A dead letter stays in the queue until you redrive it (deliver it again) or purge it (delete
+it). To make dead letters expire, use "almanac group alter --dead-retention".`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}
@@ -42,9 +44,10 @@ type letterFlags struct {
 func (f *letterFlags) add(cmd *cobra.Command) {
 	groupFlag(cmd, &f.group)
 	cmd.Flags().Uint32Var(&f.partition, "partition", 0, "select only dead letters in this partition (default: all)")
-	cmd.Flags().Uint64Var(&f.number, "number", 0, "select only the dead letter with this number; requires --partition")
+	cmd.Flags().Uint64Var(&f.number, "number", 0,
+		"select only the dead letter with this number, as shown by \"almanac dlq list\". Requires --partition")
 	cli.SpanVar(cmd.Flags(), &f.olderThan, "older-than", 0,
-		"select only events that were dead-lettered at least this long ago")
+		"select only dead letters that have been in the queue for at least this long")
 }
 
 func (f *letterFlags) selection(cmd *cobra.Command, topic string) (*almanacv1.DeadLetterSelection, error) {
@@ -56,7 +59,7 @@ func (f *letterFlags) selection(cmd *cobra.Command, topic string) (*almanacv1.De
 	}
 	if s.Number != nil && s.Partition == nil {
 		return nil, cli.Usage(errors.New("--number requires --partition"),
-			"pass both, as shown by `almanac dlq list`")
+			"pass both --partition and --number, as shown by `almanac dlq list`")
 	}
 	if f.olderThan > 0 {
 		s.BeforeMs = time.Now().Add(-f.olderThan).UnixMilli()
@@ -70,9 +73,14 @@ func newLettersListCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list TOPIC --group GROUP",
 		Short: "List the events in a consumer group's dead-letter queue",
-		Long: `List the events in a consumer group's dead-letter queue. These are the events that the group
-failed to process. Each line shows the topic and partition, the dead letter's number, when and
-why the event was dead-lettered, and its payload.`,
+		Long: `List the events in a consumer group's dead-letter queue. These events, called dead letters, are
+the events that the group failed to process.
+
+Each line shows:
+  - the topic and partition
+  - the dead letter's number, which identifies it within its partition
+  - when and why the event was moved to the queue
+  - the payload`,
 		Example: "almanac dlq list reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -107,8 +115,9 @@ func newLettersShowCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "show TOPIC --group GROUP --partition N --number N",
 		Short: "Show one event in a consumer group's dead-letter queue",
-		Long: `Show one event in a consumer group's dead-letter queue. Identify it by the partition and number
-that "almanac dlq list" prints.`,
+		Long: `Show one event in a consumer group's dead-letter queue. Such an event is called a dead letter,
+and is identified by its partition and its number. To look up both values, run
+"almanac dlq list".`,
 		Example: "almanac dlq show reminders --group mail --partition 3 --number 0",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -139,11 +148,13 @@ func newLettersRedriveCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "redrive TOPIC --group GROUP",
 		Short: "Deliver dead-lettered events to their consumer group again",
-		Long: `Deliver dead-lettered events to their consumer group again. The events are treated as if they
-had never failed. Other groups do not receive them.
+		Long: `Deliver the events in a consumer group's dead-letter queue to that group again. These events,
+called dead letters, are then treated as if they had never failed. Other groups are not
+affected.
 
-By default the whole dead-letter queue is redriven; use the flags to select part of it. If the
-command is interrupted, run it again to redrive the rest.`,
+By default, the command redrives the whole queue. To redrive only some dead letters, use
+--partition, --number or --older-than. If the command is interrupted, run it again to redrive
+the rest.`,
 		Example: "almanac dlq redrive reminders --group mail --rate 100",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -167,9 +178,11 @@ func newLettersPurgeCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "purge TOPIC --group GROUP",
 		Short: "Delete events from a consumer group's dead-letter queue",
-		Long: `Delete events from a consumer group's dead-letter queue. By default the whole queue is purged;
-use the flags to select part of it. On a terminal, the command asks for confirmation. If it is
-interrupted, run it again to purge the rest.`,
+		Long: `Delete events from a consumer group's dead-letter queue. These events are called dead letters.
+
+By default, the command purges the whole queue. To purge only some dead letters, use
+--partition, --number or --older-than. On a terminal, the command asks for confirmation. If the
+command is interrupted, run it again to purge the rest.`,
 		Example: "almanac dlq purge reminders --group mail --older-than 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -19,8 +19,8 @@ func NewEventCommand(a *cli.App) *cobra.Command {
 		Example: "almanac event publish reminders 'call back' --in 5s",
 		Short:   "Publish, schedule, receive and inspect events",
 		Long: `Publish, schedule, receive and inspect events. An event is a payload with a due time, stored in
-a topic. It is pending until that time. Once it is due, it is delivered to every consumer group
-of the topic.`,
+a topic. The event is "pending" until its due time. It then becomes "due", and is delivered to
+every consumer group of the topic.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}
@@ -37,10 +37,12 @@ type whenFlags struct {
 }
 
 func (f *whenFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&f.at, "at", "", "due time, such as \"09:00\", \"tomorrow 9:00\", \"2026-11-29 09:00\" or RFC 3339")
+	flags.StringVar(&f.at, "at", "",
+		"due time, such as \"09:00\", \"tomorrow 9:00\", \"2026-11-29 09:00\" or an RFC 3339 time")
 	flags.StringVar(&f.tz, "tz", "",
 		"time zone for --at and for printed times, such as Europe/Berlin or +01:00 (default: local)")
-	cli.SpanVar(flags, &f.in, "in", 0, "make the event due this long after the cluster accepts the request")
+	cli.SpanVar(flags, &f.in, "in", 0,
+		"make the event due after this delay, such as 30m. The delay starts when the cluster accepts the request")
 }
 
 // event returns an event with the due time or delay from the flags, and the time zone of --tz.

@@ -207,6 +207,7 @@ func checkCommand(command string) error {
 func errCannotRun(cause string) error {
 	return &client.Error{
 		Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + cause,
-		Remedy: "check that the program exists and is executable; outside PATH, give its path, such as ./handle",
+		Remedy: "check that the program exists and is executable; if it is not in PATH, give its path, such as " +
+			"./handle",
 	}
 }

@@ -145,7 +145,7 @@ func decodeLine(line []byte) (l eventLine, err error) {
 		return l, errors.New("the line is empty")
 	case !utf8.Valid(line):
 		return l, cli.Usage(errors.New("the line is not valid UTF-8"),
-			"save the file as UTF-8, or use payload_base64 for other bytes")
+			"save the file as UTF-8; for a binary payload, use the field payload_base64")
 	case line[0] == '[':
 		return l, cli.Usage(errors.New("expected a JSON object, but found an array"),
 			"write one JSON object per line, for example with jq -c '.[]' FILE")
@@ -223,14 +223,14 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 	case l.Payload != "" && l.PayloadBase64 != nil:
 		return e, errors.New("payload and payload_base64 cannot be combined")
 	case l.At != nil && l.In != nil && *l.In != "":
-		return e, errors.New("the fields at and in cannot be combined")
+		return e, errors.New("the fields \"at\" and \"in\" cannot be combined")
 	case l.At != nil:
 		if e.Due, err = cli.ParseDue(string(*l.At), time.Now(), zone); err != nil {
 			return e, err
 		}
 	case l.In != nil:
 		if e.Delay, err = config.ParseSpan(*l.In); err != nil || e.Delay < 0 {
-			return e, fmt.Errorf("field in must be a non-negative duration such as 90m, not %q", *l.In)
+			return e, fmt.Errorf("field \"in\" must be a non-negative duration such as 90m, not %q", *l.In)
 		}
 	}
 	e.MessageID, e.OrderingKey, e.Payload = l.ID, []byte(l.Key), []byte(l.Payload)
@@ -246,7 +246,8 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 	}
 	if l.OnlyIf != nil {
 		if strings.TrimSpace(*l.OnlyIf) == "" { // An unset variable must not silently remove the guard.
-			return e, cli.Usage(errors.New("only_if is empty"), "write a condition, or omit only_if or set it to null")
+			return e, cli.Usage(errors.New("only_if is empty"),
+				"write a condition in only_if; for an event without a condition, omit the field or set it to null")
 		}
 		if e.OnlyIf, err = keys.ParseGuard(*l.OnlyIf, keyspace); err != nil {
 			return e, fmt.Errorf("only_if: %w", err)

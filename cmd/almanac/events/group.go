@@ -25,8 +25,8 @@ func NewGroupCommand(a *cli.App) *cobra.Command {
 		Example: "almanac group describe reminders --group mail",
 		Short:   "Manage consumer groups",
 		Long: `Manage consumer groups. A consumer group is a named reader of a topic that tracks its own
-progress. Every group receives all events of the topic, and divides them among its members, the
-subscribed clients.`,
+progress. Every group receives all events of the topic. Within a group, the events are divided
+among the members, which are the clients that subscribe with the group's name.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}
@@ -59,27 +59,30 @@ type policyFlags struct {
 
 func (f *policyFlags) add(flags *pflag.FlagSet) {
 	cli.SpanVar(flags, &f.deadline, "ack-deadline", 30*time.Second,
-		"how long a consumer has to acknowledge (ack) an event before it is retried")
+		"how long a consumer has to acknowledge (ack) an event. After this time, the event is retried")
 	flags.Uint32Var(&f.attempts, "max-attempts", 5,
-		"dead-letter an event after this many failures (nacks and missed ack deadlines)")
+		"move an event to the dead-letter queue after this many failures. A failure is a nack or a missed ack deadline")
 	flags.Uint32Var(&f.deliveries, "max-deliveries", 20,
-		"dead-letter an event after this many deliveries, whatever their outcome")
+		"move an event to the dead-letter queue after this many deliveries. Unlike --max-attempts, this also counts "+
+			"deliveries that did not end in a failure")
 	cli.SpanVar(flags, &f.backoff, "retry-backoff", time.Second,
-		"delay before the first retry of an event; it doubles with each further failure")
+		"delay before the first retry of an event. The delay doubles after each further failure")
 	cli.SpanVar(flags, &f.backoffMax, "retry-backoff-max", 5*time.Minute, "maximum delay before a retry")
-	flags.BoolVar(&f.ordered, "ordered", false, "deliver events with the same ordering key one at a time, in order")
+	flags.BoolVar(&f.ordered, "ordered", false,
+		"deliver events that have the same ordering key one at a time, in order")
 }
 
 // addLimits adds the advanced policy flags, which `event subscribe` does not have.
 func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 	flags.BoolVar(&f.shared, "shared", false,
-		"deliver events concurrently, even those with the same ordering key (the default mode)")
+		"deliver events concurrently, even if they have the same ordering key. This is the opposite of --ordered "+
+			"(the default mode)")
 	flags.Uint32Var(&f.window, "window", 10_000,
-		"maximum number of events per partition that may be acked out of order")
+		"maximum number of events per partition that can be acked while an earlier event is still unacked")
 	flags.Uint32Var(&f.retryLimit, "retry-limit", 10_000,
 		"maximum number of events per partition that may be waiting for a retry")
 	cli.SpanVar(flags, &f.letters, "dead-retention", 0,
-		"how long dead-lettered events are kept; 0 means until they are purged")
+		"how long to keep events in the dead-letter queue; 0 means until you purge them")
 }
 
 // mode returns the delivery mode that --ordered or --shared selects.
@@ -141,11 +144,17 @@ func newGroupCreateCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create TOPIC --group GROUP",
 		Short: "Create a consumer group",
-		Long: `Create a consumer group. A consumer group is a named reader of a topic, whose members share the
-topic's events. A member acknowledges (acks) each event that it has processed, or rejects
-(nacks) it. Failed events are retried, and finally moved to the group's dead-letter queue.
+		Long: `Create a consumer group. A consumer group is a named reader of a topic. Its members are clients
+that divide the topic's events among themselves.
 
-A group is also created automatically when its first member subscribes.`,
+A member acknowledges (acks) each event that it has processed, and rejects (nacks) each event
+that it failed to process. A failed event is retried. After too many failures, the event moves
+to the group's dead-letter queue.
+
+This command is optional: a group is created automatically when its first member subscribes.
+
+--start accepts an event position, which is an event's place in its partition, such as
+1797518888444-0.`,
 		Example: "almanac group create reminders --group mail --start latest --max-attempts 10",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -169,7 +178,8 @@ A group is also created automatically when its first member subscribes.`,
 	}
 	groupFlag(cmd, &name)
 	cmd.Flags().StringVar(&start, "start", "earliest",
-		"where to start reading: earliest, latest, a time, or a position if the topic has one partition")
+		"where the group starts reading: \"earliest\", \"latest\", a time or an event position. A position works "+
+			"only if the topic has one partition")
 	f.add(cmd.Flags())
 	f.addLimits(cmd.Flags())
 	return cmd
@@ -204,8 +214,9 @@ func newGroupAlterCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "alter TOPIC --group GROUP",
 		Short: "Change the delivery policy of a consumer group",
-		Long: `Change the delivery policy of a consumer group. Only the settings whose flags you pass are
-changed.`,
+		Long: `Change the delivery policy of a consumer group. The policy controls how events are ordered,
+retried and moved to the dead-letter queue. The command changes only the settings that you pass
+as flags.`,
 		Example: "almanac group alter reminders --group mail --retry-backoff 10s",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -241,7 +252,8 @@ func alterGroup(cmd *cobra.Command, a *cli.App, topic, name, done string, p *alm
 func newGroupPauseCommand(a *cli.App, pause bool) *cobra.Command {
 	use, short := "resume", "Resume delivery to a paused consumer group"
 	if pause {
-		use, short = "pause", "Pause delivery to a consumer group; members can still ack the events that they hold"
+		use, short = "pause",
+			"Pause delivery to a consumer group. Members can still ack events that they have already received"
 	}
 	var name string
 	cmd := &cobra.Command{
@@ -303,13 +315,17 @@ func newGroupDescribeCommand(a *cli.App) *cobra.Command {
 		Use:   "describe TOPIC --group GROUP",
 		Short: "Show a consumer group's progress and lag in each partition",
 		Long: `Show a consumer group's progress and lag in each partition. The main columns are:
-  CURSOR     position up to which every event is settled (acked or dead-lettered) or awaits a retry
-  LAG        number of due events that are not settled yet
-  OLDEST     due time of the oldest of those events
-  IN FLIGHT  events that have been delivered to members and are not acked yet
-  RETRYING   events that failed and are waiting for a retry
-  DEAD       events in the dead-letter queue
-  DROPPED    events that the topic's retention deleted before they were settled`,
+  CURSOR     the group's position in the partition, like a committed offset in Kafka
+  LAG        number of due events that the group has not finished
+  OLDEST     due time of the oldest unfinished event
+  IN FLIGHT  number of events that are delivered but not yet acknowledged (acked)
+  RETRYING   number of events that failed and are waiting for a retry
+  DEAD       number of events in the dead-letter queue
+  DROPPED    number of events that retention deleted before the group finished them
+
+An event is finished when it is acked or moved to the dead-letter queue. The cursor advances
+past finished events. It also advances past events that are waiting for a retry, because retries
+are tracked separately.`,
 		Example: "almanac group describe reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -356,7 +372,8 @@ func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 		gone = max(gone, p.GetGoneMs())
 	}
 	if gone > 0 {
-		fmt.Fprintf(to, "the topic has already deleted events that were due up to %s; the group starts after them\n",
+		fmt.Fprintf(to,
+			"the topic no longer retains events that were due at or before %s; the group starts after that time\n",
 			cli.ClockText(gone, time.Local))
 	}
 }
@@ -367,18 +384,21 @@ func newGroupResetCommand(a *cli.App) *cobra.Command {
 	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "reset TOPIC --group GROUP --to PLACE",
-		Short: "Move a consumer group's position, to receive events again or skip them",
-		Long: `Move a consumer group's position, to receive events again or skip them. PLACE is one of:
+		Short: "Move a consumer group backward or forward in its topic, to redeliver or skip events",
+		Long: `Move a consumer group backward or forward in its topic, to redeliver or skip events.
+
+PLACE is the point from which the group continues. It is one of:
   earliest    the oldest event that the topic retains
-  latest      just after all events that are due now
-  a time      such as 'yesterday 9:00'
-  a position  such as 1797518888444-0; requires --partition
+  latest      the point just after the last event that is already due
+  a time      a due time, such as 'yesterday 9:00'
+  a position  an event's place in a partition, such as 1797518888444-0; requires --partition
 
-Events after that place are delivered again, even if the group has acked them. Events before it
-are skipped. Deliveries in flight become void. The dead-letter queue is not changed.
+The group skips all events before that point. It receives all events after that point, including
+events that it has already acknowledged (acked). Deliveries that are in progress during the
+reset are cancelled. The dead-letter queue is not changed.
 
-The command prints how many events are redelivered and skipped. With --dry-run it changes
-nothing. Otherwise it asks for confirmation on a terminal.`,
+The command prints how many events are redelivered and how many are skipped. On a terminal, it
+first asks for confirmation. To see the numbers without changing anything, pass --dry-run.`,
 		Example: "almanac group reset reminders --group mail --to 'yesterday 9:00'",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -422,7 +442,8 @@ nothing. Otherwise it asks for confirmation on a terminal.`,
 		},
 	}
 	groupFlag(cmd, &name)
-	cmd.Flags().StringVar(&to, "to", "", "where the group continues: earliest, latest, a time, or a position")
+	cmd.Flags().StringVar(&to, "to", "",
+		"point from which the group continues: \"earliest\", \"latest\", a time or an event position")
 	cmd.Flags().Uint32Var(&partition, "partition", 0, "reset only this partition (default: all)")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only print how many events would be redelivered or skipped")
 	cli.YesFlag(cmd, &yes)

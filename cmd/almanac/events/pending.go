@@ -25,8 +25,8 @@ func (f *refFlags) add(flags *pflag.FlagSet) {
 	flags.StringVar(&f.id, "id", "", "message ID of the event")
 	flags.StringVar(&f.key, "key", "", "ordering key of the event, if it has one")
 	flags.StringVar(&f.position, "at-position", "",
-		"position of the event, current or as first published; use with --partition instead of --id")
-	flags.Uint32Var(&f.partition, "partition", 0, "partition of the event at --at-position")
+		"position of the event in its partition, such as 1797518888444-0. Requires --partition")
+	flags.Uint32Var(&f.partition, "partition", 0, "partition that contains the event. Use with --at-position")
 }
 
 // ref returns a reference to the event that the flags identify.
@@ -42,7 +42,7 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 			"add the event's message ID with --id")
 	case f.position == "" || !placed:
 		return client.EventRef{}, cli.Usage(errors.New("no event is specified"),
-			"use --id, or --at-position and --partition")
+			"identify the event with --id, or with both --at-position and --partition")
 	}
 	at, err := parsePosition(f.position)
 	return client.EventRef{Partition: f.partition, Handle: at}, err
@@ -82,7 +82,8 @@ func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
 		"time zone for --from, --to and printed times, such as Europe/Berlin or +01:00 (default: local)")
 	flags.StringVar(&f.idPrefix, "id-prefix", "", "select events whose message ID has this prefix")
 	flags.StringArrayVar(&f.headers, "header", nil,
-		"select events with this header, given as NAME=VALUE; if repeated, all must match")
+		"select events that have this header, written as NAME=VALUE. If you repeat the flag, an event must have all "+
+			"the headers")
 }
 
 // filter returns the filter that the flags describe, and the time zone of --tz. parse reads --from
@@ -129,9 +130,9 @@ func newEventListCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list TOPIC",
 		Short: "List the events of a topic in order of due time",
-		Long: `List the events of a topic in order of due time. By default the command lists pending events,
-which are not due yet; --state selects others. An event must match all filter flags. Listing
-does not consume events.`,
+		Long: `List the events of a topic in order of due time. By default, the command lists only pending
+events, which are events that are not due yet. To list due events, use --state. If you pass
+several filters, an event must match all of them. Listing does not consume events.`,
 		Example: `almanac event list reminders --to 'tomorrow 9:00'
 almanac event list reminders --id-prefix order-17/ --state all`,
 		Args: cli.CheckArgs,
@@ -161,7 +162,8 @@ almanac event list reminders --id-prefix order-17/ --state all`,
 		},
 	}
 	f.add(cmd.Flags())
-	cmd.Flags().StringVar(&state, "state", "pending", "which events to list: pending (not due yet), due or all")
+	cmd.Flags().StringVar(&state, "state", "pending",
+		"which events to list: \"pending\" (not due yet), \"due\" or \"all\"")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
 	return cmd
 }
@@ -171,9 +173,15 @@ func newEventGetCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "get TOPIC --id ID",
 		Short: "Show one event and its delivery state in each consumer group",
-		Long: `Show one event and its delivery state in each consumer group. Identify the event by its message
-ID (--id), and add --key if it has an ordering key. For an event without an ID, pass --partition
-and --at-position, as printed by "almanac event publish" or "almanac event list".`,
+		Long: `Show one event and its delivery state in each consumer group.
+
+Identify the event in one of two ways:
+  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By position (its place in a partition): pass --partition and --at-position. Both values
+    are printed by "almanac event publish" and "almanac event list".
+
+Rescheduling gives an event a new position. You can still find the event by its original
+position.`,
 		Example: "almanac event get reminders --id order-17/call",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -256,12 +264,19 @@ func newEventRescheduleCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "reschedule TOPIC --id ID",
 		Short: "Change the due time of a pending event",
-		Long: `Change the due time of a pending event. A pending event is one that is not due yet. Set the new
-time with --at or --in (--in 0s means now), and optionally replace the payload with --payload.
+		Long: `Change the due time of a pending event. An event is pending until its due time. Set the new due
+time with --at or --in. To make the event due now, pass --in 0s.
 
-Identify the event by its message ID (--id, plus --key if it has an ordering key), or by
---partition and --at-position. The result is "moved" with the new position, "already_due",
-"already_cancelled" or "not_found".`,
+Identify the event in one of two ways:
+  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By position (its place in a partition): pass --partition and --at-position. Both values
+    are printed by "almanac event publish" and "almanac event list".
+
+The command prints one of these results:
+  moved              the event was rescheduled; its new position is also printed
+  already_due        the event is already due, and was not changed
+  already_cancelled  the event was cancelled earlier
+  not_found          there is no such event`,
 		Example: "almanac event reschedule reminders --id order-17/call --in 2h",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -42,26 +42,46 @@ func newEventPublishCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "publish TOPIC [PAYLOAD|-]",
 		Short: "Publish events that are due now or at a later time",
-		Long: `Publish events that are due now or at a later time. An event is due immediately unless you pass
---at or --in. If PAYLOAD is -, it is read from stdin. --count N publishes N events with the
-payloads PAYLOAD-1 to PAYLOAD-N and, with --id, the message IDs ID-1 to ID-N.
+		Long: `Publish events that are due now or at a later time. An event is delivered at its due time. By
+default it is due immediately. To schedule it for later, pass --at or --in. To read the payload
+from stdin, pass - as PAYLOAD.
 
---at accepts the time formats listed in "almanac --help". A time without a day means today. A
-time in the past is rejected, with two exceptions for programs that run late: an RFC 3339 time
-up to one day ago, and any past time in milliseconds since 1970, mean now.
+Several events: --count N publishes N events. The suffixes -1 to -N are appended to the payload,
+and also to the message ID if you pass --id.
 
---only-if sets a guard: a condition on keys, in the syntax of "almanac txn". The guard is
-evaluated when the event is due, and consumer groups receive the event only if it holds. Until
-then, the event can be cancelled or rescheduled. Values compare as bytes, not as numbers. For a
-missing key, every comparison of its value is false, even !=; test for it with "absent".
+Times: --at accepts the formats listed in "almanac --help". A time without a date means today.
+Times in the past are rejected, except in two formats that programs use. These past times make
+the event due immediately:
+  - an RFC 3339 time that is at most one day old
+  - any time in milliseconds since 1970
 
---file reads events from a file (- for stdin), one JSON object per line, with these fields:
-payload or payload_base64, id, key, at or in, headers, replace, expect_last, only_if. If the
-cluster rejects an event, the others are still published and the exit code is 1. A line that
-cannot be parsed stops the command after the lines before it are published; fix it and resume
-with --from-line.
+Conditional delivery: --only-if attaches a condition on keys to the event. The condition is
+checked at the due time, and the event is delivered only if the condition holds. Until the due
+time, you can still cancel or reschedule the event. The keys are read from the keyspace given by
+--keyspace. For the syntax, see "almanac txn --help".
 
-If the topic has a rate limit, the command slows down to stay within it.`,
+In a condition, values compare as bytes, not as numbers. Every comparison with the value of a
+missing key is false, even with !=. To test that a key does not exist, write "KEY absent".
+
+Conditional publishing: --expect takes a sequence number. Each published event gets a position
+in its partition, such as 1797518888444-5. The number after the dash is the event's sequence
+number.
+
+Files: --file reads one event per line, as a JSON object with these fields:
+  payload         the payload as text
+  payload_base64  the payload in base64, for binary data
+  headers         an object of header names and values
+  id, key         same as --id and --key
+  at, in          same as --at and --in
+  replace         same as --replace
+  expect_last     same as --expect
+  only_if         same as --only-if
+
+If the cluster rejects an event from the file, the command publishes the other events and exits
+with code 1. If a line cannot be parsed, the command publishes the earlier lines and stops. Fix
+that line, and resume with --from-line.
+
+If the topic has a rate limit, the command slows down to stay within the limit.`,
 		Example: `almanac event publish reminders 'call back' --in 5s
 almanac event publish reminders 'call back' --at 'tomorrow 9:00'
 almanac event publish reminders 'order 17 is not paid' --in 30m --only-if 'orders/17 value = open'
@@ -104,19 +124,25 @@ almanac event publish reminders --file events.jsonl`,
 	}
 	flags := cmd.Flags()
 	f.add(flags)
-	flags.StringVar(&f.file, "file", "", "read events from this file, one JSON object per line; - means stdin")
-	flags.IntVar(&f.fromLine, "from-line", 1, "start at this line of --file")
+	flags.StringVar(&f.file, "file", "",
+		"file of events to publish, with one JSON object per line. Pass - to read from stdin")
+	flags.IntVar(&f.fromLine, "from-line", 1, "with --file: number of the first line to publish")
 	flags.StringVar(&f.id, "id", "",
-		"message ID; publishing the same ID again within the topic's deduplication window has no effect")
+		"message ID, used for deduplication. The topic ignores an event whose ID it has seen within its "+
+			"deduplication window")
 	flags.StringVar(&f.key, "key", "", "ordering key; events with the same key go to the same partition")
 	flags.IntVar(&f.count, "count", 1, "number of events to publish")
-	flags.BoolVar(&f.replace, "replace", false, "if a pending event has the same message ID, replace it with this one")
+	flags.BoolVar(&f.replace, "replace", false,
+		"if a pending (not yet due) event has the same message ID, replace it with the new event")
 	flags.Int64Var(&f.expect, "expect", 0,
-		"publish only if the last event with this --key has this sequence number; -1 means that none may exist")
+		"publish only if the latest event with the same ordering key has this sequence number. Pass -1 to require "+
+			"that no event has that key")
 	flags.StringVar(&f.onlyIf, "only-if", "",
-		"deliver only if this condition holds at the due time, such as 'orders/17 value = open and carts/17 absent'")
+		"deliver the event only if this condition on keys holds at the due time. Example: 'orders/17 value = open "+
+			"and carts/17 absent'")
 	cli.KeyspaceVar(flags, &a.Keyspace)
-	flags.BoolVar(&f.atomic, "atomic", false, "publish all events or none; they must have the same ordering key")
+	flags.BoolVar(&f.atomic, "atomic", false,
+		"publish either all of the events or none. All events must have the same ordering key")
 	return cmd
 }
 
@@ -141,7 +167,8 @@ func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.New
 	case f.file != "" && (!e.Due.IsZero() || cmd.Flags().Changed("in") || many || f.id != "" ||
 		f.key != "" || cmd.Flags().NArg() == 2):
 		err = cli.Usagef(
-			"--file cannot be combined with PAYLOAD, --at, --in, --id, --key or --count; set these in the file")
+			"--file cannot be combined with PAYLOAD, --at, --in, --id, --key or --count; set each event's fields in " +
+				"the file instead")
 	case f.fromLine < 1 || f.file == "" && cmd.Flags().Changed("from-line"):
 		err = cli.Usagef("--from-line requires --file and must be at least 1")
 	case many && f.count < 1:
@@ -300,8 +327,8 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
 			if cancelled[i] {
 				p.cancelledNotice.Do(func() {
-					fmt.Fprintf(p.Err, "event %s was cancelled, and its ID is still reserved: nothing was published; "+
-						"use --replace to publish it anyway\n", cli.Printable([]byte(id.MessageID)))
+					fmt.Fprintf(p.Err, "nothing was published: event %s was cancelled earlier, and its message ID is "+
+						"still reserved; to publish anyway, pass --replace\n", cli.Printable([]byte(id.MessageID)))
 				})
 			}
 			return nil
@@ -408,7 +435,7 @@ func (p *publisher) partialError(err error, line int, twice bool) error {
 	}
 	remedy := fmt.Sprintf("then resume with --from-line %d", line)
 	if twice {
-		remedy += "; events from that line onward that have no ID may be published twice"
+		remedy += "; resuming may publish duplicates of events that have no message ID"
 	}
 	return cli.Partial(fmt.Errorf("%w; published so far: %s of the file", err, eventCount(uint64(p.published))), remedy)
 }

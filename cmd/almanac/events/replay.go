@@ -32,7 +32,7 @@ func (f *replayFlags) options(cmd *cobra.Command) (zone *time.Location, err erro
 	switch {
 	case f.position != "" && f.o.Partition == nil:
 		return nil, cli.Usage(errors.New("--position requires --partition"),
-			"pass both, as shown by `almanac event list`")
+			"pass both --partition and --position, as shown by `almanac event list`")
 	case f.position != "" && (f.filter.from != "" || f.token != ""):
 		return nil, cli.Usagef(
 			"--position cannot be combined with --from or --token: each sets where the replay starts")
@@ -67,16 +67,20 @@ func newEventReplayCommand(a *cli.App) *cobra.Command {
 		Use:   "replay TOPIC",
 		Short: "Print past events again, or redeliver them to a consumer group",
 		Long: `Print past events again, or redeliver them to a consumer group. The command reads the events
-that are already due, in order of due time, whether or not groups have acked them. Cancelled
-events are left out. An event must match all filter flags.
+that are already due, in order of due time. It includes events that consumer groups have
+acknowledged, and omits cancelled events. If you pass several filters, an event must match all
+of them.
 
---speed reproduces the intervals between the due times: 1 is the original pace, and 60 plays an
-hour in a minute.
+By default, events are printed as fast as possible. With --speed, the command pauses between
+events according to their due times. --speed 1 replays at the original pace, and --speed 60
+replays an hour in one minute.
 
-With --group, the events are not printed. They are delivered to that group again, regardless of
-their earlier outcome, as fast as its members process them. Other groups are not affected.
+With --group, the events are delivered to that consumer group instead of being printed. The
+group receives them as fast as it can process them, even if it has processed them before. Other
+groups are not affected.
 
-An interrupted replay prints a token. To resume, run the same command with --token.`,
+If the replay is interrupted, it prints a resume token. To continue, run the same command again
+and pass the token with --token.`,
 		Example: `almanac event replay reminders --from 'yesterday 9:00' --to 'yesterday 10:00' --speed 60
 almanac event replay reminders --id-prefix order-17/ --group mail`,
 		Args: cli.CheckArgs,
@@ -87,7 +91,8 @@ almanac event replay reminders --id-prefix order-17/ --group mail`,
 			}
 			f.o.Gone = func(last time.Time) {
 				fmt.Fprintf(a.Err,
-					"the topic has already deleted events that were due up to %s; the replay starts after them\n",
+					"the topic no longer retains events that were due at or before %s; the replay starts after "+
+						"that time\n",
 					cli.ClockText(last.UnixMilli(), zone))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -104,15 +109,16 @@ almanac event replay reminders --id-prefix order-17/ --group mail`,
 	}
 	flags := cmd.Flags()
 	f.filter.add(flags)
-	flags.StringVar(&f.position, "position", "", "start at this position instead of at --from; requires --partition")
+	flags.StringVar(&f.position, "position", "", "start at this event position, such as 1797518888444-0. Requires "+
+		"--partition, and cannot be combined with --from")
 	flags.Uint32Var(&f.partition, "partition", 0, "replay only this partition (default: all)")
 	flags.IntVar(&f.o.Count, "count", 0, "maximum number of events to replay (default: all)")
 	flags.Float64Var(&f.o.Speed, "speed", 0,
-		"replay at this multiple of the original pace (default: as fast as possible)")
+		"replay speed relative to the original pace; 2 means twice as fast (default: as fast as possible)")
 	flags.StringVar(&f.group, "group", "", "deliver the events to this consumer group instead of printing them")
-	flags.IntVar(&f.rate, "rate", 0, "maximum number of events per second; requires --group (default: no limit)")
+	flags.IntVar(&f.rate, "rate", 0, "with --group: maximum number of events to deliver per second (default: no limit)")
 	flags.StringVar(&f.token, "token", "",
-		"resume an interrupted replay with the token that it printed; keep the other flags the same")
+		"resume token that an interrupted replay printed. Pass the same other flags as in that replay")
 	return cmd
 }
 

@@ -37,30 +37,51 @@ func newEventSubscribeCommand(a *cli.App) *cobra.Command {
 		Short: "Receive events as a member of a consumer group, and print or process them",
 		Long: `Receive events as a member of a consumer group, and print or process them.
 
-By default the command prints each event and then acknowledges (acks) it. A line shows the topic
-and partition, position, due time, delivery delay and payload. Before exiting, the command waits
-until its acks are committed, and returns any unprinted events to the group.
+Printing: by default, the command prints each event and then acknowledges (acks) it. Each line
+shows the event's topic, partition, position in the partition, due time, delivery delay and
+payload. Before the command exits, it waits until its acks are committed. Events that it
+received but did not print go back to the group.
 
-Do not pipe this output into a worker. An event is acked as soon as it is written to the pipe,
-so a worker that dies loses the events that it has not handled yet. Use --exec instead.
+Do not pipe this output into a worker program. Each event is acked as soon as it is written to
+the pipe. If the worker dies, the events that it has not processed yet are lost. Use --exec
+instead.
 
---exec runs a shell command for each event, one at a time, with the payload on stdin. Exit
-status 0 acks the event. Any other status rejects (nacks) it, with the last line of stderr as
-its error. The ack deadline is extended while the command runs, and --timeout or a signal lets
-it finish. If the shell cannot run the command and no run has succeeded yet, subscribe stops.
+Processing: --exec takes a shell command, called the handler. The handler runs once per event,
+one event at a time, and reads the payload from stdin.
+  - If the handler exits with status 0, the event is acked.
+  - With any other status, the event is rejected (nacked). The last line of the handler's
+    stderr is recorded as the error message.
+  - While the handler runs, the event's ack deadline is extended automatically.
+  - After a signal or --timeout, a running handler is allowed to finish.
+  - If the shell cannot start the handler, the subscription stops. This check applies only
+    until the handler's first successful run.
 
-The command receives the event's metadata in the environment variables ALMANAC_EVENT_TOPIC,
-_GROUP, _PARTITION, _POSITION, _ID, _KEY, _DUE_MS, _ATTEMPT, _FAILURES and _REPLAYED. A header
-such as trace-id becomes ALMANAC_EVENT_HEADER_TRACE_ID. A value that contains a zero byte is
-base64-encoded, in a variable whose name ends in _BASE64.
+The handler receives the event's metadata in these environment variables:
+  ALMANAC_EVENT_TOPIC      topic
+  ALMANAC_EVENT_GROUP      consumer group
+  ALMANAC_EVENT_PARTITION  partition
+  ALMANAC_EVENT_POSITION   position in the partition, such as 1797518888444-0
+  ALMANAC_EVENT_ID         message ID
+  ALMANAC_EVENT_KEY        ordering key
+  ALMANAC_EVENT_DUE_MS     due time, in milliseconds since 1970
+  ALMANAC_EVENT_ATTEMPT    number of this delivery attempt
+  ALMANAC_EVENT_FAILURES   number of failed attempts so far
+  ALMANAC_EVENT_REPLAYED   "true" if the event is being replayed
 
-If the group does not exist, it is created with the policy that the flags specify, and starts at
-the earliest retained event or at --start. An existing group continues from its current
-position, and any policy flags must match its policy.
+Each event header also gets a variable. For example, the header "trace-id" becomes
+ALMANAC_EVENT_HEADER_TRACE_ID. If a value contains a zero byte, the value is base64-encoded and
+_BASE64 is appended to the variable's name.
 
---nack rejects the printed events instead of acking them. The group retries a nacked event after
-a delay, and moves it to its dead-letter queue after too many failures, or immediately with
---give-up.`,
+Rejecting: --nack rejects the printed events instead of acking them. The group retries a nacked
+event after a delay. After too many failures, the event moves to the group's dead-letter queue.
+To move it there on the first nack, pass --give-up.
+
+New groups: if the group does not exist, the command creates it. The group starts at the point
+given by --start. Its delivery policy is set by --ack-deadline, --max-attempts,
+--max-deliveries, --ordered, --retry-backoff and --retry-backoff-max.
+
+Existing groups: an existing group continues where it left off. If you pass a policy flag, its
+value must match the group's current setting.`,
 		Example: `almanac event subscribe reminders --group me --count 1
 almanac event subscribe jobs --group workers --exec ./handle-job`,
 		Args: cli.CheckArgs,
@@ -74,7 +95,8 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 			case cmd.Flags().Changed("timeout") && f.timeout <= 0:
 				return cli.Usagef("--timeout must be greater than 0")
 			case f.nackAll && cmd.Flags().Changed("exec"):
-				return cli.Usagef("--nack and --exec cannot be combined: the command's exit status selects ack or nack")
+				return cli.Usagef("--nack and --exec cannot be combined, because with --exec the handler's exit " +
+					"status decides whether an event is acked or nacked")
 			case !f.nackAll && !cmd.Flags().Changed("exec") && f.nack != client.NackOptions{}:
 				return cli.Usagef("--nack-delay, --give-up and --error require --nack or --exec")
 			case f.nack.Delay < 0:
@@ -101,19 +123,23 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 	flags.StringVar(&f.group, "group", "", "name of the consumer group to join")
 	flags.IntVar(&f.count, "count", 0, "exit after this many deliveries (default: no limit)")
 	cli.SpanVar(flags, &f.timeout, "timeout", 0,
-		"exit after this long; the exit code is 3 if fewer than --count events were received")
+		"exit after this long. If fewer than --count events have arrived by then, the exit code is 3")
 	flags.StringVar(&start, "start", "earliest",
-		"where a new group starts: earliest, latest, a time, or a position if the topic has one partition")
+		"where a new group starts reading: \"earliest\", \"latest\", a time or an event position. A position works "+
+			"only if the topic has one partition")
 	f.limits.add(flags)
 	flags.StringVar(&f.exec, "exec", "",
-		"shell command to run for each event, with the payload on stdin; exit status 0 acks")
+		"shell command (the handler) to run for each event. It reads the payload from stdin, and acks the event by "+
+			"exiting with status 0")
 	flags.BoolVar(&f.nackAll, "nack", false, "reject (nack) the events instead of acking them")
 	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0,
-		"with --nack or --exec: delay before a nacked event is retried (default: the group's backoff)")
+		"with --nack or --exec: delay before a nacked event is retried. 0 uses the group's retry backoff (default: "+
+			"the group's backoff)")
 	flags.BoolVar(&f.nack.GiveUp, "give-up", false,
 		"with --nack or --exec: move nacked events to the dead-letter queue without retrying")
 	flags.StringVar(&f.nack.Error, "error", "",
-		"with --nack or --exec: error message to record with a nack, shown in the dead-letter queue")
+		"with --nack or --exec: error message to record for each nacked event. The dead-letter queue shows this "+
+			"message")
 	return cmd
 }
 

@@ -17,18 +17,18 @@ func newEventTailCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "tail TOPIC",
 		Short: "Print events as they become due, without consuming them",
-		Long: `Print events as they become due, without consuming them. The command prints the events of a
-topic in order of due time until you interrupt it. It uses no consumer group, so every running
-tail sees every event and no group is affected.
+		Long: `Print the events of a topic as they become due, until you interrupt the command. The command
+does not consume the events, and does not affect any consumer group. If you run it several times
+in parallel, each instance sees every event.
 
-An event must match all filter flags. If a node fails, the command continues on another node
-without missing events.`,
+If you pass several filters, an event must match all of them. If a node fails, the command
+continues on another node without missing events.`,
 		Example: "almanac event tail reminders\nalmanac event tail reminders --from 9:00 --id-prefix order-17/",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.to != "" {
 				return cli.Usage(errors.New("--to cannot be used with tail, which follows new events indefinitely"),
-					"use `almanac event replay` for a bounded time range")
+					"to read events up to a given time, use `almanac event replay`")
 			}
 			if o.Count < 0 || o.Count == 0 && cmd.Flags().Changed("count") {
 				return cli.Usagef("--count must be at least 1")
@@ -39,7 +39,8 @@ without missing events.`,
 				return err
 			}
 			o.Gone = func(last time.Time) {
-				fmt.Fprintf(a.Err, "the topic deleted events that were due up to %s before they could be shown\n",
+				fmt.Fprintf(a.Err, "some events were missed: the topic deleted the events due at or before %s before "+
+					"they could be printed\n",
 					cli.ClockText(last.UnixMilli(), zone))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {

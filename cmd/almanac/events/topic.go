@@ -20,7 +20,7 @@ func NewTopicCommand(a *cli.App) *cobra.Command {
 	topic := &cobra.Command{
 		Use:     "topic",
 		Example: "almanac topic create reminders",
-		Short:   "Manage topics, the named streams of events",
+		Short:   "Manage topics, which are named streams of events",
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
@@ -35,9 +35,9 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create TOPIC",
 		Short: "Create a topic",
-		Long: `Create a topic. A topic is a named stream of events. It is divided into partitions, each of
-which orders its events by due time. The partitions are stored in ranges, the units in which the
-cluster replicates and moves data.`,
+		Long: `Create a topic. A topic is a named stream of events. It is divided into partitions, and each
+partition orders its events by due time. Partitions are stored in shards, which are called
+ranges. Each range is replicated on several nodes.`,
 		Example: "almanac topic create reminders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -72,13 +72,14 @@ cluster replicates and moves data.`,
 		},
 	}
 	flags := cmd.Flags()
-	flags.Uint32Var(&o.Partitions, "partitions", 8, "number of partitions; cannot be changed later")
-	flags.StringVar(&o.Protocol, "protocol", "raft", "replication protocol: raft or chain")
+	flags.Uint32Var(&o.Partitions, "partitions", 8, "number of partitions. It cannot be changed later")
+	flags.StringVar(&o.Protocol, "protocol", "raft", "replication protocol: \"raft\" or \"chain\" (chain replication)")
 	flags.Uint32Var(&o.Replicas, "replicas", 0, "number of replicas of each range (default: the cluster's default)")
 	cli.PlacementFlags(flags, &o.In, &o.LeadersIn)
 	l.flags(flags)
 	flags.BoolVar(&o.KeyIndex, "key-index", false,
-		"index events by ordering key, which event publish --expect requires; cannot be changed later")
+		"keep an index of events by ordering key. The index is required for \"almanac event publish --expect\", and "+
+			"cannot be added later")
 	flags.BoolVar(&o.IfNotExists, "if-not-exists", false, "succeed without changes if the topic already exists")
 	return cmd
 }
@@ -93,17 +94,19 @@ type topicLimits struct {
 
 func (l *topicLimits) flags(flags *pflag.FlagSet) {
 	flags.Var(&l.event, "max-event-bytes",
-		"maximum size of an event, including headers, ID and key; 0 means no topic limit")
+		"maximum size of an event, including its headers, message ID and ordering key. With 0, only the server's "+
+			"limits apply")
 	cli.SpanVar(flags, &l.horizon, "max-horizon", 0,
-		"how far in the future events may be scheduled; 0 means no topic limit")
+		"how far in the future an event may be scheduled. With 0, only the server's limit applies")
 	cli.SpanVar(flags, &l.window, "dedup-window", 7*24*time.Hour,
-		"how long a message ID is remembered to drop duplicates; always at least until its event is due")
+		"how long after a publish the topic ignores other events with the same message ID. Duplicates are also "+
+			"ignored for as long as the first event is not due")
 	cli.SpanVar(flags, &l.retention, "retention", 0, "how long events are kept after they become due; 0 means forever")
 	flags.Var(&l.retained, "retention-bytes",
 		"delete the oldest events when the topic exceeds this size; 0 means no limit")
 	flags.BoolVar(&l.hard, "retention-hard", false,
-		"let retention delete events even if a consumer group has not finished with them")
-	flags.Var(&l.quota, "quota-bytes", "reject publishes while the topic exceeds this size; 0 means no limit")
+		"apply the retention limits even to events that a consumer group has not processed yet")
+	flags.Var(&l.quota, "quota-bytes", "reject new events while the topic is larger than this size; 0 means no limit")
 	flags.Uint64Var(&l.events, "rate-events", 0, "maximum number of events published per second; 0 means no limit")
 	flags.Var(&l.bytes, "rate-bytes", "maximum number of bytes published per second; 0 means no limit")
 }
@@ -166,10 +169,11 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "alter TOPIC",
 		Short: "Change the settings of a topic",
-		Long: `Change the settings of a topic. Only the settings whose flags you pass are changed.
+		Long: `Change the settings of a topic. The command changes only the settings that you pass as flags.
 
-With --protocol, the command waits until all of the topic's ranges (its units of replication)
-have switched protocol. --no-wait and --timeout control that wait.`,
+A topic is stored in shards, which are called ranges. If you change --protocol, the command
+waits until all of the topic's ranges use the new protocol. To skip the wait, pass --no-wait. To
+limit the wait, pass --timeout.`,
 		Example: `almanac topic alter reminders --replicas 5
 almanac topic alter reminders --in region=eu
 almanac topic alter reminders --dedup-window 1d`,

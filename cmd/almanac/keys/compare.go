@@ -41,7 +41,8 @@ func (p *parser) comparison() (c comparison, err error) {
 		return c, nil
 	case "value", "version", "create", "mod":
 	default:
-		return c, fmt.Errorf("column %d: expected exists, absent, value, version, create or mod, but found %q",
+		return c, fmt.Errorf("column %d: expected \"exists\", \"absent\", \"value\", \"version\", \"create\" or "+
+			"\"mod\" after the key, but found %q",
 			what.column, what.text)
 	}
 	how, err := p.next("=, !=, < or >")
@@ -137,7 +138,7 @@ func (p *parser) guard() (g client.Guard, err error) {
 func ParseGuard(text, keyspace string) (client.Guard, error) {
 	p := parser{keyspace: keyspace}
 	if strings.ContainsAny(text, "\r\n") {
-		return client.Guard{}, errors.New("a guard must be on a single line")
+		return client.Guard{}, errors.New("an \"only if\" condition must be on a single line")
 	}
 	if err := p.split(text); err != nil {
 		return client.Guard{}, err

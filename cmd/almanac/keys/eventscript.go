@@ -56,7 +56,7 @@ func (p *parser) cancel() error {
 	cancel := (*client.Tx).Cancel
 	if condition, ok := o["if"]; ok {
 		if !strings.EqualFold(condition.text, "pending") {
-			return fmt.Errorf("column %d: expected \"pending\" after \"if\" in a cancel, but found %q",
+			return fmt.Errorf("column %d: expected \"pending\" after \"if\" in a \"cancel\" statement, but found %q",
 				condition.column, condition.text)
 		}
 		cancel = (*client.Tx).CancelIfPending
@@ -131,7 +131,8 @@ func (p *parser) options(names ...string) (options, error) {
 			return o, nil
 		}
 		if _, twice := o[known]; twice || !slices.Contains(names, known) {
-			return nil, fmt.Errorf("column %d: expected one of %s, each at most once, but found %q",
+			return nil, fmt.Errorf(
+				"column %d: expected one of the options %s, but found %q; each option may appear only once",
 				name.column, strings.Join(names, ", "), name.text)
 		}
 		value, err := p.next("the value of " + known)
@@ -171,7 +172,7 @@ func (o options) event() (e client.NewEvent, err error) {
 // ref returns a reference to the event that the options identify.
 func (p *parser) ref(o options) (client.EventRef, error) {
 	if _, ok := o["id"]; !ok {
-		return client.EventRef{}, p.errorf("the event's id is missing")
+		return client.EventRef{}, p.errorf("the event's id is missing: add \"id ID\"")
 	}
 	return client.EventRef{MessageID: o["id"].text, OrderingKey: []byte(o["key"].text)}, nil
 }

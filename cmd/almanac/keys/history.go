@@ -15,8 +15,9 @@ func newHistoryCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "history KEY",
 		Short: "List the versions of a key, newest first",
-		Long: `List the versions of a key, newest first. A deletion also counts as a version. The keyspace's
-history setting determines how long old versions are kept; see "almanac keyspace describe".`,
+		Long: `List the versions of a key, newest first. A deletion also counts as a version. Old versions are
+kept for a limited time, which is a setting of the keyspace. To see that setting, run
+"almanac keyspace describe".`,
 		Example: "almanac kv history users/ada\nalmanac kv history users/ada --limit 0 -o json",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -34,16 +34,16 @@ func newGetCommand(a *cli.App) *cobra.Command {
 	var limit int64
 	cmd := &cobra.Command{
 		Use:   "get KEY [END]",
-		Short: "Read a key, a range of keys, or all keys with a prefix",
-		Long: `Read a key, a range of keys, or all keys with a prefix. With END, the command reads the keys
-from KEY up to, but not including, END.
+		Short: "Read one key, an interval of keys, or all keys with a prefix",
+		Long: `Read one key, an interval of keys, or all keys with a prefix. To read an interval, pass END. The
+interval runs from KEY (inclusive) to END (exclusive).
 
-A revision is the timestamp of a write. --consistency selects how fresh the result must be:
-  linearizable  the latest committed data
-  at=REVISION   the data as of that revision, like --rev
-  bounded=AGE   data that is stale by at most AGE, such as 5s
-  versions=N    data that is at most N writes behind, in a keyspace with chain replication
-  local         whatever the replica has, without contacting other nodes`,
+--consistency selects how fresh the result must be:
+  linearizable  read the latest committed data
+  at=REVISION   read the data as of that revision (the timestamp of a write); same as --rev
+  bounded=AGE   allow data that is stale by at most AGE, such as 5s
+  versions=N    allow data that is at most N writes behind; requires chain replication
+  local         read a replica's local data, however stale, without contacting other nodes`,
 		Example: `almanac kv get users/ada
 almanac kv get users/ --prefix
 almanac kv get users/ada --consistency bounded=5s --explain`,
@@ -101,10 +101,10 @@ func newScanCommand(a *cli.App) *cobra.Command {
 	var o client.ScanOptions
 	cmd := &cobra.Command{
 		Use:   "scan [START [END]]",
-		Short: "Stream any number of keys in order, from one consistent snapshot",
-		Long: `Stream any number of keys in order, from one consistent snapshot. Without arguments the command
-reads all keys. Otherwise it reads from START, up to but not including END. Keys are printed as
-they arrive, each followed by a tab and its value.`,
+		Short: "Stream keys in sorted order from one consistent snapshot, without a size limit",
+		Long: `Stream any number of keys in order, from one consistent snapshot. Without arguments, the command
+reads all keys. With arguments, it reads from START (inclusive) to END (exclusive). Each output
+line contains a key, a tab and the key's value.`,
 		Example: "almanac kv scan users/ --prefix\nalmanac kv scan --keys-only --reverse",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -203,8 +203,8 @@ func newPutCommand(a *cli.App) *cobra.Command {
 		Long: `Write a key, optionally only if a condition holds. The command prints the revision (timestamp)
 of the write.
 
-For large or binary values, pass - as VALUE to read it from stdin, or use --file. If the value
-begins with a dash, put -- before the arguments: almanac kv put -- temperature -5`,
+To read the value from a file, use --file. To read the value from stdin, pass - as VALUE. If the
+value begins with a dash, put -- before the arguments: almanac kv put -- temperature -5`,
 		Example: "almanac kv put users/ada 'balance 100'\nalmanac kv put users/ada/photo --file ada.png",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -246,7 +246,7 @@ begins with a dash, put -- before the arguments: almanac kv put -- temperature -
 	cmd.Flags().StringVar(&file, "file", "", "read the value from this file")
 	cmd.Flags().BoolVar(&ifAbsent, "if-absent", false, "write only if the key does not exist")
 	cmd.Flags().Uint64Var(&ifRev, "if-rev", 0,
-		"write only if the key was last modified at this revision; 0 means that it must not exist")
+		"write only if the key was last modified at this revision. Pass 0 to require that the key does not exist")
 	return cmd
 }
 
@@ -254,13 +254,16 @@ func newDelCommand(a *cli.App) *cobra.Command {
 	var prefix, yes bool
 	cmd := &cobra.Command{
 		Use:   "del KEY [END]",
-		Short: "Delete a key, a range of keys, or all keys with a prefix",
-		Long: `Delete a key, a range of keys, or all keys with a prefix. With END, the command deletes the keys
-from KEY up to, but not including, END. An empty END deletes all keys from KEY to the end of the
-keyspace.
+		Short: "Delete one key, an interval of keys, or all keys with a prefix",
+		Long: `Delete one key, an interval of keys, or all keys with a prefix.
 
-Deleting all keys, with the prefix "" or with "" as both KEY and END, asks for confirmation on a
-terminal, and requires --yes elsewhere.`,
+To delete an interval, pass END. The interval runs from KEY (inclusive) to END (exclusive). If
+END is the empty string "", the interval runs to the end of the keyspace.
+
+To delete all keys of the keyspace, run one of these commands:
+  almanac kv del "" --prefix
+  almanac kv del "" ""
+Both commands ask for confirmation. If there is no terminal to ask on, you must pass --yes.`,
 		Example: "almanac kv del users/ada\nalmanac kv del users/ --prefix",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {

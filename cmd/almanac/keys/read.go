@@ -22,9 +22,9 @@ type readFlags struct {
 func (f *readFlags) add(flags *pflag.FlagSet) {
 	flags.Uint64Var(&f.rev, "rev", 0, "read the data as of this revision (the timestamp of a write)")
 	flags.StringVar(&f.consistency, "consistency", "linearizable", Consistencies)
-	flags.Uint64Var(&f.from, "from", 0, "ID of the node whose replica must serve the read; 0 means any")
+	flags.Uint64Var(&f.from, "from", 0, "ID of the node that must serve the read; 0 means any node")
 	flags.BoolVar(&f.explain, "explain", false,
-		"also show which node served the read, by which path, and how stale the result may be")
+		"also show which node served the read, which read method it used, and how stale the result may be")
 }
 
 // options returns the read options that the flags select. With --explain, the read fills in info;

@@ -43,7 +43,8 @@ type wipe struct {
 func parse(content []byte, keyspace string) (*script, error) {
 	text, err := cli.DecodeText(content)
 	if err != nil {
-		return nil, errors.New("the script is not UTF-8 text; write other bytes as \"\\xff\"")
+		return nil, errors.New(
+			"the script is not UTF-8 text; write binary data as escapes in double quotes, such as \"\\xff\"")
 	}
 	s, p := &script{}, parser{keyspace: keyspace}
 	p.into = &s.then
@@ -105,8 +106,8 @@ func (p *parser) split(line string) error {
 		if rest[0] == '#' {
 			// In `put door Gate #5`, the number is more likely part of the value than a comment.
 			if n := len(p.words); n > 1 && !p.words[n-1].quoted && len(rest) > 1 && '0' <= rest[1] && rest[1] <= '9' {
-				return fmt.Errorf("column %d: # before a digit is ambiguous; put the whole value in quotes, "+
-					"or start a comment with # and a space", column)
+				return fmt.Errorf("column %d: # followed by a digit could be a value or a comment; for a value, put "+
+					"it in quotes; for a comment, add a space after #", column)
 			}
 			return nil
 		}
@@ -207,7 +208,8 @@ func (p *parser) value() ([]byte, error) {
 	if len(p.words) > 0 && !p.words[0].quoted && strings.HasPrefix(p.words[0].text, "@") {
 		b, err := os.ReadFile(p.words[0].text[1:])
 		if err != nil {
-			return nil, p.errorf("%v; put a value that begins with @ in quotes", err)
+			return nil, p.errorf("%v; a value that begins with @ names a file; to use it literally, put it in quotes",
+				err)
 		}
 		p.words = p.words[1:]
 		return b, nil
@@ -321,7 +323,8 @@ func (p *parser) statement(s *script) error {
 	case "move":
 		return p.move()
 	default:
-		return fmt.Errorf("column %d: unknown statement %q; use in, if, else, put, del, get, publish, cancel or move",
+		return fmt.Errorf(
+			"column %d: unknown statement %q; the statements are: in, if, else, put, del, get, publish, cancel, move",
 			name.column, name.text)
 	}
 	return nil

@@ -149,15 +149,15 @@ func TestScriptSyntaxErrors(t *testing.T) {
 		"else\nget a":             "line 1, column 1: \"else\" requires a preceding \"if\"",
 		"if a value == b\nget a":  "expected =",
 		"if a mod = x\nget a":     "line 1, column 12: expected a non-negative integer, but found \"x\"",
-		"if a size = 5\nget a":    "column 6: expected exists, absent",
+		"if a size = 5\nget a":    "column 6: expected \"exists\", \"absent\"",
 		"put a @/no/such/file":    "no such file",
 		"put a caf\xe9":           "not UTF-8",
 		"if a value =\nget a":     "line 1, column 13: the value is missing",
 		"if a exists really\nget": "line 1, column 13: unexpected \"really\"",
 		"publish t":               "line 1, column 10: the value is missing",
 		"publish t p at":          "line 1, column 15: the value of at is missing",
-		"publish t p id a id b": "line 1, column 18: expected one of at, in, id, key, only if, each at most once, " +
-			"but found \"id\"",
+		"publish t p id a id b": "line 1, column 18: expected one of the options at, in, id, key, only if, " +
+			"but found \"id\"; each option may appear only once",
 		"publish t p id \"\"":    "line 1, column 16: the value of id must not be empty",
 		"publish t p in 1m at 9": "line 1, column 22: \"at\" and \"in\" cannot be combined",
 		"publish t p in soon":    "line 1, column 16: ",
@@ -172,7 +172,7 @@ func TestScriptSyntaxErrors(t *testing.T) {
 		"put a 'it''s'":              "line 1, column 11: expected a space",
 		"put a “open”":               "line 1, column 7: “ is a curly quote",
 		"if ‘a’ exists\nget a":       "line 1, column 4: ‘ is a curly quote",
-		"put a Gate #5":              "line 1, column 12: # before a digit is ambiguous",
+		"put a Gate #5":              "line 1, column 12: # followed by a digit could be a value or a comment",
 		"cancel t id a if due":       "line 1, column 18: expected \"pending\"",
 		"put a b\nin default\ndel a": "line 3, column 5: line 1 already changes key \"a\",",
 

@@ -19,19 +19,45 @@ func NewTxnCommand(a *cli.App) *cobra.Command {
 		Use:   "txn",
 		Short: "Run a script that changes keys and events in one atomic transaction",
 		Long: `Run a script that changes keys and events in one atomic transaction. The script is read from
-stdin or --file, and has one statement per line:
-  in KEYSPACE                      use this keyspace for the following statements
-  if CONDITION                     run the statements only if every condition holds
-  else                             run the statements that follow if a condition fails
-  put KEY VALUE                    write a key
-  del KEY [to END | prefix]        delete a key, a range of keys, or a prefix
-  get KEY [to END | prefix]        read and print keys
-  publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY] [only if CONDITION]
-  cancel TOPIC id ID [key KEY] [if pending]
-  move TOPIC id ID [key KEY] (in DURATION | at TIME)     reschedule an event
+stdin, or from the file given by --file. It has one statement per line.
 
-A CONDITION is "KEY exists", "KEY absent", or KEY followed by value, version, create or mod (the
-revisions of its creation and last modification), one of = != < >, and an operand. For example:
+Control statements:
+  in KEYSPACE     use this keyspace for the statements that follow
+  if CONDITION    run the script only if CONDITION holds; with several "if" lines, all must hold
+  else            run the statements after this line instead if a condition does not hold
+
+Statements on keys:
+  put KEY VALUE   write a key
+  get KEY         read and print a key
+  get KEY to END  read the keys from KEY (inclusive) to END (exclusive)
+  get KEY prefix  read all keys that start with KEY
+  del KEY         delete a key
+  del KEY to END  delete the keys from KEY (inclusive) to END (exclusive)
+  del KEY prefix  delete all keys that start with KEY
+
+Statements on events:
+  publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY] [only if CONDITION]
+      publish an event that is due now, after DURATION, or at TIME
+  cancel TOPIC id ID [key KEY] [if pending]
+      cancel an event
+  move TOPIC id ID [key KEY] (in DURATION | at TIME)
+      change the due time of an event
+
+In the statements on events, ID is the event's message ID, and KEY is its ordering key. To
+cancel or move an event that has an ordering key, you must include "key KEY".
+
+A CONDITION has one of these forms:
+  KEY exists
+  KEY absent
+  KEY FIELD OP OPERAND
+
+OP is one of =, !=, < and >. FIELD is one of:
+  value    the key's value
+  version  the key's version number
+  create   the revision (timestamp) at which the key was created
+  mod      the revision at which the key was last modified
+
+Example script:
   in shop
   if orders/17 value = open
   put orders/17 paid
@@ -43,19 +69,28 @@ revisions of its creation and last modification), one of = != < >, and an operan
   else
   get orders/17
 
-Values compare as bytes, not as numbers: 9 > 50 is true. For a missing key, every comparison of
-its value is false, even !=, and its version, create and mod are 0. Test for it with absent.
+Comparisons: values compare as bytes, not as numbers. For example, 9 > 50 is true.
 
-The conditions after "only if", joined by "and", are evaluated when the event is due. Consumer
-groups receive the event only if all of them hold. A move, or a cancel without "if pending",
-fails the whole script if its event is already due or does not exist. Add "key KEY" to either if
-the event has an ordering key.
+Missing keys: every comparison with the value of a missing key is false, even with !=. The
+fields "version", "create" and "mod" of a missing key are 0. To test that a key does not exist,
+write "KEY absent".
 
-Put a word that contains spaces in straight quotes: "double quotes" support escapes such as \n,
-and 'single quotes' do not. @FILE stands for the contents of a file, and # starts a comment. A
-get also sees the script's earlier writes, with revision 0.
+Conditional delivery: a condition after "only if" is checked later, at the event's due time. The
+event is delivered only if the condition holds at that time. To require several conditions, join
+them with "and".
 
-The exit code is 0 whether or not the conditions hold, unless you pass --exit-code.`,
+Events that are no longer pending: "cancel" and "move" fail the whole script if the event is
+already due or does not exist. To make "cancel" skip such an event instead, add "if pending".
+
+Reading your own writes: "get" sees the writes of earlier statements in the script. Those writes
+are not committed yet, so their revision is shown as 0.
+
+Quoting: put quotes around any word that contains spaces. Double quotes support escapes such as
+\n, and single quotes do not. To use the contents of a file as a value, write @FILE. A # starts
+a comment.
+
+Exit code: by default, the exit code is 0 even if a condition does not hold. To get exit code 1
+in that case, pass --exit-code.`,
 		Example: `almanac txn --file pay.txt
 almanac txn --keyspace shop --file pay.txt
 almanac txn --exit-code --file lock.txt`,
@@ -86,7 +121,7 @@ almanac txn --exit-code --file lock.txt`,
 				}
 				return &client.Error{
 					Reason: client.ReasonCompareFailed, Message: "a condition of the script does not hold",
-					Remedy: "add an else branch with a get to see the current values",
+					Remedy: "to see the current values, add \"else\" and a \"get\" statement to the script",
 				}
 			})
 		},
@@ -110,8 +145,8 @@ func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 		if w.from != "" {
 			what += fmt.Sprintf(" from %q on", w.from)
 		}
-		warning := fmt.Sprintf("line %d deleted %s in keyspace %s; until the history is garbage-collected, "+
-			"you can read them with: almanac kv scan --keyspace %[3]s --rev %[4]d", step.line, what, w.keyspace,
+		warning := fmt.Sprintf("line %d deleted %s in keyspace %s; until old versions are garbage-collected, you can "+
+			"read the deleted keys with: almanac kv scan --keyspace %[3]s --rev %[4]d", step.line, what, w.keyspace,
 			committed-1)
 		if a.JSON() {
 			line, _ := json.Marshal(map[string]string{"warning": warning}) // encoding strings never fails

@@ -26,12 +26,12 @@ func (c *Config) fitMemory(limit int64, explicit bool) {
 	switch {
 	case fitting < node.MinMemory:
 		c.Warnings = append(c.Warnings, fmt.Sprintf(
-			"the container's (cgroup's) memory limit of %d MiB is too low: %s; raise it to at least %d MiB",
+			"the memory limit of the container (cgroup) is only %d MiB, so %s; raise it to at least %d MiB",
 			limit>>20, risk, (c.Node.Memory/3*4)>>20+1))
 	case c.Node.Memory > limit:
 		c.Warnings = append(c.Warnings, fmt.Sprintf(
-			"--memory of %d MiB exceeds the container's (cgroup's) memory limit of %d MiB: %s; "+
-				"raise the limit, or omit --memory", c.Node.Memory>>20, limit>>20, risk))
+			"--memory of %d MiB exceeds the container's (cgroup's) memory limit of %d MiB, so %s; raise the limit, "+
+				"or omit --memory", c.Node.Memory>>20, limit>>20, risk))
 	}
 }
 

@@ -38,46 +38,54 @@ const envPrefix = "ALMANAC_"
 // Flags adds all settings to f, with their defaults. The manual's table of node settings is
 // generated from these descriptions.
 func Flags(f *pflag.FlagSet) {
-	f.String("config", "", "YAML configuration file, whose keys are the names of these flags")
-	f.String("data-dir", "almanac-data", "directory for this node's data; each node needs its own")
+	f.String("config", "", "YAML configuration file. Its keys are the flag names, without the leading dashes")
+	f.String("data-dir", "almanac-data", "directory for this node's data. Nodes cannot share a directory")
 	f.String("listen", "127.0.0.1:7400", "listen address for gRPC clients (Almanac's API and the etcd v3 API)")
 	f.String("peer", "127.0.0.1:7401", "listen address for traffic from other nodes")
 	f.String("http", "127.0.0.1:7402",
 		"listen address for the HTTP API, dashboard, health checks, metrics and profiles")
 	f.Bool("http-api", true,
-		"serve the HTTP API and the dashboard; if false, --http serves only health checks, metrics and profiles")
+		"serve the HTTP API and the dashboard. If false, the HTTP address serves only health checks, metrics and "+
+			"profiles")
 	f.String("advertise", "", "address at which clients reach this node, if it differs from --listen")
 	f.String("advertise-peer", "", "address at which other nodes reach this node, if it differs from --peer")
-	f.StringSlice("join", nil, "peer addresses of nodes in the cluster to join, or of all nodes of a new cluster")
+	f.StringSlice("join", nil, "comma-separated peer addresses (see --peer) of nodes in the cluster to join. For a "+
+		"new cluster, list all of its nodes")
 	f.String("peer-transport", "tcp", "transport for messages to other nodes: tcp, grpc or http")
 	f.String("locality", "",
-		"location of the node as up to 4 labels, from broadest to narrowest, such as region=eu,zone=a")
-	f.String("memory", "2GiB", "memory budget of the process, at least 128MiB; in a container, the default is capped "+
-		"at three quarters of the container's limit")
-	f.String("certs", "", "directory with ca.crt, tls.crt and tls.key, which enables TLS on all connections; if "+
-		"omitted, a node that is reachable from other machines uses the certs directory in --data-dir")
+		"location of the node, such as region=eu,zone=a. List up to 4 labels, from broadest to narrowest")
+	f.String("memory", "2GiB", "memory budget of the process, at least 128MiB. In a container, the default is at "+
+		"most three quarters of the container's memory limit")
+	f.String("certs", "",
+		"directory of the TLS certificate files ca.crt, tls.crt and tls.key. Setting it enables TLS on all connections")
 	f.Bool("insecure", false,
-		"accept unencrypted connections, even from other machines; with --certs, accept them in addition to TLS")
+		"accept unencrypted connections, even from other machines. With --certs, the node accepts both TLS and "+
+			"unencrypted connections")
 	f.String("audit", "",
-		"audit log file, with one JSON line for each denied request, login, and management or administration call")
-	span(f, "max-clock-offset", 500*time.Millisecond, "maximum error of a healthy node's wall clock")
-	f.Bool("leases", true, "use clock-based leases to serve reads without contacting other nodes; set to false if a "+
-		"hypervisor may pause the machine, at the cost of one more round trip for each non-local read, write and "+
-		"batch of events")
+		"file for the audit log, in JSON lines. It records logins, denied requests, and requests that need the "+
+			"\"manage\" or \"admin\" permission")
+	span(f, "max-clock-offset", 500*time.Millisecond,
+		"how far a node's wall clock may be off and still be considered healthy")
+	f.Bool("leases", true, "use clock-based leader leases, so that reads need not contact other nodes. Set to false "+
+		"if a hypervisor may pause the machine")
 	span(f, "down-after", 5*time.Minute,
-		"how long a node may be unreachable before its replicas are replaced; use the same value on all nodes")
+		"how long a node may be unreachable before the cluster rebuilds its replicas on other nodes. Use the same "+
+			"value on all nodes")
 	f.String("max-key", "4KiB", "maximum size of a key")
 	f.String("max-etcd-request", "1.5MiB", "maximum size of an etcd write request")
-	f.String("max-payload", "4MiB", "maximum size of an event's payload, and also of its headers in total")
+	f.String("max-payload", "4MiB", "maximum size of an event's payload. The same limit applies separately to the "+
+		"total size of the event's headers")
 	f.String("max-batch", "16MiB", "maximum size of a request or of a batch of events")
 	f.Int("max-batch-events", 10_000, "maximum number of events in a batch")
 	f.Int("max-connections", 10_000,
-		"maximum number of client connections; reduced if the open file limit (ulimit -n) is too low")
+		"maximum number of client connections. The node lowers this value if the open file limit (ulimit -n) is "+
+			"too low")
 	span(f, "max-due-ahead", 100*366*24*time.Hour,
 		"how far in the future an event may be scheduled; the default is 100 years")
-	span(f, "timer-resolution", time.Millisecond, "granularity of the timers for due events and retries, 1ms to 1s; "+
-		"a larger value delays events by up to that much, but costs less when many have distinct due times")
-	f.Int("metrics-groups", 100, "number of consumer groups that get their own metrics, chosen by highest lag")
+	span(f, "timer-resolution", time.Millisecond, "granularity of event and retry timers, from 1ms to 1s. A coarser "+
+		"value reduces timer overhead, but can delay each event by up to this duration")
+	f.Int("metrics-groups", 100,
+		"maximum number of consumer groups that get their own metrics. The groups with the highest lag are chosen")
 	f.String("log-level", "info", "minimum level of log messages: debug, info, warn or error")
 	f.String("log-format", "text", "format of the log on stderr: text or json")
 }

@@ -105,14 +105,14 @@ func settingValue(name string, n *yaml.Node) (any, error) {
 		var items []string
 		if n.Decode(&items) != nil {
 			return nil, fault.New(fault.Invalid, "line %d: each item of %s must be a single value", n.Line, name).
-				WithRemedy("write items like host:7401 or region=eu, without a space after a colon")
+				WithRemedy("write each item like host:7401 or region=eu, with no space after the colon")
 		}
 		return items, nil
 	}
 	var typed any
 	if n.Kind != yaml.ScalarNode || n.Decode(&typed) != nil {
 		return nil, fault.New(fault.Invalid, "line %d: %s must be a single value", n.Line, name).
-			WithRemedy("write it like %s: VALUE, and quote a value that starts with a bracket or a brace", name)
+			WithRemedy("write the setting as %s: VALUE; if the value starts with [ or {, put it in quotes", name)
 	}
 	switch {
 	case typed == nil:
@@ -139,7 +139,8 @@ func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	}
 	if _, err := os.Lstat(converted); err == nil {
 		return fault.New(fault.Invalid,
-			"line %d: %s is %s, which does not exist, but %q exists, and earlier releases used it",
+			"line %d: the path in %s is ambiguous: %s does not exist, but earlier releases read this value as %q, "+
+				"which does exist",
 			n.Line, name, n.Value, converted).WithRemedy("write the path that you mean in quotes: %q or %q",
 			converted, n.Value)
 	}
