@@ -247,7 +247,7 @@ func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int6
 	for _, e := range due {
 		p, key := x.g.at(e), string(e.GetOrderingKey())
 		if p.holder != nil && p.untilMS > 0 && p.untilMS <= now {
-			x.g.fail(e, &almanacv1.Nack{Error: "the ack deadline expired"})
+			x.g.fail(e, &almanacv1.Nack{Error: "no ack came before the deadline"})
 		}
 		if until := x.reclaimStalled(p, now); until > 0 {
 			soonest = min(soonest, until)

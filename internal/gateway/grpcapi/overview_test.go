@@ -303,7 +303,7 @@ func TestProblemsCarryStructuredIDs(t *testing.T) {
 		got[strings.Join(strings.Fields(p.Text)[:4], " ")] = fmt.Sprint(p.NodeIds, p.RangeIds)
 	}
 	for text, want := range map[string]string{
-		"node 3 has not": "[3] []", "range 8 has no": "[] [8]", "node 2 is being": "[2] []",
+		"node 3 is unreachable": "[3] []", "range 8 has no": "[] [8]", "node 2 is being": "[2] []",
 		"range 9 should change":   "[] []",
 		"a certificate ends soon": "[1] []",
 	} {

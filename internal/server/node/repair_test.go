@@ -288,7 +288,7 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	case <-poll.Context(t, 20*time.Second).Done():
 		t.Fatal("the node goes on")
 	}
-	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), "has lost its latest writes") ||
+	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), "entries have been lost") ||
 		!strings.Contains(f.Error(), filepath.Join(dir, "journal")) {
 		t.Errorf("it stops because of %v", err)
 	}

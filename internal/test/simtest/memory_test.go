@@ -26,7 +26,8 @@ type census map[string]int
 
 // holdsNothing lists packages whose values a census ignores: disks and network, because they
 // are not the process's memory, and the simulator itself.
-var holdsNothing = []string{"internal/disk/engine", "internal/test/simtest", "internal/network/transport",
+var holdsNothing = []string{"internal/disk/engine", "internal/test/memengine", "internal/test/simnet",
+	"internal/test/simtest", "internal/network/transport",
 	"internal/core/clock", "log/slog", "sync", "time",
 	"google.golang.org/protobuf/internal/impl"}
 
@@ -108,11 +109,11 @@ func holds(t reflect.Type) bool {
 func (w *World) most(field string) int {
 	l, ranges := &w.raft, len(w.ranges)
 	switch field {
-	case "recent.Entries[*go.etcd.io/raft/v3/raftpb.Entry].list":
+	case "entrycache.Cache[*go.etcd.io/raft/v3/raftpb.Entry].list":
 		return min(ranges*l.CacheBytes, recentShare)/128 + ranges
-	case "recent.Entries[*go.etcd.io/raft/v3/raftpb.Entry].list/raftpb.Entry.Data":
+	case "entrycache.Cache[*go.etcd.io/raft/v3/raftpb.Entry].list/raftpb.Entry.Data":
 		return min(ranges*l.CacheBytes, recentShare)
-	case "effect.Bodies.chunk":
+	case "replication.Bodies.chunk":
 		return ranges * 512
 	case "raftpb.Message.Entries": // committed, and not applied yet: between turns only a broken replica has any
 		return max(1024, ranges*(l.MaxMessageBytes/16+1))
@@ -134,9 +135,9 @@ func (w *World) most(field string) int {
 		return ranges * 2 * (1024 + 8*credits)
 	case "mvcc.Garbage.Keys": // bytes of the keys that one step deletes; those of effects are long
 		return 33 * 64
-	case "mvcc.triesUpTo.applied": // two sets for each of three workers
+	case "mvcc.requestSet.applied": // two sets for each of three workers
 		return 6 << 15
-	case "effect.Message.Body": // of messages that wait for a save
+	case "replication.Message.Body": // of messages that wait for a save
 		if w.count.HungDisks > 0 {
 			return 64 << 10
 		}

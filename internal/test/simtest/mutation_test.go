@@ -75,7 +75,7 @@ const (
 )
 
 // logEndLost matches the errors of a node that detects the loss of acknowledged log entries.
-const logEndLost = `the log.s end is lost|acknowledged entries have been lost`
+const logEndLost = `has lost its latest writes|acknowledged entries have been lost`
 
 var mutations = []Mutation{
 	{name: "ack before sync", rule: "invariant 1", where: "log's disk",
