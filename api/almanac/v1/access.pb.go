@@ -449,7 +449,7 @@ type AccessCheckRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user.
 	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// The permission to check, written as a grant.
+	// The permission to check, in the syntax of a grant, such as `read:shop/orders/*`.
 	Grant         string `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -707,7 +707,8 @@ type CreateUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -764,7 +765,7 @@ type AlterUserRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Grants to add.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// Grants to remove, written as ListUsers returns them.
+	// Grants to remove. Write each grant exactly as ListUsers returns it.
 	RemoveGrants []string `protobuf:"bytes,3,rep,name=remove_grants,json=removeGrants,proto3" json:"remove_grants,omitempty"`
 	// Roles to add.
 	Roles []string `protobuf:"bytes,4,rep,name=roles,proto3" json:"roles,omitempty"`
@@ -772,8 +773,8 @@ type AlterUserRequest struct {
 	RemoveRoles []string `protobuf:"bytes,5,rep,name=remove_roles,json=removeRoles,proto3" json:"remove_roles,omitempty"`
 	// Revokes all credentials that were issued for the user before this request.
 	Revoke bool `protobuf:"varint,6,opt,name=revoke,proto3" json:"revoke,omitempty"`
-	// A new password, which invalidates the logins made with the old one. An empty string removes the
-	// password.
+	// The new password; an empty string removes the password. A change invalidates the login tokens
+	// that were obtained with the old password.
 	Password      *string `protobuf:"bytes,7,opt,name=password,proto3,oneof" json:"password,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -863,7 +864,8 @@ type AlterUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user after the change.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -962,7 +964,8 @@ func (x *DeleteUserRequest) GetName() string {
 // DeleteUserResponse is the response to DeleteUserRequest.
 type DeleteUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1139,7 +1142,8 @@ type CreateRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The role.
 	Role *Role `protobuf:"bytes,1,opt,name=role,proto3" json:"role,omitempty"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1196,7 +1200,7 @@ type AlterRoleRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Grants to add.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// Grants to remove, written as ListRoles returns them.
+	// Grants to remove. Write each grant exactly as ListRoles returns it.
 	RemoveGrants  []string `protobuf:"bytes,3,rep,name=remove_grants,json=removeGrants,proto3" json:"remove_grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1258,7 +1262,8 @@ type AlterRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The role after the change.
 	Role *Role `protobuf:"bytes,1,opt,name=role,proto3" json:"role,omitempty"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1357,7 +1362,8 @@ func (x *DeleteRoleRequest) GetName() string {
 // DeleteRoleResponse is the response to DeleteRoleRequest.
 type DeleteRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1537,7 +1543,8 @@ type CreateTokenResponse struct {
 	// The secret to send with calls, as in "authorization: Bearer SECRET". It is returned only in
 	// this response and cannot be retrieved later.
 	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,3,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1643,7 +1650,8 @@ func (x *DeleteTokenRequest) GetName() string {
 // DeleteTokenResponse is the response to DeleteTokenRequest.
 type DeleteTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in AccessSetResponse.
+	// A human-readable description of the nodes that have not applied the change yet. Empty if the
+	// change is in effect on all nodes.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

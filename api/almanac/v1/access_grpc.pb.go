@@ -40,15 +40,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Access manages authentication and role-based access control (RBAC). A grant is a permission,
-// written as read:shop/orders/*, write:shop/[a,m), publish:mail-*, manage:shop/*, view or admin. A
-// user has grants of its own and the grants of its roles. Until access control is enabled, every
-// request is permitted.
+// Access manages authentication and role-based access control (RBAC). Until access control is
+// enabled, every request is permitted.
+//
+// A grant is a permission written as text. Examples are `read:shop/orders/*`, `write:shop/[a,m)`,
+// `publish:mail-*`, `manage:shop/*`, `view` and `admin`. A user has its own grants and the grants
+// of its roles.
 type AccessClient interface {
 	// WhoAmI returns the authenticated user of the call and that user's permissions.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*WhoAmIResponse, error)
-	// Login checks a password and returns a temporary token. After a wrong password, the next attempt
-	// for that user from the same address must wait.
+	// Login checks a password and returns a temporary token. After a wrong password, the server
+	// enforces a delay before that user can log in from the same address.
 	Login(ctx context.Context, in *LoginRequest, opts ...grpc.CallOption) (*LoginResponse, error)
 	// Check reports whether a user has a permission, and explains the decision.
 	Check(ctx context.Context, in *AccessCheckRequest, opts ...grpc.CallOption) (*AccessCheckResponse, error)
@@ -241,15 +243,17 @@ func (c *accessClient) ListTokens(ctx context.Context, in *ListTokensRequest, op
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
 //
-// Access manages authentication and role-based access control (RBAC). A grant is a permission,
-// written as read:shop/orders/*, write:shop/[a,m), publish:mail-*, manage:shop/*, view or admin. A
-// user has grants of its own and the grants of its roles. Until access control is enabled, every
-// request is permitted.
+// Access manages authentication and role-based access control (RBAC). Until access control is
+// enabled, every request is permitted.
+//
+// A grant is a permission written as text. Examples are `read:shop/orders/*`, `write:shop/[a,m)`,
+// `publish:mail-*`, `manage:shop/*`, `view` and `admin`. A user has its own grants and the grants
+// of its roles.
 type AccessServer interface {
 	// WhoAmI returns the authenticated user of the call and that user's permissions.
 	WhoAmI(context.Context, *WhoAmIRequest) (*WhoAmIResponse, error)
-	// Login checks a password and returns a temporary token. After a wrong password, the next attempt
-	// for that user from the same address must wait.
+	// Login checks a password and returns a temporary token. After a wrong password, the server
+	// enforces a delay before that user can log in from the same address.
 	Login(context.Context, *LoginRequest) (*LoginResponse, error)
 	// Check reports whether a user has a permission, and explains the decision.
 	Check(context.Context, *AccessCheckRequest) (*AccessCheckResponse, error)

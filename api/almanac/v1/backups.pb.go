@@ -24,8 +24,8 @@ const (
 // BackupsBeginRequest asks for a consistent snapshot to back up.
 type BackupsBeginRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names of keyspaces and topics to exclude, for example because one of their ranges has no
-	// quorum.
+	// Names of keyspaces and topics to exclude from the backup. For example, exclude a keyspace if
+	// one of its ranges has no quorum.
 	Without       []string `protobuf:"bytes,1,rep,name=without,proto3" json:"without,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -79,7 +79,7 @@ type BackupsBeginResponse struct {
 	PauseMs uint32 `protobuf:"varint,3,opt,name=pause_ms,json=pauseMs,proto3" json:"pause_ms,omitempty"`
 	// The keyspaces and topics in the snapshot.
 	Owners []*BackupOwner `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
-	// The ranges that hold their records, in key order.
+	// The ranges of those keyspaces and topics, in key order.
 	Ranges []*BackupRange `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The ID of the cluster.
 	ClusterId string `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -88,8 +88,8 @@ type BackupsBeginResponse struct {
 	Users [][]byte `protobuf:"bytes,7,rep,name=users,proto3" json:"users,omitempty"`
 	// The roles, in the cluster's internal encoding.
 	Roles [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
-	// The keyspaces and topics that the backup omits: those that the request excluded, and those
-	// that are being restored.
+	// The keyspaces and topics that the backup omits, either because the request excluded them or
+	// because they are still being restored.
 	Omitted       []*BackupOwner `protobuf:"bytes,9,rep,name=omitted,proto3" json:"omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -191,20 +191,20 @@ func (x *BackupsBeginResponse) GetOmitted() []*BackupOwner {
 // BackupOwner is a keyspace or a topic in a backup.
 type BackupOwner struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name of the keyspace; empty if it is a topic.
+	// Name of the keyspace; empty if this message describes a topic.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Name of the topic; empty if it is a keyspace.
+	// Name of the topic; empty if this message describes a keyspace.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Its ID at the time of the backup.
+	// The ID of the keyspace or topic at the time of the backup.
 	Id uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
-	// Its policy, in the cluster's internal encoding.
+	// The policy of the keyspace or topic, in the cluster's internal encoding.
 	Record []byte `protobuf:"bytes,4,opt,name=record,proto3" json:"record,omitempty"`
 	// The consumer groups of the topic, in the cluster's internal encoding.
 	Groups [][]byte `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
-	// The revision at which a keyspace got its name.
+	// For a keyspace: the revision at which the keyspace was created under its name.
 	Made uint64 `protobuf:"varint,6,opt,name=made,proto3" json:"made,omitempty"`
-	// The IDs of the deleted keyspaces that this keyspace replaced when it was restored. Event guards
-	// that refer to one of those IDs read this keyspace.
+	// If this keyspace was restored to replace deleted keyspaces: the IDs of the deleted keyspaces.
+	// An event guard that refers to one of these IDs reads this keyspace instead.
 	FormerIds     []uint64 `protobuf:"varint,7,rep,packed,name=former_ids,json=formerIds,proto3" json:"former_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -292,19 +292,19 @@ func (x *BackupOwner) GetFormerIds() []uint64 {
 // BackupRange describes one range in the snapshot of a backup.
 type BackupRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its ID.
+	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// The node from which Chunk reads the range's records.
 	NodeId uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// ID of its keyspace; 0 if it belongs to a topic.
+	// ID of the range's keyspace; 0 if it belongs to a topic.
 	KeyspaceId uint64 `protobuf:"varint,3,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
-	// ID of its topic; 0 if it belongs to a keyspace.
+	// ID of the range's topic; 0 if it belongs to a keyspace.
 	TopicId uint64 `protobuf:"varint,4,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// The GC threshold of the range. Reads below this revision failed, because older versions had
-	// been garbage-collected.
+	// The GC threshold of the range at the time of the backup. Revisions below the threshold cannot
+	// be read, because their versions may have been garbage-collected.
 	Horizon uint64 `protobuf:"varint,5,opt,name=horizon,proto3" json:"horizon,omitempty"`
-	// Index of the last entry in the range's log. If this entry is unchanged since an earlier backup,
-	// so are the records.
+	// Index of the last entry in the range's log. If an earlier backup recorded the same last entry,
+	// the range's records have not changed since that backup.
 	LastIndex uint64 `protobuf:"varint,6,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
 	// The term of the last entry in the range's log.
 	LastTerm uint64 `protobuf:"varint,7,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
@@ -312,8 +312,8 @@ type BackupRange struct {
 	Start []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
 	// The first partition of the range, if it belongs to a topic.
 	Partition uint32 `protobuf:"varint,9,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Intervals of revisions at which reads failed, because the range had itself been restored from a
-	// backup.
+	// Intervals of revisions for which the range has no history and rejects reads. A range has such
+	// intervals if it was itself restored from a backup.
 	Gaps          []*BackupGap `protobuf:"bytes,10,rep,name=gaps,proto3" json:"gaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -483,10 +483,11 @@ type BackupsChunkRequest struct {
 	NodeId uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The range.
 	RangeId uint64 `protobuf:"varint,3,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// BackupsChunkResponse.next of the previous chunk; empty for the first chunk.
+	// Where the chunk begins. Pass BackupsChunkResponse.next from the previous response, or leave
+	// this field empty for the first chunk.
 	From []byte `protobuf:"bytes,4,opt,name=from,proto3" json:"from,omitempty"`
-	// For incremental backups: the SHA-256 of the chunk that an earlier backup stored for this
-	// position. If the records are unchanged, the node does not send them.
+	// For incremental backups: the SHA-256 hash of the chunk that begins at the same place in an
+	// earlier backup. If the records still have this hash, the node does not send them.
 	Known []byte `protobuf:"bytes,5,opt,name=known,proto3" json:"known,omitempty"`
 	// Disables throttling. By default, the node delays its response to protect client traffic, and
 	// the delay grows with the load on its machine.
@@ -574,7 +575,8 @@ type BackupsChunkResponse struct {
 	Records []byte `protobuf:"bytes,1,opt,name=records,proto3" json:"records,omitempty"`
 	// Where the next chunk begins; empty if this is the last chunk.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
-	// Set if the records match BackupsChunkRequest.known and were therefore not sent.
+	// Set if the records have the hash given in BackupsChunkRequest.known. The response then omits
+	// the records.
 	Same          bool `protobuf:"varint,3,opt,name=same,proto3" json:"same,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -726,37 +728,41 @@ func (*BackupsEndResponse) Descriptor() ([]byte, []int) {
 // BackupTarget is the destination into which a keyspace or topic is restored.
 type BackupTarget struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The keyspace or topic to restore. Requests that load records may omit the groups: see
+	// The keyspace or topic to restore. A request that loads records may omit owner.groups; see
 	// has_groups.
 	Owner *BackupOwner `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"`
-	// The name under which it is restored.
+	// The name to give the restored keyspace or topic.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Its new ID. The server chooses it.
+	// The new ID of the restored keyspace or topic. The server chooses the ID.
 	Id uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
-	// Identifies the restore. The server chooses it.
+	// The ID of the restore operation. The server chooses the ID.
 	Restore uint64 `protobuf:"varint,4,opt,name=restore,proto3" json:"restore,omitempty"`
-	// The revision to restore: that of the backup or, for a point-in-time restore of a keyspace, an
-	// earlier one.
+	// The revision to restore, which is normally the revision of the backup. A point-in-time restore
+	// of a keyspace uses an earlier revision.
 	Revision uint64 `protobuf:"varint,5,opt,name=revision,proto3" json:"revision,omitempty"`
-	// Its ranges in the backup. Requests that load records leave them out.
+	// The ranges of the keyspace or topic in the backup. A request that loads records omits this
+	// field.
 	Ranges []*BackupRange `protobuf:"bytes,6,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// For a topic: maps the ID that each keyspace had in the backup to its ID in this cluster, for
-	// the keyspaces that the topic's event guards read. A keyspace that is missing from the map is
-	// treated as deleted. Send the same map when creating the target and when loading it.
+	// For a topic: the keyspaces that the topic's event guards read. Each entry maps a keyspace's ID
+	// in the backup to its ID in this cluster. A keyspace that is missing from the map is treated as
+	// deleted. Send the same map when creating the target and when loading its records.
 	Keyspaces map[uint64]uint64 `protobuf:"bytes,7,rep,name=keyspaces,proto3" json:"keyspaces,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// A human-readable description of the settings that differ from the backup because this cluster
-	// has too few nodes for them.
+	// A human-readable description of the settings that differ from those in the backup. The restore
+	// changes a setting if this cluster has too few nodes to satisfy it.
 	Note string `protobuf:"bytes,8,opt,name=note,proto3" json:"note,omitempty"`
-	// In a request that loads records: owner.groups lists all groups of the topic, so the server
-	// drops the records of any other group.
+	// Set in a request that loads records if owner.groups lists every consumer group of the topic.
+	// The server then drops the records of groups that are not listed.
 	HasGroups bool `protobuf:"varint,9,opt,name=has_groups,json=hasGroups,proto3" json:"has_groups,omitempty"`
-	// In a response: an earlier run already completed this target, so there is nothing to load.
+	// Set in a response if an earlier run of the restore already completed this target. No records
+	// need to be loaded.
 	Complete bool `protobuf:"varint,10,opt,name=complete,proto3" json:"complete,omitempty"`
-	// In the response to a check: the revision of the last write to the history that restoring this
-	// target erases, or 0 if it erases none. Only the keyspace "default" can have such a history.
+	// Warns that restoring this target would erase the past versions of an existing keyspace. The
+	// value is the revision of the last write that would be erased, or 0 if there is none. Only the
+	// keyspace "default" can be affected. Returned only if BackupsLoadRequest.check is set.
 	ErasesUntil uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
-	// In the response to a check: set if all nodes support restored event guards that wait for a
-	// keyspace that does not exist yet.
+	// Whether all nodes support event guards that refer to a keyspace by name. Such a guard can be
+	// restored before its keyspace exists, and waits for that keyspace. Returned only if
+	// BackupsLoadRequest.check is set.
 	GuardsCanWait bool `protobuf:"varint,12,opt,name=guards_can_wait,json=guardsCanWait,proto3" json:"guards_can_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -881,21 +887,22 @@ type BackupsLoadRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Revision of the backup.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	// The targets of this step. To create a target, leave its ID unset.
+	// The keyspaces and topics that this step restores. To create a target, leave its ID unset.
 	Targets []*BackupTarget `protobuf:"bytes,2,rep,name=targets,proto3" json:"targets,omitempty"`
-	// Records from a chunk, to be loaded into the request's single target. A chunk may be split
-	// between records; its parts must then be loaded in order.
+	// Records of a backup chunk to load. The request must have exactly one target. A chunk may be
+	// split at record boundaries into several requests, which must be sent in order.
 	Records []byte `protobuf:"bytes,3,opt,name=records,proto3" json:"records,omitempty"`
-	// Opens all targets to clients. Set it after all their records have been loaded.
+	// Makes all targets available to clients. Set this field after all records have been loaded.
 	Open bool `protobuf:"varint,4,opt,name=open,proto3" json:"open,omitempty"`
 	// Resumes an interrupted restore of the same data, and keeps the records that are already loaded.
 	Resume bool `protobuf:"varint,5,opt,name=resume,proto3" json:"resume,omitempty"`
 	// Only checks whether the targets, users and roles can be created, and changes nothing.
 	Check bool `protobuf:"varint,6,opt,name=check,proto3" json:"check,omitempty"`
-	// Users from a backup. A user that already exists must be identical. The exception is root, which
-	// is left unchanged.
+	// Users to restore from the backup. If a user already exists, it must be identical to the user in
+	// the backup. The user root is exempt from this check and is left unchanged.
 	Users [][]byte `protobuf:"bytes,7,rep,name=users,proto3" json:"users,omitempty"`
-	// Roles from a backup. A role that already exists must be identical.
+	// Roles to restore from the backup. If a role already exists, it must be identical to the role in
+	// the backup.
 	Roles [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
 	// The ID of the cluster that the backup was taken from.
 	ClusterId string `protobuf:"bytes,9,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -1010,7 +1017,8 @@ type BackupsLoadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The targets, with their IDs.
 	Targets []*BackupTarget `protobuf:"bytes,1,rep,name=targets,proto3" json:"targets,omitempty"`
-	// The result of a request to abort. Servers that cannot abort a restore leave it unset.
+	// The result of the abort, if the request set `abort`. A server that does not support aborting a
+	// restore leaves this field unset.
 	Aborted       *BackupsAborted `protobuf:"bytes,2,opt,name=aborted,proto3" json:"aborted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -33,17 +33,17 @@ const (
 // restore" are built on it. A backup is a consistent snapshot of all keys and events at one
 // timestamp: the state that would remain if all nodes had lost power at that instant.
 type BackupsClient interface {
-	// Begin takes a consistent snapshot of the cluster and returns its backup timestamp. It pauses
-	// all writes for a few milliseconds. Nodes keep the snapshot until End is called, or until it has
-	// not been used for a minute.
+	// Begin takes a consistent snapshot of the cluster and returns its backup timestamp. Begin pauses
+	// all writes for a few milliseconds. Nodes keep the snapshot until End is called, or until the
+	// snapshot has been unused for a minute.
 	Begin(ctx context.Context, in *BackupsBeginRequest, opts ...grpc.CallOption) (*BackupsBeginResponse, error)
 	// Chunk returns the next records of one range from the snapshot.
 	Chunk(ctx context.Context, in *BackupsChunkRequest, opts ...grpc.CallOption) (*BackupsChunkResponse, error)
 	// End releases the snapshot.
 	End(ctx context.Context, in *BackupsEndRequest, opts ...grpc.CallOption) (*BackupsEndResponse, error)
-	// Load performs one step of a restore. A restore creates each keyspace and topic, loads its
-	// records, and finally opens all of them at once. Until then, other clients can neither read nor
-	// write them.
+	// Load performs one step of a restore. A restore creates the keyspaces and topics, loads their
+	// records, and finally opens them all to clients at once. Before that last step, other clients
+	// can neither read nor write the restored data.
 	Load(ctx context.Context, in *BackupsLoadRequest, opts ...grpc.CallOption) (*BackupsLoadResponse, error)
 }
 
@@ -103,17 +103,17 @@ func (c *backupsClient) Load(ctx context.Context, in *BackupsLoadRequest, opts .
 // restore" are built on it. A backup is a consistent snapshot of all keys and events at one
 // timestamp: the state that would remain if all nodes had lost power at that instant.
 type BackupsServer interface {
-	// Begin takes a consistent snapshot of the cluster and returns its backup timestamp. It pauses
-	// all writes for a few milliseconds. Nodes keep the snapshot until End is called, or until it has
-	// not been used for a minute.
+	// Begin takes a consistent snapshot of the cluster and returns its backup timestamp. Begin pauses
+	// all writes for a few milliseconds. Nodes keep the snapshot until End is called, or until the
+	// snapshot has been unused for a minute.
 	Begin(context.Context, *BackupsBeginRequest) (*BackupsBeginResponse, error)
 	// Chunk returns the next records of one range from the snapshot.
 	Chunk(context.Context, *BackupsChunkRequest) (*BackupsChunkResponse, error)
 	// End releases the snapshot.
 	End(context.Context, *BackupsEndRequest) (*BackupsEndResponse, error)
-	// Load performs one step of a restore. A restore creates each keyspace and topic, loads its
-	// records, and finally opens all of them at once. Until then, other clients can neither read nor
-	// write them.
+	// Load performs one step of a restore. A restore creates the keyspaces and topics, loads their
+	// records, and finally opens them all to clients at once. Before that last step, other clients
+	// can neither read nor write the restored data.
 	Load(context.Context, *BackupsLoadRequest) (*BackupsLoadResponse, error)
 	mustEmbedUnimplementedBackupsServer()
 }

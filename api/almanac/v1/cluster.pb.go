@@ -29,7 +29,7 @@ const (
 	OracleState_ORACLE_STATE_UNSPECIFIED OracleState = 0
 	// The oracle issues timestamps.
 	OracleState_ORACLE_STATE_READY OracleState = 1
-	// The system range has a leader, which must still wait before it may issue timestamps.
+	// The system range has a leader, but that leader must wait before it may issue timestamps.
 	OracleState_ORACLE_STATE_WAITING OracleState = 2
 	// The system range has no leader, so all writes fail and no event falls due.
 	OracleState_ORACLE_STATE_UNAVAILABLE OracleState = 3
@@ -447,22 +447,22 @@ func (x *StatusResponse) GetProblems() []string {
 // NodeStatus is the state of the responding node.
 type NodeStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its ID; 0 before it belongs to a cluster.
+	// The node's ID; 0 before it belongs to a cluster.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Version of its binary.
+	// Version of the node's binary.
 	Version string `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
-	// Time since it was started, in milliseconds.
+	// Time since the node was started, in milliseconds.
 	UptimeMs int64 `protobuf:"varint,3,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`
-	// Resident memory of its process, in bytes; 0 if unknown.
+	// Resident memory of the node's process, in bytes; 0 if unknown.
 	RssBytes uint64 `protobuf:"varint,4,opt,name=rss_bytes,json=rssBytes,proto3" json:"rss_bytes,omitempty"`
 	// Heap memory in use, in bytes.
 	HeapBytes uint64 `protobuf:"varint,5,opt,name=heap_bytes,json=heapBytes,proto3" json:"heap_bytes,omitempty"`
-	// Size of its data directory's stores, in bytes.
+	// Size of the stores in the node's data directory, in bytes.
 	DiskBytes uint64 `protobuf:"varint,6,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"`
-	// Goroutines in its process.
+	// Goroutines in the node's process.
 	Goroutines uint32 `protobuf:"varint,7,opt,name=goroutines,proto3" json:"goroutines,omitempty"`
-	// Number of transactions that this node has resolved since it started because their coordinator
-	// was unresponsive.
+	// Number of transactions that this node has resolved on behalf of an unresponsive coordinator.
+	// The count starts at 0 when the node starts.
 	Recoveries    uint64 `protobuf:"varint,8,opt,name=recoveries,proto3" json:"recoveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -599,26 +599,29 @@ type OverviewResponse struct {
 	// The state of the cluster. Its list of problems covers only nodes and ranges, and has at most
 	// 200 entries.
 	Status *StatusResponse `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
-	// All problems that need an administrator's attention. If there are very many, the last entries
-	// state how many were omitted.
+	// All problems that need an administrator's attention. A very long list is truncated, and its
+	// last entries then report how many problems were omitted.
 	Problems []*Problem `protobuf:"bytes,3,rep,name=problems,proto3" json:"problems,omitempty"`
-	// The nodes, sorted by ID. If there are more than 200, the list is truncated: unresponsive nodes
-	// take precedence, followed by those with the lowest IDs.
+	// At most 200 nodes, sorted by ID. In a larger cluster, unresponsive nodes are selected first,
+	// and then the nodes with the lowest IDs.
 	Nodes []*NodeOverview `protobuf:"bytes,4,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// At most 20 consumer groups that have a backlog, sorted by the age of their oldest waiting
-	// event, oldest first.
+	// At most 20 consumer groups that have a backlog. The group with the oldest waiting event comes
+	// first.
 	Groups []*GroupOverview `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Time series of metrics for the last hour.
 	Series []*Series `protobuf:"bytes,6,rep,name=series,proto3" json:"series,omitempty"`
 	// How many topics there are.
 	TopicsTotal uint32 `protobuf:"varint,7,opt,name=topics_total,json=topicsTotal,proto3" json:"topics_total,omitempty"`
-	// At most 8 topics: first those whose groups lag most, then those with the most data.
+	// At most 8 topics. The topics with the largest consumer lag come first, followed by the topics
+	// with the most data.
 	Topics []*TopicOverview `protobuf:"bytes,8,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Per-minute counts of the events of the listed topics that fell due in the last hour.
+	// Number of events that fell due in each minute of the last hour. Only the topics in `topics` are
+	// counted.
 	Due []*EventCount `protobuf:"bytes,9,rep,name=due,proto3" json:"due,omitempty"`
-	// Per-minute counts of the events of the listed topics that will fall due in the next hour.
+	// Number of events that will fall due in each minute of the next hour. Only the topics in
+	// `topics` are counted.
 	Pending []*EventCount `protobuf:"bytes,10,rep,name=pending,proto3" json:"pending,omitempty"`
-	// Human-readable descriptions of the information that is missing from this response, and why.
+	// Human-readable descriptions of the information that this response lacks, each with the cause.
 	Missing       []string `protobuf:"bytes,11,rep,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -734,8 +737,8 @@ func (x *OverviewResponse) GetMissing() []string {
 // Problem is a condition that needs an administrator's attention.
 type Problem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A sentence that describes the problem. It mentions each object in the fields below, in a form
-	// such as "node 3" or "group mailer of topic reminders".
+	// A sentence that describes the problem. The sentence names every node, range, topic and group in
+	// the fields below, for example as "node 3" or "group mailer of topic reminders".
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
 	// The nodes that the text mentions.
 	NodeIds []uint64 `protobuf:"varint,2,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
@@ -822,7 +825,8 @@ type NodeOverview struct {
 	// The latest value of each time series on this node, keyed by metric name. Empty if the node has
 	// not reported its metrics.
 	Now map[string]float64 `protobuf:"bytes,2,rep,name=now,proto3" json:"now,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
-	// Number of due events that groups have not settled, in the ranges that this node leads.
+	// Number of due events that consumer groups have not yet acked or nacked. Only the ranges that
+	// this node leads are counted.
 	Waiting       uint64 `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -979,16 +983,16 @@ func (x *GroupOverview) GetState() GroupState {
 	return GroupState_GROUP_STATE_UNSPECIFIED
 }
 
-// Series is a time series of one metric, aggregated over all nodes. Its last point covers the last
-// complete step.
+// Series is a time series of one metric, aggregated over all nodes. Each point covers an interval
+// of step_ms, and the last point covers the most recent complete interval.
 type Series struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the metric.
 	Metric string `protobuf:"bytes,1,opt,name=metric,proto3" json:"metric,omitempty"`
 	// Milliseconds from one point to the next.
 	StepMs int64 `protobuf:"varint,2,opt,name=step_ms,json=stepMs,proto3" json:"step_ms,omitempty"`
-	// At most one hour of values, oldest first. For a counter, each value is its rate per second. For
-	// a duration, it is the maximum.
+	// At most one hour of values, oldest first. For a counter, each value is the rate per second
+	// during the interval. For a duration metric, each value is the maximum during the interval.
 	Points        []float64 `protobuf:"fixed64,3,rep,packed,name=points,proto3" json:"points,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1048,7 +1052,7 @@ func (x *Series) GetPoints() []float64 {
 // TopicOverview describes the scheduled events and the backlog of a topic.
 type TopicOverview struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The topic's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The number of pending events.
 	Pending *EventCount `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
@@ -1259,7 +1263,7 @@ func (x *NodesResponse) GetTotal() uint32 {
 // Node is one node of the cluster.
 type Node struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its ID, which is never reused.
+	// The node's ID, which is never reused.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Client address, host:port.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
@@ -1267,7 +1271,7 @@ type Node struct {
 	PeerAddress string `protobuf:"bytes,3,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`
 	// HTTP address, host:port; empty if it has none.
 	HttpAddress string `protobuf:"bytes,4,opt,name=http_address,json=httpAddress,proto3" json:"http_address,omitempty"`
-	// Version of its binary.
+	// Version of the node's binary.
 	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
 	// Whether the placement service has recently received a heartbeat from the node.
 	Alive bool `protobuf:"varint,6,opt,name=alive,proto3" json:"alive,omitempty"`
@@ -1275,26 +1279,27 @@ type Node struct {
 	Leaders uint32 `protobuf:"varint,7,opt,name=leaders,proto3" json:"leaders,omitempty"`
 	// Number of replicas that the node holds.
 	Replicas uint32 `protobuf:"varint,8,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	// One of joining, up, suspect (unresponsive), down (unresponsive for so long that its replicas
-	// are being replaced), draining, drained or removed.
+	// The node's state: "joining", "up", "suspect", "down", "draining", "drained" or "removed". A
+	// suspect node is unresponsive. A down node has been unresponsive for so long that its replicas
+	// are being replaced.
 	State string `protobuf:"bytes,9,opt,name=state,proto3" json:"state,omitempty"`
 	// Number of learners on the node: replicas that are still catching up and do not vote.
 	Learners uint32 `protobuf:"varint,10,opt,name=learners,proto3" json:"learners,omitempty"`
-	// Approximate size of its replicas, in bytes.
+	// Approximate size of the node's replicas, in bytes.
 	Bytes uint64 `protobuf:"varint,11,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Free space on its disk, in bytes.
+	// Free space on the node's disk, in bytes.
 	FreeBytes uint64 `protobuf:"varint,12,opt,name=free_bytes,json=freeBytes,proto3" json:"free_bytes,omitempty"`
-	// Number of ranges whose membership includes this node. The node destroys a replica shortly after
-	// that replica has left its range.
+	// Number of ranges that list this node as a member. It can briefly differ from `replicas`,
+	// because the node destroys a replica shortly after the replica's removal from its range.
 	Ranges uint32 `protobuf:"varint,13,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// The node's locality labels, such as region=eu,zone=a, from the outermost to the innermost;
-	// empty if none are configured.
+	// The node's locality labels, such as region=eu,zone=a, with the widest area first. Empty if no
+	// labels are configured.
 	Locality string `protobuf:"bytes,14,opt,name=locality,proto3" json:"locality,omitempty"`
 	// Number of chains whose head is on this node. Writes enter a chain at its head.
 	Heads uint32 `protobuf:"varint,15,opt,name=heads,proto3" json:"heads,omitempty"`
 	// Number of chains whose tail is on this node. The tail commits the writes.
 	Tails uint32 `protobuf:"varint,16,opt,name=tails,proto3" json:"tails,omitempty"`
-	// Size of its disk, in bytes; 0 if the node is not sending heartbeats.
+	// Size of the node's disk, in bytes; 0 if the node is not sending heartbeats.
 	DiskBytes     uint64 `protobuf:"varint,17,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1737,8 +1742,8 @@ func (x *RemoveResponse) GetNode() *Node {
 // LeaveRequest asks a node to leave its cluster.
 type LeaveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ID that the responding node must have, so that no other node leaves by mistake. 0 means
-	// whichever node receives the request.
+	// The ID of the node that should leave. A node with a different ID rejects the request, so that
+	// the wrong node cannot leave by mistake. 0 disables this check.
 	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1834,14 +1839,16 @@ type RangesRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Only ranges of this topic, by name.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Return only the range that owns this key. An empty keyspace then means the default keyspace.
+	// Return only the range that contains this key. If `keyspace` is empty, the key is looked up in
+	// the default keyspace.
 	Key []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// For pagination: the `next` field of the previous response.
 	Page []byte `protobuf:"bytes,4,opt,name=page,proto3" json:"page,omitempty"`
-	// Return only this many of the selected ranges, choosing the largest by size and listing the
-	// largest first. 0 means all. The maximum is 1,000.
+	// If not 0, return only the N largest of the selected ranges, largest first, where N is this
+	// value. The maximum is 1,000.
 	Largest uint32 `protobuf:"varint,5,opt,name=largest,proto3" json:"largest,omitempty"`
-	// Return only the ranges with these IDs, largest first; at most 1,000.
+	// Return only the ranges with these IDs, sorted by size, largest first. At most 1,000 IDs are
+	// allowed.
 	RangeIds []uint64 `protobuf:"varint,6,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
 	// Maximum number of ranges to return; 0 means as many as fit into one response. It cannot be
 	// combined with largest or range_ids.
@@ -1987,14 +1994,14 @@ func (x *RangesResponse) GetNext() []byte {
 // RangeInfo is one range.
 type RangeInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its ID, which is never reused.
+	// The range's ID, which is never reused.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// Name of its keyspace; empty if it belongs to a topic.
+	// Name of the range's keyspace; empty if it belongs to a topic.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Name of its topic; empty if it belongs to a keyspace.
+	// Name of the range's topic; empty if it belongs to a keyspace.
 	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The first key of the range, as a user key of the keyspace. For a range of a topic, it is the
-	// number of the first partition, in decimal. Empty means from the start.
+	// The first key of the range; empty means the start of the keyspace or topic. If the range
+	// belongs to a topic, this field holds the range's first partition number, in decimal.
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The exclusive end of the range, in the same format as start; empty means no end.
 	End []byte `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
@@ -2004,28 +2011,28 @@ type RangeInfo struct {
 	ConfigEpoch uint64 `protobuf:"varint,7,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`
 	// The replication protocol: "raft" or "chain".
 	Protocol string `protobuf:"bytes,8,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// The nodes that hold the range's replicas. With Raft, they are sorted by ID, and a majority of
-	// them must be alive. In a chain, they are in chain order, head first.
+	// The nodes that hold the range's replicas. With Raft, the nodes are sorted by ID, and a majority
+	// must be alive. With chain replication, the nodes are in chain order, head first.
 	Replicas []uint64 `protobuf:"varint,9,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
 	// The node that leads the range (the Raft leader or the head of the chain); 0 if there is none.
 	Leader uint64 `protobuf:"varint,10,opt,name=leader,proto3" json:"leader,omitempty"`
-	// Approximate size of its data, in bytes.
+	// Approximate size of the range's data, in bytes.
 	Bytes uint64 `protobuf:"varint,11,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Number of replicas that it should have.
+	// Number of replicas that the range should have.
 	TargetReplicas uint32 `protobuf:"varint,12,opt,name=target_replicas,json=targetReplicas,proto3" json:"target_replicas,omitempty"`
-	// Due time of the next event in a topic's range, in milliseconds since 1970. It may be slightly
-	// stale. 0 if no event is pending or no leader has reported one.
+	// For a range of a topic: the due time of the next event, in milliseconds since 1970. The value
+	// may be slightly stale. It is 0 if no event is pending, or if no leader has reported a due time.
 	NextDueMs int64 `protobuf:"varint,13,opt,name=next_due_ms,json=nextDueMs,proto3" json:"next_due_ms,omitempty"`
-	// The nodes, sorted by ID, whose replicas do not count as full replicas: they are catching up,
-	// are about to replace another replica, or are not active in their chain.
+	// The nodes whose replicas are not full members of the range, sorted by ID. Such a replica is
+	// catching up, is about to replace another replica, or is inactive in its chain.
 	Learners []uint64 `protobuf:"varint,14,rep,packed,name=learners,proto3" json:"learners,omitempty"`
-	// Human-readable explanations of the placement of the replicas and of any planned changes. Set
-	// only if the request has a key.
+	// Human-readable explanations of why the replicas are on their nodes, and of any planned changes.
+	// Set only if RangesRequest.key is set.
 	Why []string `protobuf:"bytes,15,rep,name=why,proto3" json:"why,omitempty"`
-	// "up", "no_leader", or "below_target" if it has too few replicas.
+	// The range's state: "up", "no_leader" or "below_target" (too few replicas).
 	State string `protobuf:"bytes,16,opt,name=state,proto3" json:"state,omitempty"`
-	// Bytes of live data: the keys with their newest values, or the events. Older versions and
-	// deleted data are not counted. It is 0 for a short time after a split.
+	// Size of the live data, in bytes: the newest version of each key, or the events of a topic.
+	// Older versions and deleted data are not counted. The value is 0 for a short time after a split.
 	LiveBytes uint64 `protobuf:"varint,17,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
 	// Bytes of superseded key versions. It is 0 for a short time after a split.
 	OldBytes      uint64 `protobuf:"varint,18,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
@@ -2239,13 +2246,14 @@ func (x *RoutesRequest) GetKeyspace() string {
 // RoutesResponse is an update to the routing table.
 type RoutesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// New routes, and those that differ from what was sent before.
+	// The routes that are new or have changed since the previous response.
 	Changed []*Route `protobuf:"bytes,1,rep,name=changed,proto3" json:"changed,omitempty"`
 	// IDs of ranges that no longer exist.
 	Gone []uint64 `protobuf:"varint,2,rep,packed,name=gone,proto3" json:"gone,omitempty"`
 	// All nodes with their addresses. Set only if a node was added or an address changed.
 	Nodes []*Node `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// Set if the table is complete after this response. A large table spans several responses.
+	// Set once the client has received the whole routing table. A large table is sent in several
+	// responses.
 	Complete      bool `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2316,9 +2324,9 @@ type SplitRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// First key of the new range.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// Name of the topic, to split one of its ranges instead.
+	// To split a range of a topic instead of a keyspace: the name of the topic.
 	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
-	// First partition of the new range, in that topic.
+	// When splitting a range of a topic: the first partition of the new range.
 	Partition     uint32 `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2389,7 +2397,7 @@ type SplitResponse struct {
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// The new range.
 	NewRangeId uint64 `protobuf:"varint,2,opt,name=new_range_id,json=newRangeId,proto3" json:"new_range_id,omitempty"`
-	// Where the new range starts, as in RangeInfo.
+	// The first key or partition of the new range, in the format of RangeInfo.start.
 	Start         []byte `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2651,7 +2659,8 @@ func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
 // OperatorsRequest asks for operators.
 type OperatorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also return operators that are queued, or that are waiting for a node with free capacity.
+	// Also return the operators that have not started, because they are queued or are waiting for a
+	// node with free capacity.
 	All bool `protobuf:"varint,1,opt,name=all,proto3" json:"all,omitempty"`
 	// Maximum number of operators to return; 0 means no limit.
 	Limit         uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -2765,13 +2774,19 @@ type Operator struct {
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The range.
 	RangeId uint64 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// The kind of change: add, replace, move, reduce or transfer.
+	// The kind of change:
+	//   - "add" adds replicas.
+	//   - "replace" replaces the replicas on nodes that are leaving.
+	//   - "move" moves a replica to another node.
+	//   - "reduce" removes surplus replicas.
+	//   - "transfer" transfers the leadership to another replica.
 	Kind string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
-	// The initiator of the change: "user" or "planner".
+	// Who started the change: "user", or "planner" if the placement service started it automatically.
 	Origin string `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
-	// One of running, waiting or stuck (no progress for 5 minutes).
+	// The operator's state: "running", "waiting" or "stuck". An operator is stuck after 5 minutes
+	// without progress.
 	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
-	// Human-readable descriptions of its steps.
+	// Human-readable descriptions of the operator's steps.
 	Steps []string `protobuf:"bytes,6,rep,name=steps,proto3" json:"steps,omitempty"`
 	// The number of the current step, starting at 1.
 	Step uint32 `protobuf:"varint,7,opt,name=step,proto3" json:"step,omitempty"`
@@ -2779,7 +2794,8 @@ type Operator struct {
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Progress of the current step, in percent; 0 if unknown.
 	Progress uint32 `protobuf:"varint,9,opt,name=progress,proto3" json:"progress,omitempty"`
-	// Time since the leader of the system range first saw the operator, in milliseconds.
+	// The operator's age, in milliseconds. The age counts from when the placement service's leader
+	// first saw the operator.
 	AgeMs         int64 `protobuf:"varint,10,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2890,7 +2906,8 @@ type LocksRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Return only the locks in this keyspace.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Return only the locks in this topic. If keyspace is also set, return the locks in either.
+	// Return only the locks in this topic. If `keyspace` is also set, the locks in that keyspace are
+	// returned too.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Return only the locks in this range.
 	RangeId uint64 `protobuf:"varint,3,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -2965,7 +2982,8 @@ type LocksResponse struct {
 	Locks []*Lock `protobuf:"bytes,1,rep,name=locks,proto3" json:"locks,omitempty"`
 	// Total number of locks, ignoring the limit.
 	Total uint64 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
-	// Nodes that did not respond. The locks in the ranges that they lead are missing.
+	// The nodes that did not respond. The response lacks the locks of the ranges that these nodes
+	// lead.
 	MissingNodeIds []uint64 `protobuf:"varint,3,rep,packed,name=missing_node_ids,json=missingNodeIds,proto3" json:"missing_node_ids,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -3022,32 +3040,35 @@ func (x *LocksResponse) GetMissingNodeIds() []uint64 {
 	return nil
 }
 
-// Lock is held by a transaction during two-phase commit. Reads and writes of the locked item wait
-// until the lock is released.
+// Lock describes a lock that a transaction holds during two-phase commit. Reads and writes of the
+// locked item wait until the lock is released.
 type Lock struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range that has the lock.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// The kind of item that is locked: "key", or "event" for events of a partition.
+	// The kind of lock: "key" or "event". A key lock covers one key. An event lock covers all of one
+	// transaction's event operations in one partition. It does not lock the rest of the partition.
 	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	// The key's keyspace.
 	Keyspace string `protobuf:"bytes,3,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The key; empty if the caller may not read it.
 	Key []byte `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
-	// Identifies the commit attempt that holds the lock. All locks of one attempt have the same ID in
-	// all ranges.
+	// The ID of the commit attempt that holds the lock. All locks of one attempt have the same ID,
+	// even in different ranges.
 	Id string `protobuf:"bytes,5,opt,name=id,proto3" json:"id,omitempty"`
 	// How long the lock has been held, in milliseconds.
 	HeldMs int64 `protobuf:"varint,6,opt,name=held_ms,json=heldMs,proto3" json:"held_ms,omitempty"`
-	// The transaction's primary range, which records its outcome; 0 if that range's keyspace was
-	// deleted.
+	// The ID of the transaction's primary range, which records whether the transaction committed. It
+	// is 0 if the keyspace of the primary range was deleted.
 	PrimaryRangeId uint64 `protobuf:"varint,7,opt,name=primary_range_id,json=primaryRangeId,proto3" json:"primary_range_id,omitempty"`
-	// The state of the transaction in its primary range: beginning (no record yet), prepared (it may
-	// still commit or abort), committed or aborted (the lock is about to be released), or unknown
-	// (the primary range does not respond).
+	// The state of the transaction, as recorded in its primary range:
+	//   - "beginning": the primary range has no record of the transaction yet.
+	//   - "prepared": the transaction may still commit or abort.
+	//   - "committed" or "aborted": the lock is about to be released.
+	//   - "unknown": the primary range does not respond.
 	State string `protobuf:"bytes,8,opt,name=state,proto3" json:"state,omitempty"`
-	// If the lock is older than 10 s: the unresponsive ranges among the participants of the
-	// transaction. The lock is held until they respond.
+	// The IDs of the ranges that take part in the transaction but do not respond. The lock is held
+	// until these ranges respond. Set only if the lock is older than 10 s.
 	WaitsFor      []uint64 `protobuf:"varint,9,rep,packed,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3149,7 +3170,7 @@ func (x *Lock) GetWaitsFor() []uint64 {
 // CancelOperatorRequest names the operator to cancel.
 type CancelOperatorRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its ID.
+	// The operator's ID.
 	Id            uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3363,17 +3384,22 @@ type Chain struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// Name of its keyspace; empty if it belongs to a topic.
+	// Name of the range's keyspace; empty if it belongs to a topic.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// The configuration epoch. It increases when the members change or restart.
+	// The version number of the chain's configuration. It increases when the members change or
+	// restart.
 	Epoch uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Increases when another replica becomes the head, or when the head restarts.
 	Term uint64 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
-	// Whether every member that accepts writes has all entries that were committed before this epoch.
+	// Whether the current configuration has taken effect. It has once every member that accepts
+	// writes has all log entries that were committed under earlier configurations.
 	Effective bool `protobuf:"varint,5,opt,name=effective,proto3" json:"effective,omitempty"`
-	// One of: "serving"; "repairing" while replicas join, leave or catch up; "short" if the chain has
-	// too few replicas and no node can host another; "unavailable" while no replica that is known to
-	// have all data responds; "lost" if no such replica will ever respond again.
+	// The chain's state:
+	//   - "serving": the chain works normally.
+	//   - "repairing": replicas are joining, leaving or catching up.
+	//   - "short": the chain has too few replicas, and no node can host another.
+	//   - "unavailable": the replicas that are known to have all data do not respond.
+	//   - "lost": the replicas that were known to have all data are permanently gone.
 	State string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
 	// The node of the head, where writes enter the chain.
 	Head uint64 `protobuf:"varint,7,opt,name=head,proto3" json:"head,omitempty"`
@@ -3382,11 +3408,12 @@ type Chain struct {
 	// A sentence that describes what the chain is waiting for and suggests an action; empty if it is
 	// not waiting.
 	WaitingFor string `protobuf:"bytes,9,opt,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
-	// Number of replicas that it should have.
+	// Number of replicas that the range should have.
 	TargetReplicas uint32 `protobuf:"varint,10,opt,name=target_replicas,json=targetReplicas,proto3" json:"target_replicas,omitempty"`
-	// The replicas in chain order, from head to tail, followed by those that accept no writes.
+	// The chain's replicas. The replicas that accept writes come first, from head to tail, and the
+	// others follow.
 	Members []*ChainMember `protobuf:"bytes,11,rep,name=members,proto3" json:"members,omitempty"`
-	// Name of its topic; empty if it belongs to a keyspace.
+	// Name of the range's topic; empty if it belongs to a keyspace.
 	Topic         string `protobuf:"bytes,12,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3506,45 +3533,51 @@ func (x *Chain) GetTopic() string {
 	return ""
 }
 
-// ChainMember is a replica in a chain. Its numeric fields have the values that its node last
-// reported, or 0 if the node has not reported any.
+// ChainMember is a replica in a chain. The numeric fields hold the values from the latest report of
+// the replica's node. They are 0 if the node has not sent a report.
 type ChainMember struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node that has the replica.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The replica's ID, never reused in its range.
 	ReplicaId uint64 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
-	// One of: "serving"; "joining" if it accepts new writes but may lack earlier ones; "syncing" if
-	// it is receiving the data that it lacks; "out" if it does not participate; "orphan" if the chain
-	// abandoned its data, which a user must recover or discard.
+	// The replica's role:
+	//   - "serving": the replica is a full member of the chain.
+	//   - "joining": the replica accepts new writes, but may lack earlier writes.
+	//   - "syncing": the replica is receiving the data that it lacks.
+	//   - "out": the replica does not participate in the chain.
+	//   - "orphan": the chain abandoned the replica's data. A user must recover or discard that data.
 	Role string `protobuf:"bytes,3,opt,name=role,proto3" json:"role,omitempty"`
-	// Its position in the chain, starting at 1 for the head; 0 if it accepts no writes.
+	// The replica's position in the chain, starting at 1 for the head; 0 if it accepts no writes.
 	Position uint32 `protobuf:"varint,4,opt,name=position,proto3" json:"position,omitempty"`
-	// The epoch in which it participates, or last participated.
+	// The latest version of the chain's configuration (Chain.epoch) in which the replica has
+	// participated.
 	Epoch uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Whether it currently participates in the chain.
+	// Whether the replica currently participates in the chain.
 	Active bool `protobuf:"varint,6,opt,name=active,proto3" json:"active,omitempty"`
-	// Index of the last entry in its log.
+	// Index of the last entry in the replica's log.
 	Last uint64 `protobuf:"varint,7,opt,name=last,proto3" json:"last,omitempty"`
-	// Its log is durable up to this index.
+	// Index of the last log entry that the replica has stored durably.
 	Saved uint64 `protobuf:"varint,8,opt,name=saved,proto3" json:"saved,omitempty"`
-	// Its log is committed up to this index, as far as it knows.
+	// Index of the last log entry that the replica knows to be committed.
 	Commit uint64 `protobuf:"varint,9,opt,name=commit,proto3" json:"commit,omitempty"`
-	// Reads at this replica see the log up to this index.
+	// Index of the last log entry that the replica has applied. Reads at this replica see the writes
+	// up to this index.
 	Applied uint64 `protobuf:"varint,10,opt,name=applied,proto3" json:"applied,omitempty"`
-	// Number of entries after the applied index. The keys that they write are dirty: a read of such a
-	// key queries the tail.
+	// Number of log entries that the replica has not applied yet. The keys that these entries write
+	// are dirty: to read such a key, the replica must query the tail of the chain.
 	Dirty uint64 `protobuf:"varint,11,opt,name=dirty,proto3" json:"dirty,omitempty"`
-	// Upper bound on the remaining lease of its node, in milliseconds. With a lease, the node serves
-	// reads without contacting another node.
+	// Upper bound on the time left on the lease of the replica's node, in milliseconds. While it has
+	// a lease, the node can serve reads without contacting another node.
 	LeaseMs int64 `protobuf:"varint,12,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// Why the replica is not serving with complete data; empty if it is.
+	// A human-readable explanation of why the replica is not serving or lacks data. Empty if the
+	// replica is serving and has all data.
 	Why string `protobuf:"bytes,13,opt,name=why,proto3" json:"why,omitempty"`
-	// Percentage of the chain's writes that were submitted through this replica's node in the last
-	// full minute; 0 if there were few writes.
+	// Percentage of the chain's writes that clients sent through this replica's node during the last
+	// full minute. It is 0 if the chain had few writes.
 	WritesShare uint32 `protobuf:"varint,14,opt,name=writes_share,json=writesShare,proto3" json:"writes_share,omitempty"`
-	// Approximate number of bytes of the head's log that it lacks, or the size of all data if it has
-	// none yet.
+	// Approximately how far the replica lags behind the head's log, in bytes. If the replica has no
+	// data yet, the value is the size of the range's data.
 	LagBytes      uint64 `protobuf:"varint,15,opt,name=lag_bytes,json=lagBytes,proto3" json:"lag_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3700,13 +3733,13 @@ type ChangeChainRequest struct {
 	//	*ChangeChainRequest_Recover
 	//	*ChangeChainRequest_Discard
 	Change isChangeChainRequest_Change `protobuf_oneof:"change"`
-	// Whether the change may lose acknowledged writes. If it is not set, recover and discard change
-	// nothing and fail with an error that describes what would be lost.
+	// Confirms that the change may lose acknowledged writes. Without this confirmation, `recover` and
+	// `discard` change nothing, and fail with an error that describes the data that would be lost.
 	AcceptDataLoss bool `protobuf:"varint,7,opt,name=accept_data_loss,json=acceptDataLoss,proto3" json:"accept_data_loss,omitempty"`
 	// Change nothing, and only report what would happen.
 	DryRun bool `protobuf:"varint,8,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// With add: the position that the new replica takes in the chain once it has caught up. 1 makes
-	// it the head, and 0 leaves it at the tail.
+	// Used with `add`: the place in the chain that the new replica takes once it has caught up. 1
+	// means the head, and 0 means the tail.
 	AddAt         uint32 `protobuf:"varint,9,opt,name=add_at,json=addAt,proto3" json:"add_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3832,9 +3865,9 @@ type ChangeChainRequest_Reorder struct {
 }
 
 type ChangeChainRequest_Add struct {
-	// Adds a replica on this node. If the chain already has its target number of replicas, the
-	// target increases by one. The call does not wait until the replica has caught up or reached
-	// its position.
+	// Adds a replica on the node with this ID. If the chain already has its target number of
+	// replicas, the target increases by one. The call does not wait for the new replica to catch up
+	// or to reach its place in the chain.
 	Add uint64 `protobuf:"varint,3,opt,name=add,proto3,oneof"`
 }
 
@@ -3844,14 +3877,14 @@ type ChangeChainRequest_Remove struct {
 }
 
 type ChangeChainRequest_Recover struct {
-	// Restarts the chain from the data of this node's replica alone, which may lose acknowledged
-	// writes. The other replicas become orphans. It is allowed only if no replica that is known to
-	// have all data responds.
+	// Restarts the chain using only the data of the replica on this node. Acknowledged writes may
+	// be lost. The other replicas become orphans, which means that the chain abandons their data.
+	// Recovery is rejected if a replica that is known to have all data still responds.
 	Recover uint64 `protobuf:"varint,5,opt,name=recover,proto3,oneof"`
 }
 
 type ChangeChainRequest_Discard struct {
-	// Destroys the orphaned replica on this node.
+	// Destroys the replica on this node. The replica must have the role "orphan".
 	Discard uint64 `protobuf:"varint,6,opt,name=discard,proto3,oneof"`
 }
 
@@ -3868,7 +3901,8 @@ func (*ChangeChainRequest_Discard) isChangeChainRequest_Change() {}
 // ChainOrder is an order of a chain's replicas.
 type ChainOrder struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The nodes of all replicas that accept writes, from head to tail. The first one must be serving.
+	// The IDs of the nodes in the new order, from head to tail. List every node whose replica accepts
+	// writes. The replica on the first node must have the role "serving".
 	NodeIds       []uint64 `protobuf:"varint,1,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4052,11 +4086,11 @@ func (x *SettingsResponse) GetSettings() []*Setting {
 // Setting is a cluster-wide setting.
 type Setting struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The setting's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its value.
+	// The setting's value.
 	Value string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// Its default value.
+	// The setting's default value.
 	Default string `protobuf:"bytes,3,opt,name=default,proto3" json:"default,omitempty"`
 	// A description of the setting and of its valid values.
 	Meaning       string `protobuf:"bytes,4,opt,name=meaning,proto3" json:"meaning,omitempty"`
@@ -4125,9 +4159,9 @@ func (x *Setting) GetMeaning() string {
 // SetRequest changes a setting.
 type SetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The setting's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its new value.
+	// The setting's new value.
 	Value         string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

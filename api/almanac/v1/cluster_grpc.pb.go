@@ -48,12 +48,13 @@ const (
 //
 // Cluster bootstraps a cluster, administers its nodes and ranges, and reports its state.
 type ClusterClient interface {
-	// Init bootstraps a cluster from the nodes that name each other in --join. Call it on any of
-	// them. It is idempotent and may be called on several nodes at once. A node that already belongs
-	// to a cluster returns that cluster.
+	// Init bootstraps a cluster from the nodes that list each other in --join. Call Init on any of
+	// those nodes. The call is idempotent and may be made on several nodes at once. A node that
+	// already belongs to a cluster returns that cluster's ID.
 	Init(ctx context.Context, in *InitRequest, opts ...grpc.CallOption) (*InitResponse, error)
-	// Join makes a node that does not belong to a cluster yet join the cluster of a peer. It is
-	// idempotent: a node that already belongs to that cluster returns it.
+	// Join adds the responding node to the cluster of a given peer. The node must not belong to
+	// another cluster. Join is idempotent: if the node is already a member, Join returns the
+	// cluster's ID.
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
 	// Status returns the state of the responding node, and the state of the cluster as far as this
 	// node knows it. It works even when the rest of the cluster is unavailable.
@@ -74,17 +75,18 @@ type ClusterClient interface {
 	// returns when the new range serves requests. No data moves, and clients notice only a short
 	// delay.
 	Split(ctx context.Context, in *SplitRequest, opts ...grpc.CallOption) (*SplitResponse, error)
-	// Drain moves the replicas of a node, or only its range leaderships, to other nodes. It returns
-	// immediately; Nodes shows the progress. The node continues to serve requests meanwhile, and
-	// stays drained until Undrain is called. Drain is idempotent.
+	// Drain moves a node's replicas to other nodes. With only_leaders, it transfers only the
+	// leadership of the node's ranges. Drain is idempotent and returns immediately; the Nodes call
+	// shows the progress. The node continues to serve requests, and stays drained until Undrain is
+	// called.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainResponse, error)
 	// Undrain ends a drain, so that the node gets replicas and leaders again.
 	Undrain(ctx context.Context, in *UndrainRequest, opts ...grpc.CallOption) (*UndrainResponse, error)
 	// Remove permanently removes a drained or lost node from the cluster. The replicas of a lost node
 	// are recreated on other nodes. If the node's process is still running, it exits.
 	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error)
-	// Leave decommissions the responding node. It drains the node and, once the node has no replicas,
-	// removes it, after which the node's process exits. Leave returns immediately, so call it
+	// Leave decommissions the responding node. The node is drained, and is removed from the cluster
+	// once it has no replicas. Its process then exits. Leave returns immediately, so call it
 	// repeatedly until the node's state is "removed".
 	Leave(ctx context.Context, in *LeaveRequest, opts ...grpc.CallOption) (*LeaveResponse, error)
 	// Move starts moving a replica of a range to another node. The Operators call shows the progress.
@@ -92,16 +94,17 @@ type ClusterClient interface {
 	// TransferLeader transfers the leadership of a range to another node, and returns when that node
 	// leads the range.
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
-	// Operators returns the running and planned changes to the replicas of ranges.
+	// Operators lists the running and planned operators. An operator is a multi-step change to the
+	// replicas of a range.
 	Operators(ctx context.Context, in *OperatorsRequest, opts ...grpc.CallOption) (*OperatorsResponse, error)
-	// CancelOperator cancels a move that a user requested. Replicas that are already complete stay
-	// where they are.
+	// CancelOperator cancels a replica move that a user requested. Replicas that have already been
+	// copied completely stay where they are.
 	CancelOperator(ctx context.Context, in *CancelOperatorRequest, opts ...grpc.CallOption) (*CancelOperatorResponse, error)
 	// Chains returns the ranges that use chain replication, in key order, and reports anything that
 	// each chain is waiting for.
 	Chains(ctx context.Context, in *ChainsRequest, opts ...grpc.CallOption) (*ChainsResponse, error)
-	// ChangeChain changes the members of a chain or their order, and returns once the cluster has
-	// committed to the change.
+	// ChangeChain changes the members of a replication chain, or their order. It returns once the
+	// cluster has committed to making the change.
 	ChangeChain(ctx context.Context, in *ChangeChainRequest, opts ...grpc.CallOption) (*ChangeChainResponse, error)
 	// Locks returns the locks held by transactions, oldest first. A lock is normally held for a few
 	// milliseconds, and longer only if a node or a range fails.
@@ -345,12 +348,13 @@ func (c *clusterClient) Set(ctx context.Context, in *SetRequest, opts ...grpc.Ca
 //
 // Cluster bootstraps a cluster, administers its nodes and ranges, and reports its state.
 type ClusterServer interface {
-	// Init bootstraps a cluster from the nodes that name each other in --join. Call it on any of
-	// them. It is idempotent and may be called on several nodes at once. A node that already belongs
-	// to a cluster returns that cluster.
+	// Init bootstraps a cluster from the nodes that list each other in --join. Call Init on any of
+	// those nodes. The call is idempotent and may be made on several nodes at once. A node that
+	// already belongs to a cluster returns that cluster's ID.
 	Init(context.Context, *InitRequest) (*InitResponse, error)
-	// Join makes a node that does not belong to a cluster yet join the cluster of a peer. It is
-	// idempotent: a node that already belongs to that cluster returns it.
+	// Join adds the responding node to the cluster of a given peer. The node must not belong to
+	// another cluster. Join is idempotent: if the node is already a member, Join returns the
+	// cluster's ID.
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
 	// Status returns the state of the responding node, and the state of the cluster as far as this
 	// node knows it. It works even when the rest of the cluster is unavailable.
@@ -371,17 +375,18 @@ type ClusterServer interface {
 	// returns when the new range serves requests. No data moves, and clients notice only a short
 	// delay.
 	Split(context.Context, *SplitRequest) (*SplitResponse, error)
-	// Drain moves the replicas of a node, or only its range leaderships, to other nodes. It returns
-	// immediately; Nodes shows the progress. The node continues to serve requests meanwhile, and
-	// stays drained until Undrain is called. Drain is idempotent.
+	// Drain moves a node's replicas to other nodes. With only_leaders, it transfers only the
+	// leadership of the node's ranges. Drain is idempotent and returns immediately; the Nodes call
+	// shows the progress. The node continues to serve requests, and stays drained until Undrain is
+	// called.
 	Drain(context.Context, *DrainRequest) (*DrainResponse, error)
 	// Undrain ends a drain, so that the node gets replicas and leaders again.
 	Undrain(context.Context, *UndrainRequest) (*UndrainResponse, error)
 	// Remove permanently removes a drained or lost node from the cluster. The replicas of a lost node
 	// are recreated on other nodes. If the node's process is still running, it exits.
 	Remove(context.Context, *RemoveRequest) (*RemoveResponse, error)
-	// Leave decommissions the responding node. It drains the node and, once the node has no replicas,
-	// removes it, after which the node's process exits. Leave returns immediately, so call it
+	// Leave decommissions the responding node. The node is drained, and is removed from the cluster
+	// once it has no replicas. Its process then exits. Leave returns immediately, so call it
 	// repeatedly until the node's state is "removed".
 	Leave(context.Context, *LeaveRequest) (*LeaveResponse, error)
 	// Move starts moving a replica of a range to another node. The Operators call shows the progress.
@@ -389,16 +394,17 @@ type ClusterServer interface {
 	// TransferLeader transfers the leadership of a range to another node, and returns when that node
 	// leads the range.
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
-	// Operators returns the running and planned changes to the replicas of ranges.
+	// Operators lists the running and planned operators. An operator is a multi-step change to the
+	// replicas of a range.
 	Operators(context.Context, *OperatorsRequest) (*OperatorsResponse, error)
-	// CancelOperator cancels a move that a user requested. Replicas that are already complete stay
-	// where they are.
+	// CancelOperator cancels a replica move that a user requested. Replicas that have already been
+	// copied completely stay where they are.
 	CancelOperator(context.Context, *CancelOperatorRequest) (*CancelOperatorResponse, error)
 	// Chains returns the ranges that use chain replication, in key order, and reports anything that
 	// each chain is waiting for.
 	Chains(context.Context, *ChainsRequest) (*ChainsResponse, error)
-	// ChangeChain changes the members of a chain or their order, and returns once the cluster has
-	// committed to the change.
+	// ChangeChain changes the members of a replication chain, or their order. It returns once the
+	// cluster has committed to making the change.
 	ChangeChain(context.Context, *ChangeChainRequest) (*ChangeChainResponse, error)
 	// Locks returns the locks held by transactions, oldest first. A lock is normally held for a few
 	// milliseconds, and longer only if a node or a range fails.

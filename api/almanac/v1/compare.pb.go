@@ -21,19 +21,19 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// The part of a version to compare.
+// Target selects the attribute of the key to compare.
 type Compare_Target int32
 
 const (
-	// Number of writes since creation; the operand is number.
+	// The number of writes since the key was created. The operand is Compare.number.
 	Compare_TARGET_VERSION Compare_Target = 0
-	// Revision of creation; the operand is number.
+	// The revision at which the key was created. The operand is Compare.number.
 	Compare_TARGET_CREATE_REVISION Compare_Target = 1
-	// Revision of the last write; the operand is number.
+	// The revision of the last write to the key. The operand is Compare.number.
 	Compare_TARGET_MOD_REVISION Compare_Target = 2
-	// Value, compared bytewise; the operand is value.
+	// The key's value, compared bytewise. The operand is Compare.value.
 	Compare_TARGET_VALUE Compare_Target = 3
-	// Lease; the operand is number.
+	// The key's lease ID. The operand is Compare.number.
 	Compare_TARGET_LEASE Compare_Target = 4
 )
 
@@ -139,20 +139,22 @@ func (Compare_Relation) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_compare_proto_rawDescGZIP(), []int{0, 1}
 }
 
-// Compare is a condition that holds if every key in its span has the given relation to the operand.
-// For a key that does not exist, the version, revisions and lease are 0, and a comparison of the
-// value fails. As in etcd, a span without keys is treated as one such key.
+// Compare is a condition on a key or a span of keys. It compares one attribute of each key with an
+// operand, and holds if the comparison is true for every key.
+//
+// A missing key has version 0, revisions 0 and lease 0, and any comparison of its value is false.
+// As in etcd, a span that contains no keys is treated as one missing key.
 type Compare struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, or the first key of the span.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The exclusive end of the span; empty means the single key.
 	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
-	// The part of a version to compare.
+	// The attribute of the key to compare.
 	Target Compare_Target `protobuf:"varint,3,opt,name=target,proto3,enum=almanac.v1.Compare_Target" json:"target,omitempty"`
 	// How to compare.
 	Relation Compare_Relation `protobuf:"varint,4,opt,name=relation,proto3,enum=almanac.v1.Compare_Relation" json:"relation,omitempty"`
-	// Operand, unless target is TARGET_VALUE.
+	// The operand for every target except TARGET_VALUE.
 	Number int64 `protobuf:"varint,5,opt,name=number,proto3" json:"number,omitempty"`
 	// Operand of TARGET_VALUE.
 	Value         []byte `protobuf:"bytes,6,opt,name=value,proto3" json:"value,omitempty"`
@@ -232,9 +234,9 @@ func (x *Compare) GetValue() []byte {
 	return nil
 }
 
-// Guard is a condition on keys that is attached to an event. It holds if all its compares hold.
-// When the event falls due, one transaction evaluates the guard, and the event is delivered only if
-// the guard holds.
+// Guard is a condition on keys that decides whether an event is delivered. When the event falls
+// due, one transaction evaluates all of the guard's comparisons. The event is delivered only if
+// every comparison is true.
 type Guard struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Keyspace of the keys, by name; empty means the default keyspace.

@@ -27,9 +27,9 @@ type DeadReason int32
 const (
 	// Not used.
 	DeadReason_DEAD_REASON_UNSPECIFIED DeadReason = 0
-	// The event reached the policy's max_attempts failures.
+	// The event failed as many times as GroupPolicy.max_attempts allows.
 	DeadReason_DEAD_REASON_ATTEMPTS DeadReason = 1
-	// The event reached the policy's max_deliveries deliveries.
+	// The event was delivered as many times as GroupPolicy.max_deliveries allows.
 	DeadReason_DEAD_REASON_DELIVERIES DeadReason = 2
 	// A group member nacked the event with `give_up`.
 	DeadReason_DEAD_REASON_GIVEN_UP DeadReason = 3
@@ -83,7 +83,8 @@ type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Number of the dead letter within the group and partition. It is never reused.
+	// The number that identifies the dead letter within its group and partition. Numbers are never
+	// reused.
 	Number uint64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	// The event.
 	Event *StoredEvent `protobuf:"bytes,3,opt,name=event,proto3" json:"event,omitempty"`
@@ -201,8 +202,8 @@ type DeadLetterSelection struct {
 	// Select only events that were dead-lettered before this time, in milliseconds since 1970; 0
 	// means no bound.
 	BeforeMs int64 `protobuf:"varint,5,opt,name=before_ms,json=beforeMs,proto3" json:"before_ms,omitempty"`
-	// Select only dead letters whose last failure had this error text. If absent, all are selected.
-	// Nodes of release 2026-12-20 ignore this field and select all.
+	// Select only dead letters whose last failure had this error text. If absent, the error text does
+	// not matter. Nodes that run release 2026-12-20 ignore this filter.
 	Error         *string `protobuf:"bytes,6,opt,name=error,proto3,oneof" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -489,8 +490,8 @@ type DeadLettersRedriveRequest struct {
 	Select *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
 	// Maximum number of events per second; 0 means no limit.
 	Rate uint32 `protobuf:"varint,2,opt,name=rate,proto3" json:"rate,omitempty"`
-	// Only count the selected dead letters. Nodes of release 2026-12-20 ignore this field and redrive
-	// them.
+	// Count the selected dead letters without redriving them. Warning: nodes that run release
+	// 2026-12-20 ignore this field and perform the redrive.
 	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -598,8 +599,8 @@ type DeadLettersPurgeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The dead letters to delete.
 	Select *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
-	// Only count the selected dead letters. Nodes of release 2026-12-20 ignore this field and purge
-	// them.
+	// Count the selected dead letters without deleting them. Warning: nodes that run release
+	// 2026-12-20 ignore this field and delete the dead letters.
 	DryRun        bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -29,17 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group, which holds
-// the events that the group failed to process. By default, dead letters are kept until they are
-// purged or their group is deleted.
+// DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group. That queue
+// holds the events that the group failed to process. By default, dead letters are kept until they
+// are purged or their group is deleted.
 type DeadLettersClient interface {
 	// List streams dead letters, sorted by partition and number.
 	List(ctx context.Context, in *DeadLettersListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersListResponse], error)
 	// Get returns one dead letter.
 	Get(ctx context.Context, in *DeadLettersGetRequest, opts ...grpc.CallOption) (*DeadLettersGetResponse, error)
 	// Redrive delivers dead letters to the group again, as if they had never failed, and streams its
-	// progress. Dead letters that no longer exist are not counted. Redrive waits while the group's
-	// retry list is full, and fails with "busy" if the list stays full.
+	// progress. The progress count excludes dead letters that no longer exist. Redrive waits while
+	// the group's retry list is full, and fails with "busy" if the list stays full.
 	Redrive(ctx context.Context, in *DeadLettersRedriveRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersRedriveResponse], error)
 	// Purge deletes dead letters and streams its progress.
 	Purge(ctx context.Context, in *DeadLettersPurgeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersPurgeResponse], error)
@@ -124,17 +124,17 @@ type DeadLetters_PurgeClient = grpc.ServerStreamingClient[DeadLettersPurgeRespon
 // All implementations must embed UnimplementedDeadLettersServer
 // for forward compatibility.
 //
-// DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group, which holds
-// the events that the group failed to process. By default, dead letters are kept until they are
-// purged or their group is deleted.
+// DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group. That queue
+// holds the events that the group failed to process. By default, dead letters are kept until they
+// are purged or their group is deleted.
 type DeadLettersServer interface {
 	// List streams dead letters, sorted by partition and number.
 	List(*DeadLettersListRequest, grpc.ServerStreamingServer[DeadLettersListResponse]) error
 	// Get returns one dead letter.
 	Get(context.Context, *DeadLettersGetRequest) (*DeadLettersGetResponse, error)
 	// Redrive delivers dead letters to the group again, as if they had never failed, and streams its
-	// progress. Dead letters that no longer exist are not counted. Redrive waits while the group's
-	// retry list is full, and fails with "busy" if the list stays full.
+	// progress. The progress count excludes dead letters that no longer exist. Redrive waits while
+	// the group's retry list is full, and fails with "busy" if the list stays full.
 	Redrive(*DeadLettersRedriveRequest, grpc.ServerStreamingServer[DeadLettersRedriveResponse]) error
 	// Purge deletes dead letters and streams its progress.
 	Purge(*DeadLettersPurgeRequest, grpc.ServerStreamingServer[DeadLettersPurgeResponse]) error

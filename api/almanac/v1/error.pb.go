@@ -21,8 +21,9 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// ErrorDetail is attached to the gRPC status of every failed call, and is part of Error. Programs
-// should branch on reason, never on the message text.
+// ErrorDetail describes a failure in machine-readable form. It is attached to the gRPC status of
+// every failed call, and also appears in Error.detail. Programs should branch on the `reason`
+// field, never on the message text.
 type ErrorDetail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Reason code, for example "compare_failed", "not_leader", "unknown_outcome".
@@ -33,8 +34,8 @@ type ErrorDetail struct {
 	LeaderAddress string `protobuf:"bytes,3,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
 	// The range that the error is about; 0 if none.
 	RangeId uint64 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// The routes of the affected ranges as the responding node knows them, if the error concerns the
-	// location of keys, for example with "cross_range".
+	// The routes of the affected ranges, as far as the responding node knows them. Set only if the
+	// error concerns the location of keys, as "cross_range" does.
 	Routes []*Route `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
 	// With "rate_limited": how long to wait before a retry, in milliseconds. Otherwise 0.
 	RetryAfterMs int64 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
@@ -126,19 +127,19 @@ func (x *ErrorDetail) GetRefused() *RefusedItem {
 // RefusedItem identifies the event operation that caused a transaction to be rejected.
 type RefusedItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Zero-based index of the item in the request.
+	// Zero-based index of the rejected item in CommitRequest.items.
 	Item uint32 `protobuf:"varint,1,opt,name=item,proto3" json:"item,omitempty"`
-	// Zero-based index of the event in the item. In an ack item, the positions of all its acks are
-	// numbered consecutively.
+	// Zero-based index of the rejected event within that item. For an ack item, the index counts
+	// through the events of all its Ack messages, in order.
 	Event uint32 `protobuf:"varint,2,opt,name=event,proto3" json:"event,omitempty"`
-	// The result that the operation would have had outside a transaction: the name of a
-	// PublishOutcome, EventAnswer or AckOutcome, such as "ACK_OUTCOME_ALREADY".
+	// The result that the operation would have had outside a transaction, such as
+	// "ACK_OUTCOME_ALREADY". It is the name of a value of PublishOutcome, EventAnswer or AckOutcome.
 	Answer string `protobuf:"bytes,3,opt,name=answer,proto3" json:"answer,omitempty"`
-	// Why the topic rejected a published or rescheduled event, such as "quota_exceeded"; otherwise
-	// empty.
+	// If the topic rejected a published or rescheduled event: the reason code, such as
+	// "quota_exceeded". Otherwise empty.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
-	// With "PUBLISH_OUTCOME_CONFLICT": the sequence of the last event of the ordering key; -1 if it
-	// has none.
+	// With "PUBLISH_OUTCOME_CONFLICT": the sequence number of the last event that has the same
+	// ordering key, or -1 if there is no such event.
 	LastSequence  int64 `protobuf:"varint,5,opt,name=last_sequence,json=lastSequence,proto3" json:"last_sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -214,14 +215,14 @@ type Route struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// Name of its keyspace; empty if the range belongs to a topic, or if the responding node does not
-	// know the name.
+	// Name of the range's keyspace; empty if the range belongs to a topic, or if the responding node
+	// does not know the name.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Name of its topic; empty if the range belongs to a keyspace, or if the responding node does not
-	// know the name.
+	// Name of the range's topic; empty if the range belongs to a keyspace, or if the responding node
+	// does not know the name.
 	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The first key of the range; empty means the start of the keyspace. For a range of a topic, it
-	// is the number of the first partition, in decimal.
+	// The first key of the range; empty means the start of the keyspace. If the range belongs to a
+	// topic, this field holds the range's first partition number, in decimal.
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The exclusive end of the range, in the same format as start; empty means no end.
 	End []byte `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
@@ -236,8 +237,8 @@ type Route struct {
 	// Number of partitions of the topic; 0 if the range belongs to a keyspace, or if the responding
 	// node does not know the topic.
 	Partitions uint32 `protobuf:"varint,10,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// The nodes whose replicas can serve reads of the newest versions without the leader. Replicas in
-	// a chain can do that.
+	// The nodes whose replicas can serve up-to-date reads without contacting the leader. Chain
+	// replication allows such reads.
 	Readers       []uint64 `protobuf:"varint,11,rep,packed,name=readers,proto3" json:"readers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -350,8 +351,8 @@ func (x *Route) GetReaders() []uint64 {
 	return nil
 }
 
-// Error is the failure of one item in a message that carries several. It cannot be returned as the
-// status of the call, because the other items may have succeeded.
+// Error reports the failure of one item in a batch. The gRPC status of the call cannot report that
+// failure, because the other items may have succeeded.
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// gRPC status code (google.rpc.Code).

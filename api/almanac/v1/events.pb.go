@@ -30,11 +30,11 @@ const (
 	PublishOutcome_PUBLISH_OUTCOME_UNSPECIFIED PublishOutcome = 0
 	// The event was published as a new event.
 	PublishOutcome_PUBLISH_OUTCOME_PUBLISHED PublishOutcome = 1
-	// Its message ID is already in use, so nothing was published.
+	// The event was not published, because its message ID is a duplicate.
 	PublishOutcome_PUBLISH_OUTCOME_DUPLICATE PublishOutcome = 2
-	// It replaced the pending event with the same message ID.
+	// The event replaced the pending event with the same message ID.
 	PublishOutcome_PUBLISH_OUTCOME_REPLACED PublishOutcome = 3
-	// The last event of its ordering key does not match expect_last, so nothing was published.
+	// The event was not published, because its expect_last condition did not hold.
 	PublishOutcome_PUBLISH_OUTCOME_CONFLICT PublishOutcome = 4
 	// The topic rejected the event, so nothing was published.
 	PublishOutcome_PUBLISH_OUTCOME_REFUSED PublishOutcome = 5
@@ -152,11 +152,12 @@ const (
 	AckOutcome_ACK_OUTCOME_ALREADY AckOutcome = 2
 	// There is no such due event.
 	AckOutcome_ACK_OUTCOME_NOT_FOUND AckOutcome = 3
-	// The group's ack window or retry list is full. The state of the event is unchanged.
+	// The event's state is unchanged, because the group has reached a limit. Either too many events
+	// were acked out of order (GroupPolicy.window), or the retry list is full.
 	AckOutcome_ACK_OUTCOME_WINDOW_FULL AckOutcome = 4
-	// The delivery is obsolete, and the event will be redelivered. Either the group was reset after
-	// the delivery or, in an ordered group, the event has since been redelivered or the leader of its
-	// range has changed.
+	// The delivery is obsolete, and the event will be redelivered. A delivery becomes obsolete when
+	// the group is reset. In an ordered group, a delivery also becomes obsolete when the event is
+	// redelivered or the range's leader changes.
 	AckOutcome_ACK_OUTCOME_EXPIRED AckOutcome = 5
 	// The event was nacked and will be redelivered.
 	AckOutcome_ACK_OUTCOME_RETRYING AckOutcome = 6
@@ -227,7 +228,7 @@ const (
 	EventState_EVENT_STATE_DUE EventState = 2
 	// Cancelled after it fell due.
 	EventState_EVENT_STATE_CANCELLED EventState = 3
-	// Its guard did not hold, so it is not delivered to any group.
+	// The event's guard condition was false, so the event is not delivered to any group.
 	EventState_EVENT_STATE_SKIPPED EventState = 4
 )
 
@@ -282,7 +283,7 @@ type EventStanding int32
 const (
 	// Not used.
 	EventStanding_EVENT_STANDING_UNSPECIFIED EventStanding = 0
-	// The group has not settled the event: it is not due yet, or is waiting for a member.
+	// The event is not due yet, or is waiting to be delivered to a member of the group.
 	EventStanding_EVENT_STANDING_UNSETTLED EventStanding = 1
 	// The group has finished with the event.
 	EventStanding_EVENT_STANDING_ACKED EventStanding = 2
@@ -347,11 +348,11 @@ type EventStates int32
 const (
 	// Same as EVENT_STATES_PENDING.
 	EventStates_EVENT_STATES_UNSPECIFIED EventStates = 0
-	// Those that are not due yet.
+	// Events that are not due yet.
 	EventStates_EVENT_STATES_PENDING EventStates = 1
-	// Those that are due, cancelled ones included.
+	// Events that are due, including those that were cancelled after they fell due.
 	EventStates_EVENT_STATES_DUE EventStates = 2
-	// All.
+	// All events.
 	EventStates_EVENT_STATES_ALL EventStates = 3
 )
 
@@ -413,8 +414,8 @@ const (
 	EventAnswer_EVENT_ANSWER_HANDED_OUT EventAnswer = 3
 	// The event was already cancelled.
 	EventAnswer_EVENT_ANSWER_ALREADY_CANCELLED EventAnswer = 4
-	// There is no such event. An event that was cancelled while pending can be found only by its
-	// message ID.
+	// There is no such event. Looking up an event by its handle also has this result if the event was
+	// cancelled while pending. Only its message ID still finds such an event.
 	EventAnswer_EVENT_ANSWER_NOT_FOUND EventAnswer = 5
 	// The event was rescheduled.
 	EventAnswer_EVENT_ANSWER_MOVED EventAnswer = 6
@@ -533,25 +534,25 @@ func (EventStep) EnumDescriptor() ([]byte, []int) {
 // Topic is a named event stream.
 type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The topic's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its ID, which is never reused.
+	// The topic's ID, which is never reused.
 	TopicId uint64 `protobuf:"varint,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// Number of partitions. It never changes.
 	Partitions uint32 `protobuf:"varint,3,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// Number of replicas that each of its ranges should have.
+	// Number of replicas that each of the topic's ranges should have.
 	Replicas uint32 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// How long events are kept after they fell due, in milliseconds; 0 means forever.
 	RetentionMs int64 `protobuf:"varint,5,opt,name=retention_ms,json=retentionMs,proto3" json:"retention_ms,omitempty"`
-	// Number of its ranges.
+	// Number of the topic's ranges.
 	Ranges uint32 `protobuf:"varint,6,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// Approximate size of its events, in bytes.
+	// Approximate size of the topic's events, in bytes.
 	Bytes uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Placement constraint: all replicas are on nodes with this locality label, such as region=eu.
 	// Empty means any node.
 	In string `protobuf:"bytes,8,opt,name=in,proto3" json:"in,omitempty"`
-	// Leader preference: the locality label of the nodes that should lead its ranges. Empty means any
-	// node.
+	// Leader preference: the locality label of the nodes that should lead the topic's ranges. Empty
+	// means any node.
 	LeadersIn string `protobuf:"bytes,9,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
 	// Maximum size of an event (payload, headers, message ID and ordering key), in bytes. 0 means
 	// that the topic sets no limit.
@@ -559,17 +560,19 @@ type Topic struct {
 	// Maximum scheduling delay: how far ahead a due time may be, in milliseconds. 0 means that the
 	// topic sets no limit.
 	MaxHorizonMs int64 `protobuf:"varint,11,opt,name=max_horizon_ms,json=maxHorizonMs,proto3" json:"max_horizon_ms,omitempty"`
-	// Deduplication window: how long a message ID stays in use after its event is published, in
-	// milliseconds. The ID always stays in use at least until the event falls due.
+	// Deduplication window, in milliseconds: how long after a publish the topic treats another event
+	// with the same message ID as a duplicate. The window always lasts at least until the first event
+	// falls due.
 	DedupWindowMs int64 `protobuf:"varint,12,opt,name=dedup_window_ms,json=dedupWindowMs,proto3" json:"dedup_window_ms,omitempty"`
 	// Whether the topic indexes ordering keys, which NewEvent.expect_last requires.
 	KeyIndex bool `protobuf:"varint,13,opt,name=key_index,json=keyIndex,proto3" json:"key_index,omitempty"`
-	// Size of events and dead letters above which the oldest events are deleted, in bytes; 0 means no
-	// limit.
+	// Size limit for retention, in bytes; 0 means no limit. When the topic's events and dead letters
+	// exceed this size, the oldest events are deleted.
 	RetentionBytes uint64 `protobuf:"varint,14,opt,name=retention_bytes,json=retentionBytes,proto3" json:"retention_bytes,omitempty"`
-	// Whether retention also deletes events that a group has not settled.
+	// Whether retention also deletes events that a consumer group has not finished processing.
 	RetentionHard bool `protobuf:"varint,15,opt,name=retention_hard,json=retentionHard,proto3" json:"retention_hard,omitempty"`
-	// Size of events and dead letters above which publishes are rejected, in bytes; 0 means no limit.
+	// Storage quota, in bytes; 0 means no limit. Publishes are rejected while the topic's events and
+	// dead letters exceed this size.
 	QuotaBytes uint64 `protobuf:"varint,16,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	// Maximum number of events published per second; 0 means no limit.
 	RateEvents uint64 `protobuf:"varint,17,opt,name=rate_events,json=rateEvents,proto3" json:"rate_events,omitempty"`
@@ -757,12 +760,12 @@ func (x *Topic) GetRangesLeft() uint32 {
 // CreateTopicRequest creates a topic.
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The topic's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Number of partitions; 0 means 8.
 	Partitions uint32 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// Number of replicas of each of its ranges; 0 means the cluster's default. The call fails if it
-	// exceeds the number of live nodes.
+	// Number of replicas of each range; 0 means the cluster's default. The call fails if the cluster
+	// has fewer live nodes than this number.
 	Replicas uint32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// How long events are kept after they fell due, in milliseconds; 0 means forever.
 	RetentionMs int64 `protobuf:"varint,4,opt,name=retention_ms,json=retentionMs,proto3" json:"retention_ms,omitempty"`
@@ -779,18 +782,22 @@ type CreateTopicRequest struct {
 	// Maximum scheduling delay: how far ahead a due time may be, in milliseconds. 0 means that the
 	// topic sets no limit.
 	MaxHorizonMs int64 `protobuf:"varint,9,opt,name=max_horizon_ms,json=maxHorizonMs,proto3" json:"max_horizon_ms,omitempty"`
-	// Deduplication window: how long a message ID stays in use after its event is published, in
-	// milliseconds, up to 365 days. 0 means until the event falls due. If absent, it is 7 days.
+	// Deduplication window, in milliseconds: how long after a publish the topic treats another event
+	// with the same message ID as a duplicate. The default is 7 days, and the maximum is 365 days.
+	// With 0, the window ends when the first event falls due.
 	DedupWindowMs *int64 `protobuf:"varint,10,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
-	// Keeps an index of ordering keys, which NewEvent.expect_last requires. It cannot be changed
-	// later.
+	// Keeps an index of ordering keys, which NewEvent.expect_last requires. This setting cannot be
+	// changed after the topic is created.
 	KeyIndex bool `protobuf:"varint,11,opt,name=key_index,json=keyIndex,proto3" json:"key_index,omitempty"`
-	// The oldest events are deleted when the topic's events and dead letters exceed this many bytes;
-	// 0 means no limit. Pending events count toward the limit, but are never deleted. Each partition
-	// gets an equal share of this limit, and of the quota and rate limits below.
+	// Size limit for retention, in bytes; 0 means no limit. When the topic's events and dead letters
+	// exceed this size, the oldest events are deleted. Pending events count toward the limit, but are
+	// never deleted.
+	//
+	// The limit is divided equally among the partitions. The same applies to quota_bytes, rate_events
+	// and rate_bytes.
 	RetentionBytes uint64 `protobuf:"varint,12,opt,name=retention_bytes,json=retentionBytes,proto3" json:"retention_bytes,omitempty"`
-	// Let retention delete events even if a group has not settled them. By default, such events are
-	// kept.
+	// Lets retention delete events that a consumer group has not finished processing. By default,
+	// such events are kept.
 	RetentionHard bool `protobuf:"varint,13,opt,name=retention_hard,json=retentionHard,proto3" json:"retention_hard,omitempty"`
 	// Publishes are rejected while the topic's events and dead letters exceed this many bytes; 0
 	// means no limit.
@@ -959,8 +966,8 @@ type CreateTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic.
 	Topic *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Whether this call created the topic. It is false if an earlier attempt, whose response was
-	// lost, created it.
+	// Whether this call created the topic. The value is false in a retry if an earlier attempt
+	// created the topic and its response was lost.
 	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
 	// If the topic exists but is not ready yet, a sentence that describes the pending work. Requests
 	// to the topic may block until that work is done. Empty if the topic is ready.
@@ -1142,7 +1149,7 @@ func (x *ListTopicsResponse) GetTotal() uint32 {
 // DescribeTopicRequest asks for one topic.
 type DescribeTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The topic's name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1236,34 +1243,44 @@ type AlterTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Replicas of each range; 0 means the cluster's default; absent: no change.
+	// The new number of replicas of each range; 0 means the cluster's default. If absent, the number
+	// is unchanged.
 	Replicas *uint32 `protobuf:"varint,2,opt,name=replicas,proto3,oneof" json:"replicas,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new placement constraint; see CreateTopicRequest.in. If absent, the setting is unchanged.
 	In *string `protobuf:"bytes,3,opt,name=in,proto3,oneof" json:"in,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new leader preference; see CreateTopicRequest.leaders_in. If absent, the setting is
+	// unchanged.
 	LeadersIn *string `protobuf:"bytes,4,opt,name=leaders_in,json=leadersIn,proto3,oneof" json:"leaders_in,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new maximum event size; see CreateTopicRequest.max_event_bytes. If absent, the setting is
+	// unchanged.
 	MaxEventBytes *uint64 `protobuf:"varint,5,opt,name=max_event_bytes,json=maxEventBytes,proto3,oneof" json:"max_event_bytes,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new maximum scheduling delay; see CreateTopicRequest.max_horizon_ms. If absent, the setting
+	// is unchanged.
 	MaxHorizonMs *int64 `protobuf:"varint,6,opt,name=max_horizon_ms,json=maxHorizonMs,proto3,oneof" json:"max_horizon_ms,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged. A change applies to message IDs that are
-	// published afterwards.
+	// The new deduplication window; see CreateTopicRequest.dedup_window_ms. It applies to events that
+	// are published after the change. If absent, the window is unchanged.
 	DedupWindowMs *int64 `protobuf:"varint,7,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new retention period; see CreateTopicRequest.retention_ms. If absent, the setting is
+	// unchanged.
 	RetentionMs *int64 `protobuf:"varint,8,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new size limit for retention; see CreateTopicRequest.retention_bytes. If absent, the
+	// setting is unchanged.
 	RetentionBytes *uint64 `protobuf:"varint,9,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new setting for hard retention; see CreateTopicRequest.retention_hard. If absent, the
+	// setting is unchanged.
 	RetentionHard *bool `protobuf:"varint,10,opt,name=retention_hard,json=retentionHard,proto3,oneof" json:"retention_hard,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged. If the topic already exceeds the new
-	// quota, publishes are rejected until it fits.
+	// The new storage quota; see CreateTopicRequest.quota_bytes. If the topic already exceeds the new
+	// quota, publishes are rejected until the topic has shrunk enough. If absent, the quota is
+	// unchanged.
 	QuotaBytes *uint64 `protobuf:"varint,11,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new limit on events per second; see CreateTopicRequest.rate_events. If absent, the setting
+	// is unchanged.
 	RateEvents *uint64 `protobuf:"varint,12,opt,name=rate_events,json=rateEvents,proto3,oneof" json:"rate_events,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged.
+	// The new limit on bytes per second; see CreateTopicRequest.rate_bytes. If absent, the setting is
+	// unchanged.
 	RateBytes *uint64 `protobuf:"varint,13,opt,name=rate_bytes,json=rateBytes,proto3,oneof" json:"rate_bytes,omitempty"`
-	// As in CreateTopicRequest. If absent, it is unchanged. The ranges switch one at a time: see
-	// Topic.ranges_left.
+	// The new replication protocol: "raft" or "chain". The ranges switch one at a time, and
+	// Topic.ranges_left shows the progress. If absent, the protocol is unchanged.
 	Protocol      *string `protobuf:"bytes,14,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1446,7 +1463,7 @@ func (x *AlterTopicResponse) GetTopic() *Topic {
 // DeleteTopicRequest deletes a topic.
 type DeleteTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The topic's name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1585,9 +1602,9 @@ func (x *Position) GetSequence() uint64 {
 // Header is a name and a value that an event carries.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The header's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its value.
+	// The header's value.
 	Value         []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1637,18 +1654,19 @@ func (x *Header) GetValue() []byte {
 	return nil
 }
 
-// NewEvent is an event to publish. It is due at due_ms, or delay_ms after it is
-// accepted, or at once if neither is set; at most one may be set. A due time in the past
-// means at once.
+// NewEvent is an event to publish. To schedule the event, set either due_ms (an absolute time) or
+// delay_ms (a delay from when the server accepts the event). The event is due immediately if
+// neither field is set, or if the due time is in the past.
 type NewEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Any bytes.
 	Payload []byte `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
 	// Delivered with the event.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The deduplication key; empty means none. While the ID is in use in the partition, publishing
-	// another event with it has no effect. It stays in use for the topic's deduplication window, and
-	// at least until its event falls due, even if the event is cancelled.
+	// The deduplication key; empty means none. Publishing another event with the same message ID to
+	// the partition has no effect while the ID is reserved. The ID stays reserved for the topic's
+	// deduplication window, and at least until the event's due time. Cancelling the event does not
+	// release the ID.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Events with the same ordering key go to the same partition; empty means none.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
@@ -1656,12 +1674,12 @@ type NewEvent struct {
 	DueMs int64 `protobuf:"varint,5,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	// Delay, in milliseconds; 0 means none.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// If a pending event has this message ID, replace it with this event, including its due time.
-	// Otherwise publish this event, even if the message ID is still in use.
+	// If a pending event has the same message ID, this event replaces it, and the new due time
+	// applies. Otherwise this event is published as a new event, without deduplication.
 	Replace bool `protobuf:"varint,7,opt,name=replace,proto3" json:"replace,omitempty"`
-	// Optimistic concurrency control per ordering key: publish the event only if the last event with
-	// its ordering key has this sequence number. -1 means that the key must have no event. It
-	// requires a topic with a key index, and cannot be combined with replace.
+	// Optimistic concurrency control per ordering key. The event is published only if the last event
+	// with the same ordering key has this sequence number. -1 requires that no event has that
+	// ordering key. The topic must have key_index set, and `replace` must not be set.
 	ExpectLast *int64 `protobuf:"varint,8,opt,name=expect_last,json=expectLast,proto3,oneof" json:"expect_last,omitempty"`
 	// The event guard: the event is delivered only if this condition holds when the event falls due.
 	// Until the guard is evaluated, the event can be cancelled and rescheduled. Publishing and
@@ -1771,17 +1789,19 @@ type PublishRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The events.
 	Events []*NewEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
-	// Makes retries idempotent. A retry must have the same events in the same order, and the same
-	// partition.
+	// Makes retries idempotent. A retry must repeat the same events in the same order, and the same
+	// value of `partition`.
 	RequestId *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// The partition for events that have neither an ordering key nor a message ID, modulo the topic's
-	// number of partitions. A high-volume publisher should change the partition periodically, and
-	// send each request to the leader of that partition (see Cluster.Routes). If absent, the
-	// partition is derived from request_id or, without a request ID, chosen by the node.
+	// The partition for events that have neither an ordering key nor a message ID. The value is taken
+	// modulo the topic's number of partitions. If this field is absent, the partition is derived from
+	// request_id. If both are absent, the node chooses the partition.
+	//
+	// A high-volume publisher should change the partition periodically, and send each request to the
+	// leader of that partition (see Cluster.Routes).
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
-	// Publish all events or none. They must belong to one partition, and are limited to 1,000 events
-	// and 1 MiB in total. Every expect_last is compared with the state before the first event of the
-	// request.
+	// Publish all events or none. The events must belong to one partition, and the request is limited
+	// to 1,000 events and 1 MiB. Each expect_last condition is checked against the state before the
+	// request, so it ignores the request's own events.
 	Atomic        bool `protobuf:"varint,5,opt,name=atomic,proto3" json:"atomic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1901,22 +1921,23 @@ func (x *PublishResponse) GetResults() []*Published {
 // Published is the result for one event.
 type Published struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its partition.
+	// The event's partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Its position, which contains its due time. For a duplicate, it is the position of the existing
-	// event with that message ID.
+	// The event's position, which contains its due time. For a duplicate, it is the position of the
+	// existing event with that message ID.
 	Position *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
 	// Set if outcome is PUBLISH_OUTCOME_DUPLICATE.
 	Duplicate bool `protobuf:"varint,3,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
-	// Set if the event was not published, or may not have been; then position and handle are not set.
+	// Set if the publish failed or its outcome is unknown. The fields `position` and `handle` are
+	// then unset.
 	Error *Error `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// The outcome of the publish.
 	Outcome PublishOutcome `protobuf:"varint,5,opt,name=outcome,proto3,enum=almanac.v1.PublishOutcome" json:"outcome,omitempty"`
-	// With PUBLISH_OUTCOME_CONFLICT, the sequence of the last event of the ordering key; -1 if it has
-	// none.
+	// With PUBLISH_OUTCOME_CONFLICT: the sequence number of the last event that has the same ordering
+	// key, or -1 if there is no such event.
 	LastSequence int64 `protobuf:"varint,6,opt,name=last_sequence,json=lastSequence,proto3" json:"last_sequence,omitempty"`
-	// The event's original position. It identifies the event for as long as the event is kept, even
-	// after a reschedule.
+	// A stable reference to the event: the position at which it was first published. The handle stays
+	// valid when the event is rescheduled, and for as long as the event is stored.
 	Handle        *Position `protobuf:"bytes,7,opt,name=handle,proto3" json:"handle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2139,7 +2160,7 @@ func (*SubscribeRequest_Nacks) isSubscribeRequest_Request() {}
 
 func (*SubscribeRequest_Extend) isSubscribeRequest_Request() {}
 
-// SubscribeOpen joins a group and creates it if it is new.
+// SubscribeOpen joins a consumer group. The group is created if it does not exist.
 type SubscribeOpen struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
@@ -2150,9 +2171,9 @@ type SubscribeOpen struct {
 	Start StartRule `protobuf:"varint,3,opt,name=start,proto3,enum=almanac.v1.StartRule" json:"start,omitempty"`
 	// The initial number of credits, which is how many events the server may deliver.
 	Credits uint32 `protobuf:"varint,4,opt,name=credits,proto3" json:"credits,omitempty"`
-	// Set it if the client reports in SubscribeCredit.taken how many deliveries its application has
-	// taken. The ack deadline of an event then starts when the application takes the event. Otherwise
-	// it starts when the server sends the event.
+	// Set this field if the client buffers deliveries and reports in SubscribeCredit.taken how many
+	// it has passed to the application. The ack deadline of an event then starts when the application
+	// receives the event. Otherwise the deadline starts when the server sends the event.
 	TellsTaken bool `protobuf:"varint,5,opt,name=tells_taken,json=tellsTaken,proto3" json:"tells_taken,omitempty"`
 	// The policy for a new group. If the group exists, its policy must match every field that is set.
 	Policy *GroupPolicy `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -2247,8 +2268,10 @@ type SubscribeCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of additional credits; may be 0.
 	Credits uint32 `protobuf:"varint,1,opt,name=credits,proto3" json:"credits,omitempty"`
-	// How many of the stream's deliveries, counted from the first, the application has taken or will
-	// never take. Report it with every grant of credits, and once a second if it has increased.
+	// The total number of this stream's deliveries that have left the client's buffer, counted in
+	// order from the first delivery. A delivery counts once the application has received it, or once
+	// it is certain that the application never will. Send the total with every grant of credits, and
+	// once a second while it is increasing.
 	Taken         uint64 `protobuf:"varint,2,opt,name=taken,proto3" json:"taken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2301,7 +2324,7 @@ func (x *SubscribeCredit) GetTaken() uint64 {
 // SubscribeAcks acknowledges events.
 type SubscribeAcks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One or more for each partition.
+	// The acks. Each Ack covers one partition, and a partition may appear more than once.
 	Acks          []*Ack `protobuf:"bytes,1,rep,name=acks,proto3" json:"acks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2344,8 +2367,8 @@ func (x *SubscribeAcks) GetAcks() []*Ack {
 	return nil
 }
 
-// Ack acknowledges events of one partition. They may have been delivered on another stream: a
-// client that loses its stream resends its unconfirmed acks on the next one.
+// Ack acknowledges events of one partition. The events may have been delivered on an earlier
+// stream, because a client that reconnects resends its unconfirmed acks.
 type Ack struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client, unique among the acks in flight on the stream.
@@ -2354,16 +2377,18 @@ type Ack struct {
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The events.
 	Positions []*Position `protobuf:"bytes,3,rep,name=positions,proto3" json:"positions,omitempty"`
-	// The group generation from the deliveries (Delivery.generation).
+	// The value of Delivery.generation in the deliveries that are being acked.
 	Generation uint64 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The attempt number of each delivery, in the order of the positions. A single value applies to
-	// all positions. Groups in ordered mode require it, because they accept only an ack of the latest
-	// delivery.
+	// The value of Delivery.attempt for each entry of `positions`. A single value applies to all
+	// entries. A group in ordered mode requires this field, because it accepts an ack only for the
+	// latest delivery of an event.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
-	// A cumulative ack, used instead of positions. It acks this event, and all events of the
-	// partition that this stream delivered before it and that the client has not settled. The server
-	// tracks the last 10,000 such deliveries; earlier ones are redelivered. If another stream
-	// delivered this event, only this event is acked.
+	// A cumulative ack, used instead of `positions`. It acks the event at this position, and all
+	// unsettled events of the partition that this stream delivered earlier.
+	//
+	// The server tracks only the last 10,000 of those deliveries, so older events are redelivered
+	// instead of acked. If the event at this position was delivered on another stream, only that
+	// event is acked.
 	UpTo          *Position `protobuf:"bytes,6,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2444,7 +2469,7 @@ func (x *Ack) GetUpTo() *Position {
 // SubscribeNacks carries negative acknowledgements (nacks).
 type SubscribeNacks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One or more for each partition.
+	// The nacks. Each Nack covers one partition, and a partition may appear more than once.
 	Nacks         []*Nack `protobuf:"bytes,1,rep,name=nacks,proto3" json:"nacks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2497,12 +2522,12 @@ type Nack struct {
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
 	// The partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The group generation from the deliveries (Delivery.generation).
+	// The value of Delivery.generation in the deliveries that are being nacked.
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The events.
 	Positions []*Position `protobuf:"bytes,4,rep,name=positions,proto3" json:"positions,omitempty"`
-	// The attempt number of each delivery, in the order of the positions. A single value applies to
-	// all positions.
+	// The value of Delivery.attempt for each entry of `positions`. A single value applies to all
+	// entries.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
 	// Delay before the next delivery, in milliseconds; 0 means the backoff of the group's policy.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
@@ -2601,12 +2626,12 @@ func (x *Nack) GetError() string {
 	return ""
 }
 
-// SubscribeExtend extends the ack deadline of events that this stream delivered and that the
-// application has taken. It has no response. An event whose deadline has already expired counts as
-// failed and is redelivered.
+// SubscribeExtend extends the ack deadline of events that the application is processing. The events
+// must have been delivered on this stream. The server sends no response. An expired deadline cannot
+// be extended: the delivery counts as failed, and the event is redelivered.
 type SubscribeExtend struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Their partition.
+	// The partition of the events.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The events.
 	Positions []*Position `protobuf:"bytes,2,rep,name=positions,proto3" json:"positions,omitempty"`
@@ -2673,8 +2698,8 @@ type AckResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ack's ID.
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
-	// The outcome for each event, in the order of the ack's positions or, with up_to, of the
-	// deliveries. A single outcome applies to all events.
+	// The outcome for each event, in the order of Ack.positions. For a cumulative ack (Ack.up_to),
+	// the outcomes are in delivery order. A single outcome applies to all events.
 	Outcomes []AckOutcome `protobuf:"varint,2,rep,packed,name=outcomes,proto3,enum=almanac.v1.AckOutcome" json:"outcomes,omitempty"`
 	// Set if the ack failed. Acks are idempotent, so it is safe to retry.
 	Error         *Error `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
@@ -2842,7 +2867,8 @@ type SubscribeResponse_AckResults struct {
 }
 
 type SubscribeResponse_Notice struct {
-	// A temporary reason why the server cannot deliver some events. The stream stays open.
+	// Reports a temporary problem that keeps the server from delivering some events. The stream
+	// stays open.
 	Notice *Error `protobuf:"bytes,4,opt,name=notice,proto3,oneof"`
 }
 
@@ -2859,11 +2885,11 @@ type SubscribeOpened struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of the topic's partitions.
 	Partitions uint32 `protobuf:"varint,1,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// Time allowed to ack an event after the application has taken it, in milliseconds. After that,
-	// the event is redelivered to any member.
+	// Time allowed to ack an event, in milliseconds, counted from when the application receives the
+	// event. An event that is not acked in time is redelivered to any member of the group.
 	AckTimeoutMs uint32 `protobuf:"varint,2,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3" json:"ack_timeout_ms,omitempty"`
-	// The group's ID. If it differs from that of the client's previous stream, the group was deleted
-	// and recreated, and the client must not resend its acks.
+	// The group's ID. If the client's previous stream reported a different ID, the group was deleted
+	// and recreated. The client must then not resend the acks of the previous stream.
 	GroupId       uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2923,7 +2949,7 @@ func (x *SubscribeOpened) GetGroupId() uint64 {
 // Deliveries carries events.
 type Deliveries struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The events. Those of one partition are in the order in which the group gets them.
+	// The events. Events of the same partition are listed in delivery order.
 	Events        []*Delivery `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2969,26 +2995,28 @@ func (x *Deliveries) GetEvents() []*Delivery {
 // Delivery is the delivery of an event to a member.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its partition.
+	// The event's partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Its position, which contains its due time.
+	// The event's position, which contains its due time.
 	Position *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
-	// Its message ID; may be empty.
+	// The event's message ID; may be empty.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
-	// Its ordering key; may be empty.
+	// The event's ordering key; may be empty.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
-	// Its headers.
+	// The event's headers.
 	Headers []*Header `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty"`
-	// Its payload.
+	// The event's payload.
 	Payload []byte `protobuf:"bytes,6,opt,name=payload,proto3" json:"payload,omitempty"`
-	// The number of this delivery of the event to the group, starting at 1, as far as the range's
-	// leader knows. A nack must echo it.
+	// How many times the event has been delivered to the group, including this delivery, as far as
+	// the range's leader knows. A nack must repeat this value in Nack.attempts.
 	Attempt uint32 `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// The group's generation, which increases when the group is reset. Acks and nacks must echo it.
+	// A counter that increases when the consumer group is reset. Acks and nacks must repeat this
+	// value.
 	Generation uint64 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
 	// Number of earlier deliveries of the event that were nacked or missed their ack deadline.
 	Failures uint32 `protobuf:"varint,9,opt,name=failures,proto3" json:"failures,omitempty"`
-	// Time allowed to ack the event after the application has taken it, in milliseconds.
+	// Time allowed to ack the event, in milliseconds, counted from when the application receives the
+	// event.
 	DeadlineMs int64 `protobuf:"varint,10,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	// Set if the group had already settled the event, and a replay or redrive is delivering it again.
 	Replayed bool `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
@@ -3295,12 +3323,13 @@ func (x *SettleRequest) GetSettlements() []*Settlement {
 	return nil
 }
 
-// Settlement acks a delivery, or nacks it if error or delay_ms is set.
+// Settlement is the ack or nack of one delivery. It is a nack if `error` or `delay_ms` is set, and
+// an ack otherwise.
 type Settlement struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The delivery's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// A description of the failure for which the member nacks the event.
+	// Why the member failed to process the event. Setting this field nacks the event.
 	Error *string `protobuf:"bytes,2,opt,name=error,proto3,oneof" json:"error,omitempty"`
 	// Delay before a nacked event is redelivered, in milliseconds. 0 or absent means the backoff of
 	// the group's policy.
@@ -3411,7 +3440,7 @@ type Settled struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The outcome of the settlement; not set if there is an error.
 	Outcome AckOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=almanac.v1.AckOutcome" json:"outcome,omitempty"`
-	// Set if it was not settled, or may not have been.
+	// Set if the ack or nack failed, or if its outcome is unknown.
 	Error         *Error `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3513,9 +3542,11 @@ type EventRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition; not used with message_id.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The event's current position, or its position when it was published.
+	// The event's position. Both the current position and the position at which the event was first
+	// published are accepted.
 	Handle *Position `protobuf:"bytes,2,opt,name=handle,proto3" json:"handle,omitempty"`
-	// The message ID. It identifies the event as long as the ID is in use for deduplication.
+	// The message ID. It identifies the event only while the topic remembers the ID for
+	// deduplication.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// The event's ordering key, if it has one. It determines the event's partition.
 	OrderingKey   []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
@@ -3584,28 +3615,29 @@ func (x *EventRef) GetOrderingKey() []byte {
 // StoredEvent is an event as it is stored in a topic.
 type StoredEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its partition.
+	// The event's partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Its position, which contains its due time.
+	// The event's position, which contains its due time.
 	Position *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
 	// Identifies the event for as long as it exists, even after a reschedule.
 	Handle *Position `protobuf:"bytes,3,opt,name=handle,proto3" json:"handle,omitempty"`
-	// Its scheduling state.
+	// The event's scheduling state.
 	State EventState `protobuf:"varint,4,opt,name=state,proto3,enum=almanac.v1.EventState" json:"state,omitempty"`
-	// Its message ID; may be empty.
+	// The event's message ID; may be empty.
 	MessageId string `protobuf:"bytes,5,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
-	// Its ordering key; may be empty.
+	// The event's ordering key; may be empty.
 	OrderingKey []byte `protobuf:"bytes,6,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
-	// Its headers.
+	// The event's headers.
 	Headers []*Header `protobuf:"bytes,7,rep,name=headers,proto3" json:"headers,omitempty"`
-	// Its payload.
+	// The event's payload.
 	Payload []byte `protobuf:"bytes,8,opt,name=payload,proto3" json:"payload,omitempty"`
-	// Its stored size, in bytes.
+	// The event's stored size, in bytes.
 	Size uint64 `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
-	// Its guard, if it has one. If the guard's keyspace was deleted, the keyspace's ID replaces its
-	// name. The guard is present but empty if the caller may not read all of its keys.
+	// The event's guard, if it has one. If the guard's keyspace was deleted, Guard.keyspace holds the
+	// keyspace's ID instead of its name. A caller that lacks permission to read one of the guard's
+	// keys gets an empty guard.
 	OnlyIf *Guard `protobuf:"bytes,10,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
-	// The revision at which the guard was evaluated; 0 means not yet.
+	// The revision at which the guard was evaluated; 0 if the guard has not been evaluated yet.
 	Decided       uint64 `protobuf:"varint,11,opt,name=decided,proto3" json:"decided,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3835,16 +3867,16 @@ type EventGroup struct {
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The delivery state of the event.
 	Standing EventStanding `protobuf:"varint,2,opt,name=standing,proto3,enum=almanac.v1.EventStanding" json:"standing,omitempty"`
-	// When the event was delivered to the member that holds it, in milliseconds since 1970; 0 if no
-	// member holds it.
+	// When the event was delivered to the group member that is processing it, in milliseconds since
+	// 1970. It is 0 if the event is not in flight.
 	SinceMs int64 `protobuf:"varint,3,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
-	// The ack deadline, in milliseconds since 1970; 0 if no member holds the event, or if the
-	// member's application has not taken it yet.
+	// The ack deadline, in milliseconds since 1970. It is 0 if the event is not in flight, or if the
+	// client has not passed the event to the application yet.
 	UntilMs int64 `protobuf:"varint,4,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
-	// If the event is to be retried: how often it was nacked or missed its ack deadline.
+	// Number of times that the event was nacked or missed its ack deadline. Set only if the event
+	// will be retried.
 	Failures uint32 `protobuf:"varint,5,opt,name=failures,proto3" json:"failures,omitempty"`
-	// The earliest time of the next retry, in milliseconds since 1970; 0 if the event is not waiting
-	// for one.
+	// The earliest time of the next retry, in milliseconds since 1970; 0 if no retry is scheduled.
 	NextMs        int64 `protobuf:"varint,6,opt,name=next_ms,json=nextMs,proto3" json:"next_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3935,7 +3967,7 @@ type EventFilter struct {
 	IdPrefix string `protobuf:"bytes,4,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
 	// The ordering key that the event must have.
 	OrderingKey []byte `protobuf:"bytes,5,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
-	// Headers that the event must all have.
+	// Select only events that have all of these headers.
 	Headers       []*Header `protobuf:"bytes,6,rep,name=headers,proto3" json:"headers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4022,8 +4054,8 @@ type EventsListRequest struct {
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Maximum number of events to return; 0 means no limit.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// A continuation token from an earlier response, to resume with the same filter; empty means from
-	// the beginning.
+	// To resume a listing, pass the continuation token of an earlier response, together with the same
+	// filter. Empty starts from the beginning.
 	Token         []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4094,8 +4126,8 @@ type EventsListResponse struct {
 	Events []*StoredEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
 	// A continuation token to resume after these events; empty if no more follow.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Non-zero if the topic's retention has deleted events at the start of the list. It is the due
-	// time of the last deleted event, in milliseconds since 1970.
+	// If retention has already deleted the oldest of the requested events: the due time of the last
+	// deleted event, in milliseconds since 1970. Otherwise 0.
 	GoneMs        int64 `protobuf:"varint,3,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4157,11 +4189,11 @@ type EventsCancelRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The events, at most 10,000 by default.
+	// The events to cancel. By default, a request may have at most 10,000 events.
 	Events []*EventRef `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
-	// Makes retries idempotent; a retry must have the same events in the same order. The cancel then
-	// takes effect once, so a delayed attempt does not affect an event that was published later. It
-	// must be unset in a transaction.
+	// Makes retries idempotent, so that a delayed attempt cannot cancel an event that was published
+	// later. A retry must have the same events in the same order. Leave this field unset in a
+	// transaction.
 	RequestId     *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4271,8 +4303,8 @@ type EventChange struct {
 	Answer EventAnswer `protobuf:"varint,1,opt,name=answer,proto3,enum=almanac.v1.EventAnswer" json:"answer,omitempty"`
 	// The event's partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The event's position, which after a reschedule is the new one; absent if there is no such
-	// event.
+	// The event's position; absent if the event was not found. After a reschedule, this is the new
+	// position.
 	Position      *Position `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4329,8 +4361,9 @@ func (x *EventChange) GetPosition() *Position {
 	return nil
 }
 
-// EventsRescheduleRequest reschedules a pending event. It is due at due_ms, or delay_ms after the
-// request is accepted, or immediately if neither is set. At most one of them may be set.
+// EventsRescheduleRequest changes the due time of a pending event. Set either due_ms (an absolute
+// time) or delay_ms (a delay from when the server accepts the request). If neither field is set,
+// the event is due immediately.
 type EventsRescheduleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
@@ -4481,10 +4514,12 @@ type EventsCountRequest struct {
 	// Count every event exactly. By default, once 200,000 events have been read, the counts of large
 	// buckets are estimated.
 	Exact bool `protobuf:"varint,5,opt,name=exact,proto3" json:"exact,omitempty"`
-	// Also report the delivery outcomes of due events in the topic's groups.
+	// Also count the due events that consumer groups have not settled or have dead-lettered. See
+	// EventCount.waiting and EventCount.dead.
 	Outcomes bool `protobuf:"varint,6,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
-	// An alternative to `by`: use buckets of this many milliseconds, aligned to 1970. The minimum is
-	// 1,000. Wider buckets let the count read fewer events.
+	// A custom bucket width in milliseconds, used instead of the field `by`. The minimum is 1,000.
+	// Buckets start at multiples of the width since 1970. With wider buckets, the server reads fewer
+	// events.
 	StepMs        int64 `protobuf:"varint,7,opt,name=step_ms,json=stepMs,proto3" json:"step_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4626,11 +4661,11 @@ type EventCount struct {
 	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Set if the numbers are estimates.
 	Estimated bool `protobuf:"varint,4,opt,name=estimated,proto3" json:"estimated,omitempty"`
-	// With outcomes: the number of due events that at least one group has not settled. It is 0 while
-	// some nodes run a version that cannot report it.
+	// Number of due events that at least one group has not settled. Set only if the request set
+	// `outcomes`. The value is 0 while any node runs a version that cannot report this count.
 	Waiting uint64 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	// With outcomes: the number of other due events that are in the dead-letter queue of at least one
-	// group.
+	// Number of due events that are in the dead-letter queue of at least one group. Events that are
+	// counted in `waiting` are excluded. Set only if the request set `outcomes`.
 	Dead          uint64 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4713,9 +4748,11 @@ type EventsCancelWhereRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The events to cancel. The filter's states must select pending events only.
+	// The events to cancel. Only pending events can be cancelled this way, so filter.states must not
+	// select due events.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Must be set if the filter selects all pending events.
+	// Confirms that all pending events should be cancelled. It is required if the filter selects all
+	// pending events.
 	All bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
 	// Only count the matching events, and cancel none.
 	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -4868,7 +4905,7 @@ type EventsReplayRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The events to replay. The filter's states must not be set. If absent, all due events are
+	// The events to replay; filter.states must not be set. Without a filter, all due events are
 	// replayed.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Replay only this partition. If absent, all partitions are replayed.
@@ -4880,18 +4917,21 @@ type EventsReplayRequest struct {
 	// Playback speed, as a multiple of the pace at which the events fell due; 0 means as fast as
 	// possible.
 	Speed float64 `protobuf:"fixed64,6,opt,name=speed,proto3" json:"speed,omitempty"`
-	// A continuation token from an earlier response, to resume the same request; empty means from the
-	// beginning.
+	// To resume a replay, repeat the request with the continuation token of an earlier response.
+	// Empty starts from the beginning.
 	Token []byte `protobuf:"bytes,7,opt,name=token,proto3" json:"token,omitempty"`
-	// The group to which the events are redelivered, regardless of their state in that group. If
-	// empty, the events are returned to the caller.
+	// The consumer group to redeliver the events to. The group receives the events even if it has
+	// already settled them. If this field is empty, the events are returned to the caller.
 	Group string `protobuf:"bytes,8,opt,name=group,proto3" json:"group,omitempty"`
 	// With a group: the maximum number of events per second; 0 means no limit.
 	Rate uint32 `protobuf:"varint,9,opt,name=rate,proto3" json:"rate,omitempty"`
-	// Keep streaming events as they fall due, until the caller ends the call. Every caller that
-	// follows the topic receives all events. Without token, position or from_ms, the stream starts at
-	// the current time. Each response has at most one event, and its token resumes after that event
-	// without gaps or duplicates. It cannot be combined with speed, group or to_ms.
+	// Keep streaming events as they fall due, until the caller ends the call. Each such stream
+	// receives all events. The stream starts at the current time, unless `token`, `position` or
+	// filter.from_ms is set.
+	//
+	// Each response has at most one event. The response's token resumes the stream after that event,
+	// without gaps or duplicates. This field cannot be combined with `speed`, `group` or
+	// filter.to_ms.
 	Follow        bool `protobuf:"varint,10,opt,name=follow,proto3" json:"follow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5006,8 +5046,8 @@ type EventsReplayResponse struct {
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
 	// With a group: the number of events scheduled for redelivery so far.
 	Done uint64 `protobuf:"varint,3,opt,name=done,proto3" json:"done,omitempty"`
-	// Non-zero if the topic's retention has deleted events at the start of the replay. It is the due
-	// time of the last deleted event, in milliseconds since 1970.
+	// If retention has already deleted the oldest of the requested events: the due time of the last
+	// deleted event, in milliseconds since 1970. Otherwise 0.
 	GoneMs        int64 `protobuf:"varint,4,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -41,26 +41,27 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Events publishes events that fall due immediately or at a scheduled time, and delivers due events
-// to consumer groups. Delivery is at least once: every group receives each event one or more times.
-// To settle a delivery means to ack or nack it.
+// Events publishes events and delivers them to consumer groups when they fall due. An event falls
+// due immediately or at a scheduled time. Delivery is at least once: every group receives each
+// event one or more times. To settle a delivery means to ack or nack it.
 //
 // All times are milliseconds since 1970, as measured by the cluster's timestamp oracle. By default,
-// a payload is limited to 4 MiB, and so is the total of an event's headers. One publish request is
-// limited to 16 MiB and 10,000 events, and a due time may be at most 100 years ahead.
+// an event may have 4 MiB of payload and another 4 MiB of headers. One publish request is limited
+// to 16 MiB and 10,000 events. A due time may be at most 100 years ahead.
 //
-// An event can exceed the default 4 MiB receive limit of gRPC clients; see KV for how to raise the
-// limit. An event above a subscriber's limit is not sent: the delivery counts as failed, and the
-// subscriber receives a notice.
+// An event can exceed the default 4 MiB receive limit of gRPC clients; the KV service describes how
+// to raise the limit. The server does not send an event that exceeds a subscriber's limit. Instead,
+// it counts the delivery as failed and sends the subscriber a notice.
 type EventsClient interface {
-	// CreateTopic creates a topic. If it exists, the call fails with "already_exists", unless
-	// if_not_exists is set.
+	// CreateTopic creates a topic. If the topic already exists and if_not_exists is not set, the call
+	// fails with "already_exists".
 	CreateTopic(ctx context.Context, in *CreateTopicRequest, opts ...grpc.CallOption) (*CreateTopicResponse, error)
 	// ListTopics returns topics, sorted by name.
 	ListTopics(ctx context.Context, in *ListTopicsRequest, opts ...grpc.CallOption) (*ListTopicsResponse, error)
 	// DescribeTopic returns one topic.
 	DescribeTopic(ctx context.Context, in *DescribeTopicRequest, opts ...grpc.CallOption) (*DescribeTopicResponse, error)
-	// AlterTopic changes the policy of a topic. The replicas are adjusted afterwards, one at a time.
+	// AlterTopic changes the policy of a topic. The cluster then adjusts the topic's replicas to the
+	// new policy in the background, one at a time.
 	AlterTopic(ctx context.Context, in *AlterTopicRequest, opts ...grpc.CallOption) (*AlterTopicResponse, error)
 	// DeleteTopic deletes a topic with all its events and groups.
 	DeleteTopic(ctx context.Context, in *DeleteTopicRequest, opts ...grpc.CallOption) (*DeleteTopicResponse, error)
@@ -83,24 +84,28 @@ type EventsClient interface {
 	CancelWhere(ctx context.Context, in *EventsCancelWhereRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[EventsCancelWhereResponse], error)
 	// Reschedule changes the due time of a pending event and, optionally, its payload.
 	Reschedule(ctx context.Context, in *EventsRescheduleRequest, opts ...grpc.CallOption) (*EventsRescheduleResponse, error)
-	// Replay streams events that are already due, ordered by due time, either as fast as possible or
-	// paced like their original due times. It ends after the events that were due when it started,
-	// unless follow is set. Cancelled events are omitted. If a group is given, the events are
-	// redelivered to that group instead of the caller, as fast as its members process them.
+	// Replay streams events that are already due, ordered by due time, and omits cancelled events. It
+	// sends the events either as fast as possible or at their original pace. Unless `follow` is set,
+	// the stream ends after the events that were due when the call started.
+	//
+	// If the request names a consumer group, the events go to that group instead of the caller. They
+	// are then redelivered as fast as the group's members process them.
 	Replay(ctx context.Context, in *EventsReplayRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[EventsReplayResponse], error)
 	// Subscribe delivers the due events of a topic to a member of a consumer group, with credit-based
-	// flow control. The first request must be `open`; credits and acks follow. When the client
-	// half-closes the stream, the server stops delivering, responds to every ack that it has
-	// received, immediately returns all unacked events to the group, and ends the stream with OK. If
-	// the stream breaks, its unacked events also return to the group.
+	// flow control. The first request must be `open`; credits and acks follow.
+	//
+	// When the client half-closes the stream, the server stops delivering and responds to every ack
+	// that it has received. It then immediately returns all unacked events to the group for
+	// redelivery, and ends the stream with OK. Unacked events also return to the group if the stream
+	// breaks.
 	Subscribe(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubscribeRequest, SubscribeResponse], error)
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
-	// least one event is due. The member must ack or nack each event with Settle before the deadline
-	// of its delivery; otherwise the event is redelivered. If the group does not exist, it is created
-	// and starts at the earliest event.
+	// least one event is due. The member must call Settle for each event before the ack deadline;
+	// otherwise the event is redelivered. If the group does not exist, Receive creates it, starting
+	// at the earliest event.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
-	// Settle acks or nacks events that Receive delivered. It may be sent to any node. Each settlement
-	// succeeds or fails independently.
+	// Settle acks or nacks events that Receive delivered. The call may be sent to any node. Each ack
+	// or nack succeeds or fails independently.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 }
 
@@ -306,26 +311,27 @@ func (c *eventsClient) Settle(ctx context.Context, in *SettleRequest, opts ...gr
 // All implementations must embed UnimplementedEventsServer
 // for forward compatibility.
 //
-// Events publishes events that fall due immediately or at a scheduled time, and delivers due events
-// to consumer groups. Delivery is at least once: every group receives each event one or more times.
-// To settle a delivery means to ack or nack it.
+// Events publishes events and delivers them to consumer groups when they fall due. An event falls
+// due immediately or at a scheduled time. Delivery is at least once: every group receives each
+// event one or more times. To settle a delivery means to ack or nack it.
 //
 // All times are milliseconds since 1970, as measured by the cluster's timestamp oracle. By default,
-// a payload is limited to 4 MiB, and so is the total of an event's headers. One publish request is
-// limited to 16 MiB and 10,000 events, and a due time may be at most 100 years ahead.
+// an event may have 4 MiB of payload and another 4 MiB of headers. One publish request is limited
+// to 16 MiB and 10,000 events. A due time may be at most 100 years ahead.
 //
-// An event can exceed the default 4 MiB receive limit of gRPC clients; see KV for how to raise the
-// limit. An event above a subscriber's limit is not sent: the delivery counts as failed, and the
-// subscriber receives a notice.
+// An event can exceed the default 4 MiB receive limit of gRPC clients; the KV service describes how
+// to raise the limit. The server does not send an event that exceeds a subscriber's limit. Instead,
+// it counts the delivery as failed and sends the subscriber a notice.
 type EventsServer interface {
-	// CreateTopic creates a topic. If it exists, the call fails with "already_exists", unless
-	// if_not_exists is set.
+	// CreateTopic creates a topic. If the topic already exists and if_not_exists is not set, the call
+	// fails with "already_exists".
 	CreateTopic(context.Context, *CreateTopicRequest) (*CreateTopicResponse, error)
 	// ListTopics returns topics, sorted by name.
 	ListTopics(context.Context, *ListTopicsRequest) (*ListTopicsResponse, error)
 	// DescribeTopic returns one topic.
 	DescribeTopic(context.Context, *DescribeTopicRequest) (*DescribeTopicResponse, error)
-	// AlterTopic changes the policy of a topic. The replicas are adjusted afterwards, one at a time.
+	// AlterTopic changes the policy of a topic. The cluster then adjusts the topic's replicas to the
+	// new policy in the background, one at a time.
 	AlterTopic(context.Context, *AlterTopicRequest) (*AlterTopicResponse, error)
 	// DeleteTopic deletes a topic with all its events and groups.
 	DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error)
@@ -348,24 +354,28 @@ type EventsServer interface {
 	CancelWhere(*EventsCancelWhereRequest, grpc.ServerStreamingServer[EventsCancelWhereResponse]) error
 	// Reschedule changes the due time of a pending event and, optionally, its payload.
 	Reschedule(context.Context, *EventsRescheduleRequest) (*EventsRescheduleResponse, error)
-	// Replay streams events that are already due, ordered by due time, either as fast as possible or
-	// paced like their original due times. It ends after the events that were due when it started,
-	// unless follow is set. Cancelled events are omitted. If a group is given, the events are
-	// redelivered to that group instead of the caller, as fast as its members process them.
+	// Replay streams events that are already due, ordered by due time, and omits cancelled events. It
+	// sends the events either as fast as possible or at their original pace. Unless `follow` is set,
+	// the stream ends after the events that were due when the call started.
+	//
+	// If the request names a consumer group, the events go to that group instead of the caller. They
+	// are then redelivered as fast as the group's members process them.
 	Replay(*EventsReplayRequest, grpc.ServerStreamingServer[EventsReplayResponse]) error
 	// Subscribe delivers the due events of a topic to a member of a consumer group, with credit-based
-	// flow control. The first request must be `open`; credits and acks follow. When the client
-	// half-closes the stream, the server stops delivering, responds to every ack that it has
-	// received, immediately returns all unacked events to the group, and ends the stream with OK. If
-	// the stream breaks, its unacked events also return to the group.
+	// flow control. The first request must be `open`; credits and acks follow.
+	//
+	// When the client half-closes the stream, the server stops delivering and responds to every ack
+	// that it has received. It then immediately returns all unacked events to the group for
+	// redelivery, and ends the stream with OK. Unacked events also return to the group if the stream
+	// breaks.
 	Subscribe(grpc.BidiStreamingServer[SubscribeRequest, SubscribeResponse]) error
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
-	// least one event is due. The member must ack or nack each event with Settle before the deadline
-	// of its delivery; otherwise the event is redelivered. If the group does not exist, it is created
-	// and starts at the earliest event.
+	// least one event is due. The member must call Settle for each event before the ack deadline;
+	// otherwise the event is redelivered. If the group does not exist, Receive creates it, starting
+	// at the earliest event.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
-	// Settle acks or nacks events that Receive delivered. It may be sent to any node. Each settlement
-	// succeeds or fails independently.
+	// Settle acks or nacks events that Receive delivered. The call may be sent to any node. Each ack
+	// or nack succeeds or fails independently.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	mustEmbedUnimplementedEventsServer()
 }

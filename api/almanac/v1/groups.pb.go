@@ -31,7 +31,8 @@ const (
 	GroupState_GROUP_STATE_RUNNING GroupState = 1
 	// The group was paused.
 	GroupState_GROUP_STATE_PAUSED GroupState = 2
-	// The ack window is full: too many events were acked after an event that is still unacked.
+	// The group has reached its limit of out-of-order acks (GroupPolicy.window): too many events were
+	// acked while an earlier event is still unacked.
 	GroupState_GROUP_STATE_WINDOW_FULL GroupState = 3
 	// The retry list is full.
 	GroupState_GROUP_STATE_RETRY_FULL GroupState = 4
@@ -93,11 +94,11 @@ func (GroupState) EnumDescriptor() ([]byte, []int) {
 // Group is a consumer group.
 type Group struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The group's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its ID, which is never reused.
+	// The group's ID, which is never reused.
 	GroupId uint64 `protobuf:"varint,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// Its policy, with every field set.
+	// The group's policy, with every field set.
 	Policy        *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -162,8 +163,8 @@ type GroupStart struct {
 	Rule StartRule `protobuf:"varint,1,opt,name=rule,proto3,enum=almanac.v1.StartRule" json:"rule,omitempty"`
 	// Start at the first event that is due at or after this time, in milliseconds since 1970.
 	AtMs int64 `protobuf:"varint,2,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
-	// Start at the event at this position. It is valid when resetting one partition, or when creating
-	// a group on a topic with a single partition.
+	// Start at the event at this position. A position refers to one partition, so it is allowed only
+	// when resetting one partition or creating a group on a single-partition topic.
 	Position      *Position `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -227,9 +228,9 @@ type GroupsCreateRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Where it starts.
+	// Where the group starts.
 	Start *GroupStart `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
-	// Its policy.
+	// The group's policy.
 	Policy        *GroupPolicy `protobuf:"bytes,4,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -637,7 +638,7 @@ type GroupsDescribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The group.
 	Group *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// Its partitions.
+	// The group's partitions.
 	Partitions    []*GroupPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -687,13 +688,14 @@ func (x *GroupsDescribeResponse) GetPartitions() []*GroupPartition {
 	return nil
 }
 
-// GroupPartition describes the progress of a group in one partition. All partitions in the same
-// range are read from one consistent state.
+// GroupPartition describes the progress of a group in one partition. The values of partitions that
+// share a range come from the same consistent snapshot.
 type GroupPartition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The group's cursor. Every event up to this position is settled or is in the retry list.
+	// The group's cursor, which is similar to a committed offset in Kafka. Every event up to this
+	// position is settled or is in the group's retry list.
 	Cursor *Position `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Number of due events that are not settled.
 	Lag uint64 `protobuf:"varint,3,opt,name=lag,proto3" json:"lag,omitempty"`
@@ -701,8 +703,8 @@ type GroupPartition struct {
 	LagMore bool `protobuf:"varint,4,opt,name=lag_more,json=lagMore,proto3" json:"lag_more,omitempty"`
 	// Due time of the oldest unsettled event, in milliseconds since 1970; 0 if there is none.
 	OldestMs int64 `protobuf:"varint,5,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	// Number of events in the retry list: they are waiting for a retry, or a slow member still holds
-	// them.
+	// Number of events in the group's retry list. Such an event is waiting for a retry, or is still
+	// being processed by a slow member.
 	Retrying uint32 `protobuf:"varint,6,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// Number of dead letters.
 	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
@@ -874,8 +876,9 @@ func (x *GroupsLastHourRequest) GetGroup() string {
 // GroupsLastHourResponse is the response to GroupsLastHourRequest.
 type GroupsLastHourResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One entry per minute, oldest first. The list is empty if there was no activity, or if the nodes
-	// have too many busy groups to track this one. Activity on unresponsive nodes is missing.
+	// One entry per minute, oldest first. The list is empty if the group had no activity. It is also
+	// empty if the nodes do not track this group, because too many other groups are busy. Activity on
+	// unresponsive nodes is not included.
 	Minutes       []*GroupMinute `protobuf:"bytes,1,rep,name=minutes,proto3" json:"minutes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1082,7 +1085,8 @@ func (x *GroupsResetRequest) GetDryRun() bool {
 	return false
 }
 
-// GroupsResetResponse describes the effect of a reset, as computed just before it.
+// GroupsResetResponse describes the effect of a reset. The server computes the effect just before
+// it resets the group.
 type GroupsResetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partitions.
@@ -1140,9 +1144,9 @@ type GroupReset struct {
 	Again uint64 `protobuf:"varint,3,opt,name=again,proto3" json:"again,omitempty"`
 	// Number of events that the group had not settled and will no longer receive.
 	Skipped uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// Non-zero if the topic's retention has deleted events at the requested position. It is the due
-	// time of the last deleted event, in milliseconds since 1970. The group restarts after that
-	// event.
+	// If retention has already deleted the events at the requested position: the due time of the last
+	// deleted event, in milliseconds since 1970. The group then restarts after that event. Otherwise
+	// 0.
 	GoneMs        int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

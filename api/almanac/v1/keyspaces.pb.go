@@ -24,9 +24,9 @@ const (
 // Keyspace is a keyspace with its policy and its size.
 type Keyspace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The keyspace's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its ID, which is never reused.
+	// The keyspace's ID, which is never reused.
 	KeyspaceId uint64 `protobuf:"varint,2,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	// The replication protocol: "raft" or "chain".
 	Protocol string `protobuf:"bytes,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
@@ -34,29 +34,33 @@ type Keyspace struct {
 	Replicas uint32 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// Size above which a range splits automatically, in bytes; 0 means never.
 	SplitBytes uint64 `protobuf:"varint,5,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
-	// Number of its ranges.
+	// Number of the keyspace's ranges.
 	Ranges uint32 `protobuf:"varint,6,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// Approximate size of its data, in bytes.
+	// Approximate size of the keyspace's data, in bytes.
 	Bytes uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Placement constraint: all replicas are on nodes with this locality label, such as region=eu.
 	// Empty means any node.
 	In string `protobuf:"bytes,8,opt,name=in,proto3" json:"in,omitempty"`
-	// Leader preference: the locality label of the nodes that should lead its ranges. Empty means any
-	// node.
+	// Leader preference: the locality label of the nodes that should lead the keyspace's ranges.
+	// Empty means any node.
 	LeadersIn string `protobuf:"bytes,9,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
 	// Number of ranges that still use the previous protocol after a protocol change. They switch one
 	// at a time.
 	RangesLeft uint32 `protobuf:"varint,10,opt,name=ranges_left,json=rangesLeft,proto3" json:"ranges_left,omitempty"`
-	// How long superseded versions of keys are kept, in milliseconds. 0 keeps them until the keyspace
-	// is compacted. -1 keeps them for a day, but for less if they use much space: more than 64 MiB in
-	// a range and more than ten times the live data, or the last free space of a disk. Versions are
-	// always kept for at least 10 minutes.
+	// How long superseded versions of keys are kept, in milliseconds. Versions are always kept for at
+	// least 10 minutes. Two values are special:
+	//   - 0 keeps versions until the keyspace is compacted.
+	//   - -1 keeps versions for a day, or for less when space is short.
+	//
+	// Space is short if a disk is nearly full, or if a range's old versions exceed both 64 MiB and
+	// ten times its live data.
 	HistoryMs int64 `protobuf:"varint,11,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// Approximate size of superseded versions, in bytes.
 	OldBytes uint64 `protobuf:"varint,12,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
-	// If history_ms was increased: the time since which the history is complete, in milliseconds
-	// since 1970. Versions that were superseded before then may still be garbage-collected under the
-	// previous policy. 0 means that the history has always been complete.
+	// The time from which the keyspace's history is complete, in milliseconds since 1970. It is set
+	// after history_ms was increased, because the previous, shorter limit may still remove versions
+	// that were superseded before this time. 0 means that the history is complete for the whole of
+	// history_ms.
 	HistorySinceMs int64 `protobuf:"varint,13,opt,name=history_since_ms,json=historySinceMs,proto3" json:"history_since_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -191,13 +195,14 @@ type KeyspacesCreateRequest struct {
 	// Number of replicas of each range: 1, 3 or 5 with Raft, or 1 to 9 with a chain. 0 means the
 	// cluster's default.
 	Replicas uint32 `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	// Size above which a range splits automatically: 8 MiB to 1 GiB, or 0 for never. The default is
-	// 96 MiB.
+	// Size in bytes above which a range splits automatically, from 8 MiB to 1 GiB. The default is 96
+	// MiB, and 0 disables automatic splits.
 	SplitBytes *uint64 `protobuf:"varint,3,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
 	// Initial number of ranges, which divide the space of possible keys evenly; 0 means 1. Such
 	// pre-splitting suits keys whose first bytes are random.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// Keys at which to pre-split the keyspace, in any order. It cannot be combined with ranges.
+	// Keys at which to pre-split the keyspace, in any order. This field cannot be combined with the
+	// field `ranges`.
 	SplitAt [][]byte `protobuf:"bytes,5,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
 	// If the keyspace already exists, return it unchanged instead of failing.
 	IfNotExists bool `protobuf:"varint,6,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
@@ -208,8 +213,8 @@ type KeyspacesCreateRequest struct {
 	LeadersIn string `protobuf:"bytes,8,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
 	// The replication protocol: "raft" (the default) or "chain".
 	Protocol string `protobuf:"bytes,9,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// See Keyspace.history_ms. Valid values are -1 (the default), 0, and durations of at least 10
-	// minutes.
+	// How long superseded versions of keys are kept, in milliseconds; at least 10 minutes. The
+	// special values 0 and -1 (the default) are described at Keyspace.history_ms.
 	HistoryMs     *int64 `protobuf:"varint,10,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -385,23 +390,28 @@ type KeyspacesAlterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// As in KeyspacesCreateRequest. If absent, it is unchanged.
+	// The new number of replicas; see KeyspacesCreateRequest.replicas. If absent, the setting is
+	// unchanged.
 	Replicas *uint32 `protobuf:"varint,2,opt,name=replicas,proto3,oneof" json:"replicas,omitempty"`
-	// As in KeyspacesCreateRequest. If absent, it is unchanged.
+	// The new size at which ranges split; see KeyspacesCreateRequest.split_bytes. If absent, the
+	// setting is unchanged.
 	SplitBytes *uint64 `protobuf:"varint,3,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
-	// As in KeyspacesCreateRequest. Existing ranges are split at the boundaries that this number of
-	// ranges would have.
+	// Splits the existing ranges at the keys that divide the space of possible keys into this many
+	// equal parts. See KeyspacesCreateRequest.ranges.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// As in KeyspacesCreateRequest.
+	// Additional keys at which to split the keyspace. See KeyspacesCreateRequest.split_at.
 	SplitAt [][]byte `protobuf:"bytes,5,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
-	// As in KeyspacesCreateRequest. If absent, it is unchanged.
+	// The new placement constraint; see KeyspacesCreateRequest.in. If absent, the setting is
+	// unchanged.
 	In *string `protobuf:"bytes,6,opt,name=in,proto3,oneof" json:"in,omitempty"`
-	// As in KeyspacesCreateRequest. If absent, it is unchanged.
+	// The new leader preference; see KeyspacesCreateRequest.leaders_in. If absent, the setting is
+	// unchanged.
 	LeadersIn *string `protobuf:"bytes,7,opt,name=leaders_in,json=leadersIn,proto3,oneof" json:"leaders_in,omitempty"`
-	// As in KeyspacesCreateRequest. If absent, it is unchanged. The ranges switch one at a time: see
-	// Keyspace.ranges_left.
+	// The new replication protocol: "raft" or "chain". The ranges switch one at a time, and
+	// Keyspace.ranges_left shows the progress. If absent, the protocol is unchanged.
 	Protocol *string `protobuf:"bytes,8,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
-	// As in KeyspacesCreateRequest. If absent, it is unchanged.
+	// The new retention period for old versions; see KeyspacesCreateRequest.history_ms. If absent,
+	// the setting is unchanged.
 	HistoryMs     *int64 `protobuf:"varint,9,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -845,8 +855,9 @@ type KeyspacesCompactRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The oldest revision that remains readable. Pass a revision that a read or write returned, or a
-	// time in milliseconds since 1970 multiplied by 2^18. 0 means the current time.
+	// The oldest revision that remains readable; 0 means the current time. Pass a revision that a
+	// read or write returned. To convert a time to a revision, multiply its milliseconds since 1970
+	// by 2^18.
 	Revision      uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

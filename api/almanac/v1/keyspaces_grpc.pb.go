@@ -31,14 +31,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Keyspaces creates, changes and deletes keyspaces. A keyspace is a separate namespace of keys,
-// with a policy that controls how they are replicated and sharded into ranges.
+// Keyspaces creates, changes and deletes keyspaces. A keyspace is a separate namespace of keys. Its
+// policy controls how the keys are replicated and sharded into ranges.
 type KeyspacesClient interface {
-	// Create creates a keyspace. It returns when the ranges serve requests, or else reports the work
-	// that is still pending.
+	// Create creates a keyspace. It normally returns once the keyspace's ranges serve requests. If it
+	// returns earlier, the response describes the work that is still pending.
 	Create(ctx context.Context, in *KeyspacesCreateRequest, opts ...grpc.CallOption) (*KeyspacesCreateResponse, error)
 	// Alter changes the policy of a keyspace, and can split its ranges at additional keys. The
-	// replicas are adjusted afterwards, one at a time.
+	// cluster then adjusts the replicas to the new policy in the background, one at a time.
 	Alter(ctx context.Context, in *KeyspacesAlterRequest, opts ...grpc.CallOption) (*KeyspacesAlterResponse, error)
 	// Describe returns a keyspace by name.
 	Describe(ctx context.Context, in *KeyspacesDescribeRequest, opts ...grpc.CallOption) (*KeyspacesDescribeResponse, error)
@@ -123,14 +123,14 @@ func (c *keyspacesClient) Compact(ctx context.Context, in *KeyspacesCompactReque
 // All implementations must embed UnimplementedKeyspacesServer
 // for forward compatibility.
 //
-// Keyspaces creates, changes and deletes keyspaces. A keyspace is a separate namespace of keys,
-// with a policy that controls how they are replicated and sharded into ranges.
+// Keyspaces creates, changes and deletes keyspaces. A keyspace is a separate namespace of keys. Its
+// policy controls how the keys are replicated and sharded into ranges.
 type KeyspacesServer interface {
-	// Create creates a keyspace. It returns when the ranges serve requests, or else reports the work
-	// that is still pending.
+	// Create creates a keyspace. It normally returns once the keyspace's ranges serve requests. If it
+	// returns earlier, the response describes the work that is still pending.
 	Create(context.Context, *KeyspacesCreateRequest) (*KeyspacesCreateResponse, error)
 	// Alter changes the policy of a keyspace, and can split its ranges at additional keys. The
-	// replicas are adjusted afterwards, one at a time.
+	// cluster then adjusts the replicas to the new policy in the background, one at a time.
 	Alter(context.Context, *KeyspacesAlterRequest) (*KeyspacesAlterResponse, error)
 	// Describe returns a keyspace by name.
 	Describe(context.Context, *KeyspacesDescribeRequest) (*KeyspacesDescribeResponse, error)

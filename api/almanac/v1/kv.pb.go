@@ -32,13 +32,13 @@ const (
 	// Exactly the state at the given revision. The read fails with "compacted" if the revision is
 	// below the GC threshold, and with "future_revision" if it lies in the future.
 	Consistency_CONSISTENCY_AT Consistency = 2
-	// Bounded staleness: a state that was current at most max_staleness_ms before the read arrived. A
-	// replica can often serve such a read without contacting another node.
+	// Bounded staleness: the result is at most max_staleness_ms out of date, measured from when the
+	// read arrived. A replica can often serve such a read without contacting another node.
 	Consistency_CONSISTENCY_BOUNDED Consistency = 3
 	// The state that the nearest replica has applied, which may be stale.
 	Consistency_CONSISTENCY_LOCAL Consistency = 4
-	// The newest state, except that it may miss up to max_versions_behind in-flight writes of the
-	// keys. This applies only to chain replication; in a Raft range, the read is linearizable.
+	// The result may miss up to max_versions_behind in-flight writes to the requested keys. This
+	// level applies only to chain replication. In a Raft range, the read is linearizable.
 	Consistency_CONSISTENCY_VERSIONS Consistency = 5
 )
 
@@ -89,19 +89,21 @@ func (Consistency) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{0}
 }
 
-// ReadPath identifies the replica, if any, that the serving replica consulted for a read.
+// ReadPath reports whether the replica that served a read had to consult another replica, and which
+// one.
 type ReadPath int32
 
 const (
 	// Unknown.
 	ReadPath_READ_PATH_UNSPECIFIED ReadPath = 0
-	// None: the replica knew of every write that might have been committed.
+	// No other replica was consulted, because the serving replica already knew of every write that
+	// might have been committed.
 	ReadPath_READ_PATH_CLEAN ReadPath = 1
-	// The tail of its chain.
+	// The serving replica consulted the tail of its chain.
 	ReadPath_READ_PATH_TAIL ReadPath = 2
-	// The leader of the range, or the head of its chain.
+	// The serving replica consulted the range's leader (the Raft leader or the head of the chain).
 	ReadPath_READ_PATH_ORDERER ReadPath = 3
-	// None: the read allowed a stale state.
+	// No other replica was consulted, because the read allowed stale data.
 	ReadPath_READ_PATH_LOCAL ReadPath = 4
 )
 
@@ -250,8 +252,8 @@ type GetRequest struct {
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The consistency level of the read.
 	Consistency Consistency `protobuf:"varint,3,opt,name=consistency,proto3,enum=almanac.v1.Consistency" json:"consistency,omitempty"`
-	// With CONSISTENCY_AT: the revision to read at. If it is set and consistency is
-	// unspecified, the read uses CONSISTENCY_AT.
+	// The revision to read at, for CONSISTENCY_AT. Setting a revision without a consistency level
+	// selects CONSISTENCY_AT.
 	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
 	// With CONSISTENCY_BOUNDED: the maximum staleness, in milliseconds, from 1 to 3,600,000.
 	MaxStalenessMs int64 `protobuf:"varint,5,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
@@ -262,8 +264,9 @@ type GetRequest struct {
 	FromNodeId uint64 `protobuf:"varint,7,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`
 	// Return a ReadInfo that describes how the read was served.
 	Explain bool `protobuf:"varint,8,opt,name=explain,proto3" json:"explain,omitempty"`
-	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it
-	// in the reads of a transaction, so that they notice a keyspace that was deleted and recreated.
+	// Fail with the reason "conflict" if the keyspace was created after the requested revision. Set
+	// this field in the reads of a transaction, to detect that the keyspace was deleted and
+	// recreated.
 	SameKeyspace  bool `protobuf:"varint,9,opt,name=same_keyspace,json=sameKeyspace,proto3" json:"same_keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -374,9 +377,11 @@ type ReadInfo struct {
 	// Upper bound on the staleness of the result, in milliseconds; -1 if the node cannot determine
 	// it.
 	StalenessMs int64 `protobuf:"varint,4,opt,name=staleness_ms,json=stalenessMs,proto3" json:"staleness_ms,omitempty"`
-	// Number of writes of the keys that the node knew of, but that the result does not include.
+	// Number of writes to the requested keys that the result does not include. Only writes that the
+	// serving node knew of are counted.
 	VersionsBehind uint32 `protobuf:"varint,5,opt,name=versions_behind,json=versionsBehind,proto3" json:"versions_behind,omitempty"`
-	// The configuration epoch of the range, as in RangeInfo; 0 if the keys span several ranges.
+	// The version number of the range's replica set (RangeInfo.config_epoch); 0 if the keys span
+	// several ranges.
 	ConfigEpoch   uint64 `protobuf:"varint,6,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -595,7 +600,8 @@ func (x *HistoryRequest) GetBeforeRevision() uint64 {
 // HistoryResponse is the response to HistoryRequest.
 type HistoryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The versions, newest first. If they are large, there may be fewer than the limit.
+	// The versions, newest first. If the values are large, the response may have fewer versions than
+	// the requested limit.
 	Versions []*KeyVersion `protobuf:"bytes,1,rep,name=versions,proto3" json:"versions,omitempty"`
 	// Set if older versions exist.
 	More bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
@@ -734,13 +740,14 @@ type RangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the keyspace; empty means the default keyspace. It must be empty inside a Txn.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// First key of the span. With prefix: the prefix, which may be empty.
+	// First key of the span. If `prefix` is set, this field is the key prefix, and may be empty.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The exclusive end of the span. Empty means the single key, unless prefix or to_end is set.
+	// The exclusive end of the span. If `end`, `prefix` and `to_end` are all unset, the span is the
+	// single key in `key`.
 	End []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
-	// All keys that start with key; end must be empty.
+	// Selects all keys that start with `key`. The field `end` must be empty.
 	Prefix bool `protobuf:"varint,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// All keys at or after key; end must be empty.
+	// Selects all keys at or after `key`. The field `end` must be empty.
 	ToEnd bool `protobuf:"varint,5,opt,name=to_end,json=toEnd,proto3" json:"to_end,omitempty"`
 	// Maximum number of keys to return; 0 means no limit.
 	Limit int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -750,15 +757,15 @@ type RangeRequest struct {
 	CountOnly bool `protobuf:"varint,8,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
 	// The consistency level of the read. It must be unspecified inside a Txn.
 	Consistency Consistency `protobuf:"varint,9,opt,name=consistency,proto3,enum=almanac.v1.Consistency" json:"consistency,omitempty"`
-	// As in GetRequest. It must be 0 inside a Txn.
+	// The revision to read at; see GetRequest.revision. It must be 0 inside a Txn.
 	Revision uint64 `protobuf:"varint,10,opt,name=revision,proto3" json:"revision,omitempty"`
-	// As in GetRequest.
+	// With CONSISTENCY_BOUNDED: the maximum staleness, in milliseconds, from 1 to 3,600,000.
 	MaxStalenessMs int64 `protobuf:"varint,11,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
-	// As in GetRequest.
+	// With CONSISTENCY_VERSIONS: how many writes the result may miss, from 1 to 1,000.
 	MaxVersionsBehind uint32 `protobuf:"varint,12,opt,name=max_versions_behind,json=maxVersionsBehind,proto3" json:"max_versions_behind,omitempty"`
-	// As in GetRequest.
+	// The node whose replica must serve the read; 0 means any node. See GetRequest.from_node_id.
 	FromNodeId uint64 `protobuf:"varint,13,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`
-	// As in GetRequest.
+	// Return a ReadInfo that describes how the read was served.
 	Explain       bool `protobuf:"varint,14,opt,name=explain,proto3" json:"explain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -901,9 +908,9 @@ type RangeResponse struct {
 	Count int64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	// Whether the limit left out some keys.
 	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
-	// The revision at which the keys were read. Further reads at this revision, of any keys, see the
-	// same snapshot. For a read of the newest versions within one range, it is the revision of the
-	// last write to that range.
+	// The revision at which the keys were read. Later reads of any keys at this revision see the same
+	// snapshot. If the request read the newest versions from a single range, this is the revision of
+	// that range's last write.
 	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
 	// How the read was served, if the request asked for it.
 	Info          *ReadInfo `protobuf:"bytes,5,opt,name=info,proto3" json:"info,omitempty"`
@@ -993,8 +1000,9 @@ type ScanRequest struct {
 	Reverse bool `protobuf:"varint,6,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	// Approximate size of each response, in bytes. 0 means 256 KiB, and the maximum is 4 MiB.
 	ChunkBytes uint32 `protobuf:"varint,7,opt,name=chunk_bytes,json=chunkBytes,proto3" json:"chunk_bytes,omitempty"`
-	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it
-	// in the scans of a transaction, and when resuming a scan.
+	// Fail with the reason "conflict" if the keyspace was created after the requested revision. This
+	// detects that the keyspace was deleted and recreated. Set this field in the scans of a
+	// transaction, and when resuming a scan.
 	SameKeyspace  bool `protobuf:"varint,8,opt,name=same_keyspace,json=sameKeyspace,proto3" json:"same_keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1089,8 +1097,8 @@ func (x *ScanRequest) GetSameKeyspace() bool {
 // ScanResponse is a chunk of the keys of a span.
 type ScanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The revision of the whole scan. The server sends the first response immediately, without keys,
-	// to report it.
+	// The revision at which the whole scan reads. To report the revision immediately, the server
+	// sends a first response that has no keys.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The next keys, in the order of the scan.
 	Kvs           []*KeyValue `protobuf:"bytes,2,rep,name=kvs,proto3" json:"kvs,omitempty"`
@@ -1312,13 +1320,14 @@ type DeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the keyspace; empty means the default keyspace. It must be empty inside a Txn.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// First key of the span. With prefix: the prefix, which may be empty.
+	// First key of the span. If `prefix` is set, this field is the key prefix, and may be empty.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The exclusive end of the span. Empty means the single key, unless prefix or to_end is set.
+	// The exclusive end of the span. If `end`, `prefix` and `to_end` are all unset, the span is the
+	// single key in `key`.
 	End []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
-	// All keys that start with key; end must be empty.
+	// Selects all keys that start with `key`. The field `end` must be empty.
 	Prefix bool `protobuf:"varint,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// All keys at or after key; end must be empty.
+	// Selects all keys at or after `key`. The field `end` must be empty.
 	ToEnd bool `protobuf:"varint,5,opt,name=to_end,json=toEnd,proto3" json:"to_end,omitempty"`
 	// Return the deleted versions.
 	PrevKv bool `protobuf:"varint,6,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
@@ -1471,8 +1480,8 @@ func (x *DeleteResponse) GetPrevKvs() []*KeyValue {
 	return nil
 }
 
-// Op is an operation of a transaction. Its request must have no condition and no keyspace,
-// except that a nested transaction has compares.
+// Op is one operation of a transaction. The operation must not name a keyspace, and a put must not
+// have a condition. A nested transaction may have its own `compares`.
 type Op struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The operation.
@@ -1593,8 +1602,8 @@ func (*Op_Delete) isOp_Op() {}
 
 func (*Op_Txn) isOp_Op() {}
 
-// OpResult is the result of an Op, in the oneof field of the same name. Its revisions are those of
-// the transaction.
+// OpResult is the result of an Op. The result is in the oneof field that has the same name as the
+// operation. The response reports the revision of the enclosing transaction.
 type OpResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The result of the operation.
@@ -1903,8 +1912,8 @@ func (*BeginRequest) Descriptor() ([]byte, []int) {
 // BeginResponse is the response to BeginRequest.
 type BeginResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A revision that includes every write acknowledged before the call. Read at it with
-	// CONSISTENCY_AT.
+	// A revision that includes every write that was acknowledged before the call. To read this
+	// snapshot, pass the revision with CONSISTENCY_AT.
 	Snapshot      uint64 `protobuf:"varint,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1954,10 +1963,11 @@ type CommitRequest struct {
 	RequestId *RequestId `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The revision at which the client read; 0 if it read nothing.
 	Snapshot uint64 `protobuf:"varint,2,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	// The read set, including keys that were not found; at most 8,192 spans. Only the keyspace and
-	// the span of each entry are used.
+	// The read set: the spans that the transaction read, including keys that were not found. At most
+	// 8,192 entries are allowed. The server uses only the keyspace and the span of each entry.
 	Reads []*RangeRequest `protobuf:"bytes,3,rep,name=reads,proto3" json:"reads,omitempty"`
-	// The write set: at most 8,192 keys and events, each of which may appear only once.
+	// The write set: the transaction's operations on keys and events. Together they may affect at
+	// most 8,192 keys and events. No key or event may appear twice.
 	Items         []*TxnItem `protobuf:"bytes,4,rep,name=items,proto3" json:"items,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2021,12 +2031,12 @@ func (x *CommitRequest) GetItems() []*TxnItem {
 	return nil
 }
 
-// TxnItem is a part of a transaction.
+// TxnItem is one write or event operation of a transaction.
 type TxnItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The same request as outside a transaction, but without conditions, request_id or prev_kv. If an
-	// event cannot be published, cancelled, rescheduled or acked, the transaction fails with the
-	// reason "item_refused" and changes nothing.
+	// The operation. It uses the same request message as outside a transaction, but must not set
+	// conditions, request_id or prev_kv. If an event operation is rejected, the whole transaction
+	// fails with the reason "item_refused" and changes nothing.
 	//
 	// Types that are valid to be assigned to Item:
 	//
@@ -2037,8 +2047,8 @@ type TxnItem struct {
 	//	*TxnItem_Reschedule
 	//	*TxnItem_Ack
 	Item isTxnItem_Item `protobuf_oneof:"item"`
-	// With cancel: skip events that are due, already cancelled or missing, and still commit the
-	// transaction. It has no effect until all nodes of the cluster support it.
+	// Used with `cancel`: skip events that are already due, already cancelled or missing, instead of
+	// failing the transaction. This field has no effect until all nodes of the cluster support it.
 	IfPending     bool `protobuf:"varint,7,opt,name=if_pending,json=ifPending,proto3" json:"if_pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2157,7 +2167,8 @@ type TxnItem_Delete struct {
 }
 
 type TxnItem_Publish struct {
-	// Publishes events. An event whose message ID is a duplicate counts as published.
+	// Publishes events. A duplicate message ID does not fail the transaction: the event counts as
+	// published.
 	Publish *PublishRequest `protobuf:"bytes,3,opt,name=publish,proto3,oneof"`
 }
 
@@ -2195,10 +2206,11 @@ type TxnAck struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// The deliveries, identified by their positions as in Events.Subscribe. ack_id is ignored.
+	// The acks, in the same form as in Events.Subscribe. Ack.ack_id is ignored.
 	Acks []*Ack `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
-	// The ID of the group that got the deliveries, from SubscribeOpened. If it is set and the name
-	// now belongs to another group, the commit fails with not_found.
+	// The ID of the group that received the deliveries, from SubscribeOpened.group_id; 0 skips the
+	// check. If the group has since been deleted and recreated under the same name, the commit fails
+	// with "not_found".
 	GroupId       uint64 `protobuf:"varint,4,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2308,19 +2320,20 @@ func (x *CommitResponse) GetRevision() uint64 {
 	return 0
 }
 
-// TurnRequest reserves keys for a transaction, which blocks other writers of those keys.
+// TurnRequest reserves keys for a transaction. The reservation blocks other writers of those keys.
 type TurnRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The request ID with which the transaction will commit. While the reservation lasts, only this
-	// request may write the keys.
+	// The request ID that the transaction will use in its CommitRequest. While the reservation lasts,
+	// only a request with this ID may write the keys.
 	RequestId *RequestId `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// In a retry: the request ID of the transaction's first attempt, which determines its age. When
-	// two transactions compete for a key, the older one has priority.
+	// In a retry: the request ID of the transaction's first attempt. The time in this ID determines
+	// the transaction's age. When two transactions compete for a key, the older transaction has
+	// priority.
 	First *RequestId `protobuf:"bytes,2,opt,name=first,proto3" json:"first,omitempty"`
 	// The keys to reserve; at most 8,192 spans. Only the keyspace and the span of each entry are
 	// used.
 	Spans []*RangeRequest `protobuf:"bytes,3,rep,name=spans,proto3" json:"spans,omitempty"`
-	// The revision at which the transaction has read so far, as in CommitRequest.
+	// The revision at which the transaction has been reading; 0 if it has read nothing.
 	Snapshot uint64 `protobuf:"varint,4,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	// The read set so far, as in CommitRequest.
 	Reads []*RangeRequest `protobuf:"bytes,5,rep,name=reads,proto3" json:"reads,omitempty"`
@@ -2405,7 +2418,8 @@ func (x *TurnRequest) GetEnd() bool {
 // TurnResponse is sent once the reservation is granted.
 type TurnResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A newer revision at which the read set is still unchanged. Use it for further reads.
+	// A newer snapshot revision for the transaction's further reads. The keys that the transaction
+	// has already read are unchanged at this revision.
 	Snapshot      uint64 `protobuf:"varint,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2448,10 +2462,10 @@ func (x *TurnResponse) GetSnapshot() uint64 {
 	return 0
 }
 
-// StreamRequest is a frame of calls.
+// StreamRequest is a batch of calls, sent as one message (a frame) on the stream.
 type StreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The calls. Calls of a frame are independent.
+	// The calls. They are independent of each other.
 	Calls         []*StreamCall `protobuf:"bytes,1,rep,name=calls,proto3" json:"calls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2656,48 +2670,48 @@ type isStreamCall_Request interface {
 }
 
 type StreamCall_Get struct {
-	// As KV.Get.
+	// A call of KV.Get.
 	Get *GetRequest `protobuf:"bytes,3,opt,name=get,proto3,oneof"`
 }
 
 type StreamCall_Range struct {
-	// As KV.Range.
+	// A call of KV.Range.
 	Range *RangeRequest `protobuf:"bytes,4,opt,name=range,proto3,oneof"`
 }
 
 type StreamCall_Put struct {
-	// As KV.Put.
+	// A call of KV.Put.
 	Put *PutRequest `protobuf:"bytes,5,opt,name=put,proto3,oneof"`
 }
 
 type StreamCall_Delete struct {
-	// As KV.Delete.
+	// A call of KV.Delete.
 	Delete *DeleteRequest `protobuf:"bytes,6,opt,name=delete,proto3,oneof"`
 }
 
 type StreamCall_Txn struct {
-	// As KV.Txn.
+	// A call of KV.Txn.
 	Txn *TxnRequest `protobuf:"bytes,7,opt,name=txn,proto3,oneof"`
 }
 
 type StreamCall_Publish struct {
-	// As Events.Publish. Call Events.Publish directly for large batches, because a large frame
-	// delays all later ones.
+	// A call of Events.Publish. For large batches, call Events.Publish directly, because a large
+	// message delays all later messages on this stream.
 	Publish *PublishRequest `protobuf:"bytes,8,opt,name=publish,proto3,oneof"`
 }
 
 type StreamCall_Begin struct {
-	// As Transactions.Begin.
+	// A call of Transactions.Begin.
 	Begin *BeginRequest `protobuf:"bytes,9,opt,name=begin,proto3,oneof"`
 }
 
 type StreamCall_Commit struct {
-	// As Transactions.Commit.
+	// A call of Transactions.Commit.
 	Commit *CommitRequest `protobuf:"bytes,10,opt,name=commit,proto3,oneof"`
 }
 
 type StreamCall_Turn struct {
-	// As Transactions.Turn.
+	// A call of Transactions.Turn.
 	Turn *TurnRequest `protobuf:"bytes,15,opt,name=turn,proto3,oneof"`
 }
 
@@ -2719,13 +2733,14 @@ func (*StreamCall_Commit) isStreamCall_Request() {}
 
 func (*StreamCall_Turn) isStreamCall_Request() {}
 
-// StreamResponse is a frame of replies.
+// StreamResponse is a batch of replies, sent as one message (a frame) on the stream.
 type StreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The replies, in any order.
 	Replies []*StreamReply `protobuf:"bytes,1,rep,name=replies,proto3" json:"replies,omitempty"`
-	// If not 0: the cluster's time, or slightly earlier, in milliseconds since 1970. It is set in the
-	// first frame, and then in one frame every 10 seconds. Clients use it to build RequestId.number.
+	// The cluster's time, in milliseconds since 1970, possibly slightly behind. Clients use this time
+	// to build RequestId.number. The server sets it in the first response and then once every 10
+	// seconds. In other responses it is 0.
 	OracleMs      int64 `protobuf:"varint,2,opt,name=oracle_ms,json=oracleMs,proto3" json:"oracle_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2780,7 +2795,8 @@ type StreamReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The call's ID.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The response, in the oneof field with the same name as the request, or an error.
+	// The call's response or error. A response is in the oneof field that has the same name as the
+	// request's field.
 	//
 	// Types that are valid to be assigned to Response:
 	//
@@ -2938,27 +2954,27 @@ type isStreamReply_Response interface {
 }
 
 type StreamReply_Get struct {
-	// The response to get.
+	// The response to a `get` call.
 	Get *GetResponse `protobuf:"bytes,2,opt,name=get,proto3,oneof"`
 }
 
 type StreamReply_Range struct {
-	// The response to range.
+	// The response to a `range` call.
 	Range *RangeResponse `protobuf:"bytes,3,opt,name=range,proto3,oneof"`
 }
 
 type StreamReply_Put struct {
-	// The response to put.
+	// The response to a `put` call.
 	Put *PutResponse `protobuf:"bytes,4,opt,name=put,proto3,oneof"`
 }
 
 type StreamReply_Delete struct {
-	// The response to delete.
+	// The response to a `delete` call.
 	Delete *DeleteResponse `protobuf:"bytes,5,opt,name=delete,proto3,oneof"`
 }
 
 type StreamReply_Txn struct {
-	// The response to txn.
+	// The response to a `txn` call.
 	Txn *TxnResponse `protobuf:"bytes,6,opt,name=txn,proto3,oneof"`
 }
 
@@ -2968,22 +2984,22 @@ type StreamReply_Error struct {
 }
 
 type StreamReply_Publish struct {
-	// The response to publish.
+	// The response to a `publish` call.
 	Publish *PublishResponse `protobuf:"bytes,8,opt,name=publish,proto3,oneof"`
 }
 
 type StreamReply_Begin struct {
-	// The response to begin.
+	// The response to a `begin` call.
 	Begin *BeginResponse `protobuf:"bytes,9,opt,name=begin,proto3,oneof"`
 }
 
 type StreamReply_Commit struct {
-	// The response to commit.
+	// The response to a `commit` call.
 	Commit *CommitResponse `protobuf:"bytes,10,opt,name=commit,proto3,oneof"`
 }
 
 type StreamReply_Turn struct {
-	// The response to `turn`.
+	// The response to a `turn` call.
 	Turn *TurnResponse `protobuf:"bytes,15,opt,name=turn,proto3,oneof"`
 }
 

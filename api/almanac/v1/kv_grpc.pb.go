@@ -44,11 +44,11 @@ const (
 // retry such a write if it has a request ID. A write that fails with "not_leader", "busy" or
 // "uninitialized" has definitely not taken effect.
 //
-// A response exceeds the default 4 MiB receive limit of gRPC clients only if it cannot be split
-// into chunks. To receive such responses, raise the client's maximum receive size (in Go:
-// grpc.MaxCallRecvMsgSize), and send that limit, in bytes, in the metadata
-// "almanac-max-receive-bytes". A response above the limit then fails with the reason "too_large",
-// and the other calls on its stream continue.
+// A response that cannot be split into chunks may exceed the default 4 MiB receive limit of gRPC
+// clients. To receive such responses, raise the client's maximum receive size (in Go:
+// grpc.MaxCallRecvMsgSize). Also send the new limit, in bytes, in the metadata
+// "almanac-max-receive-bytes". A call whose response exceeds that limit then fails with the reason
+// "too_large", and the other calls on the same stream continue.
 type KVClient interface {
 	// Get reads one key.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
@@ -67,11 +67,11 @@ type KVClient interface {
 	// Scan streams a span of any size in chunks, all read at one revision. It continues across range
 	// splits, replica moves and leader changes.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanResponse], error)
-	// Stream multiplexes many calls, including small publishes, over one stream. The server runs them
-	// concurrently, as if they came from different connections, and replies in any order. If the
-	// client half-closes the stream, the calls in flight still finish. If the stream breaks, the
-	// outcome of each write without a reply is unknown. The status of the stream never refers to a
-	// single call.
+	// Stream multiplexes many calls, including small publishes, over one stream. The server runs the
+	// calls concurrently, as if they came from different connections, and replies in any order. If
+	// the client half-closes the stream, the calls in flight still finish. If the stream breaks, the
+	// outcome of each write without a reply is unknown. A failed call reports its error in its own
+	// reply, never in the gRPC status of the stream.
 	Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamRequest, StreamResponse], error)
 }
 
@@ -190,11 +190,11 @@ type KV_StreamClient = grpc.BidiStreamingClient[StreamRequest, StreamResponse]
 // retry such a write if it has a request ID. A write that fails with "not_leader", "busy" or
 // "uninitialized" has definitely not taken effect.
 //
-// A response exceeds the default 4 MiB receive limit of gRPC clients only if it cannot be split
-// into chunks. To receive such responses, raise the client's maximum receive size (in Go:
-// grpc.MaxCallRecvMsgSize), and send that limit, in bytes, in the metadata
-// "almanac-max-receive-bytes". A response above the limit then fails with the reason "too_large",
-// and the other calls on its stream continue.
+// A response that cannot be split into chunks may exceed the default 4 MiB receive limit of gRPC
+// clients. To receive such responses, raise the client's maximum receive size (in Go:
+// grpc.MaxCallRecvMsgSize). Also send the new limit, in bytes, in the metadata
+// "almanac-max-receive-bytes". A call whose response exceeds that limit then fails with the reason
+// "too_large", and the other calls on the same stream continue.
 type KVServer interface {
 	// Get reads one key.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
@@ -213,11 +213,11 @@ type KVServer interface {
 	// Scan streams a span of any size in chunks, all read at one revision. It continues across range
 	// splits, replica moves and leader changes.
 	Scan(*ScanRequest, grpc.ServerStreamingServer[ScanResponse]) error
-	// Stream multiplexes many calls, including small publishes, over one stream. The server runs them
-	// concurrently, as if they came from different connections, and replies in any order. If the
-	// client half-closes the stream, the calls in flight still finish. If the stream breaks, the
-	// outcome of each write without a reply is unknown. The status of the stream never refers to a
-	// single call.
+	// Stream multiplexes many calls, including small publishes, over one stream. The server runs the
+	// calls concurrently, as if they came from different connections, and replies in any order. If
+	// the client half-closes the stream, the calls in flight still finish. If the stream breaks, the
+	// outcome of each write without a reply is unknown. A failed call reports its error in its own
+	// reply, never in the gRPC status of the stream.
 	Stream(grpc.BidiStreamingServer[StreamRequest, StreamResponse]) error
 	mustEmbedUnimplementedKVServer()
 }

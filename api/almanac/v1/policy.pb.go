@@ -25,13 +25,14 @@ const (
 type GroupMode int32
 
 const (
-	// In a request: GROUP_MODE_SHARED for a new group, and no change for an existing one.
+	// In a request, this value selects GROUP_MODE_SHARED for a new group, and leaves the mode of an
+	// existing group unchanged.
 	GroupMode_GROUP_MODE_UNSPECIFIED GroupMode = 0
 	// No restriction. New events are delivered in order, and members process them concurrently.
 	GroupMode_GROUP_MODE_SHARED GroupMode = 1
-	// At most one event per ordering key is in flight. The next event of a key is delivered, to any
-	// member, once the group has finished all earlier events of that key, including their retries.
-	// Events without an ordering key are not ordered.
+	// At most one event per ordering key is in flight. An event is delivered only after the group has
+	// finished all earlier events with the same key, including their retries. Any member may receive
+	// the event. Events without an ordering key are not ordered.
 	GroupMode_GROUP_MODE_ORDERED GroupMode = 2
 )
 
@@ -76,22 +77,23 @@ func (GroupMode) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_policy_proto_rawDescGZIP(), []int{0}
 }
 
-// GroupPolicy controls how a group receives events, and how it retries those that are not acked. In
-// a request, an unset field means the default for a new group, and no change for an existing one.
+// GroupPolicy controls how a consumer group receives events, and how unacked events are retried.
+// When a group is created, unset fields get their defaults. When a group is altered, unset fields
+// keep their values.
 type GroupPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether events with the same ordering key are delivered one at a time. A change applies to all
-	// later deliveries: the events that members currently hold are redelivered, and acks of the
-	// earlier deliveries get ACK_OUTCOME_EXPIRED.
+	// Whether events with the same ordering key are delivered one at a time. Changing the mode
+	// redelivers all events that are in flight. Acks of the deliveries from before the change get
+	// ACK_OUTCOME_EXPIRED.
 	Mode GroupMode `protobuf:"varint,1,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`
-	// Time allowed to ack an event after the application has taken it, in milliseconds; 30,000 by
-	// default.
+	// Time allowed to ack an event, in milliseconds, counted from when the application receives the
+	// event. The default is 30,000.
 	AckDeadlineMs *int64 `protobuf:"varint,2,opt,name=ack_deadline_ms,json=ackDeadlineMs,proto3,oneof" json:"ack_deadline_ms,omitempty"`
 	// Number of failures (nacks and missed deadlines) after which an event moves to the dead-letter
 	// queue; 5 by default.
 	MaxAttempts *uint32 `protobuf:"varint,3,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
-	// Number of deliveries after which an event moves to the dead-letter queue, whether or not they
-	// counted as failures; 20 by default.
+	// Number of deliveries after which an event moves to the dead-letter queue; 20 by default. Unlike
+	// max_attempts, this limit also counts deliveries that were not recorded as failures.
 	MaxDeliveries *uint32 `protobuf:"varint,4,opt,name=max_deliveries,json=maxDeliveries,proto3,oneof" json:"max_deliveries,omitempty"`
 	// Retry delay after the first failure, in milliseconds; 1,000 by default. Each further failure
 	// doubles it (exponential backoff).

@@ -25,17 +25,18 @@ const (
 // the write with the same request ID through any node. The write takes effect at most once, and a
 // retry returns the result of the attempt that took effect.
 //
-// A retry more than 5 minutes after the first attempt fails with "unknown_outcome". A request ID
-// whose number lies ahead of the cluster's time is rejected.
+// A retry more than 5 minutes after the first attempt fails with "unknown_outcome". A request is
+// rejected if the time in its `number` field is ahead of the cluster's time.
 type RequestId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Identifies the client. It is random and must not be 0.
 	ClientId uint64 `protobuf:"fixed64,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
-	// Unique among the requests of this client. The upper 44 bits are the cluster's time at the first
-	// attempt, or slightly earlier, in milliseconds since 1970. KV.Stream reports that time. The
-	// lower 20 bits are a counter.
+	// A number that is unique among the requests of this client. The upper 44 bits hold the time of
+	// the first attempt, in milliseconds since 1970, and the lower 20 bits hold a counter. Use the
+	// cluster's time, which KV.Stream reports; a slightly earlier time is also valid.
 	Number uint64 `protobuf:"fixed64,2,opt,name=number,proto3" json:"number,omitempty"`
-	// Set it in a retry if the outcome of an earlier attempt is unknown.
+	// Marks the request as a retry of an attempt that may already have taken effect. Set this field
+	// if the outcome of an earlier attempt is unknown.
 	Again         bool `protobuf:"varint,3,opt,name=again,proto3" json:"again,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -29,11 +29,12 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Transactions provides serializable transactions with optimistic concurrency control. A client
-// reads keys at one revision, and then commits writes to keys together with publishes, cancels,
-// reschedules and acks of events. The commit is atomic, and succeeds only if nothing in the read
-// set has changed since that revision. The server keeps no state between Begin and Commit.
+// reads keys at one revision, and then commits its changes atomically. The commit succeeds only if
+// nothing in the read set has changed since that revision. The server keeps no state between Begin
+// and Commit.
 //
-// The keys may be in any keyspaces, and the events in any topics.
+// A transaction can write keys in any keyspaces. It can also publish, cancel, reschedule and ack
+// events in any topics.
 type TransactionsClient interface {
 	// Begin returns the revision at which to read.
 	Begin(ctx context.Context, in *BeginRequest, opts ...grpc.CallOption) (*BeginResponse, error)
@@ -42,8 +43,8 @@ type TransactionsClient interface {
 	// should then retry the transaction from Begin.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 	// Turn reserves keys for a transaction, and waits until the reservation is granted. Other writers
-	// of those keys then block until the transaction commits, for at most 3 seconds. Use it to
-	// prevent starvation after repeated conflicts.
+	// of those keys then block until the transaction commits or 3 seconds have passed. Use a
+	// reservation to prevent starvation after repeated conflicts.
 	Turn(ctx context.Context, in *TurnRequest, opts ...grpc.CallOption) (*TurnResponse, error)
 }
 
@@ -90,11 +91,12 @@ func (c *transactionsClient) Turn(ctx context.Context, in *TurnRequest, opts ...
 // for forward compatibility.
 //
 // Transactions provides serializable transactions with optimistic concurrency control. A client
-// reads keys at one revision, and then commits writes to keys together with publishes, cancels,
-// reschedules and acks of events. The commit is atomic, and succeeds only if nothing in the read
-// set has changed since that revision. The server keeps no state between Begin and Commit.
+// reads keys at one revision, and then commits its changes atomically. The commit succeeds only if
+// nothing in the read set has changed since that revision. The server keeps no state between Begin
+// and Commit.
 //
-// The keys may be in any keyspaces, and the events in any topics.
+// A transaction can write keys in any keyspaces. It can also publish, cancel, reschedule and ack
+// events in any topics.
 type TransactionsServer interface {
 	// Begin returns the revision at which to read.
 	Begin(context.Context, *BeginRequest) (*BeginResponse, error)
@@ -103,8 +105,8 @@ type TransactionsServer interface {
 	// should then retry the transaction from Begin.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	// Turn reserves keys for a transaction, and waits until the reservation is granted. Other writers
-	// of those keys then block until the transaction commits, for at most 3 seconds. Use it to
-	// prevent starvation after repeated conflicts.
+	// of those keys then block until the transaction commits or 3 seconds have passed. Use a
+	// reservation to prevent starvation after repeated conflicts.
 	Turn(context.Context, *TurnRequest) (*TurnResponse, error)
 	mustEmbedUnimplementedTransactionsServer()
 }
