@@ -1,7 +1,7 @@
-// Package backups implements one node's part of a cluster-wide backup (S7). It pauses writes to the
-// ranges that the node leads until they have drained, takes one engine snapshot for all of them,
-// and serves the snapshot's records to the backup's coordinator. Coordinating and storing the
-// backup are up to higher layers.
+// Package backups implements the work that each node does for a cluster-wide backup (S7). The node
+// pauses writes to the ranges that it leads, and waits for their in-flight writes to finish. It
+// then takes one engine snapshot for all of those ranges, and serves the snapshot's records to the
+// backup's coordinator. Higher layers coordinate the backup and store it.
 package backups
 
 import (
@@ -29,7 +29,7 @@ type Options struct {
 	Clock  clock.Clock
 	Engine engine.Engine // the state store's engine
 	Peers  *rpc.Peers
-	// After runs a function that may block, after a delay and on another goroutine.
+	// After calls a function on another goroutine after a delay. The function may block.
 	After func(time.Duration, func())
 	// IdleCPUs returns the number of recently idle CPU cores.
 	IdleCPUs func() float64
@@ -39,7 +39,7 @@ type Options struct {
 type Store interface {
 	// Replicas returns the published state of all replicas on this node.
 	Replicas() []*replica.Visible
-	// Submit queues an item for a range's replica, or rejects the item if that fails.
+	// Submit queues an item for a range's replica. If the item cannot be queued, Submit rejects it.
 	Submit(r base.RangeID, item replica.Item)
 }
 
@@ -57,7 +57,7 @@ type Backups struct {
 
 // backup is this node's state for one backup attempt.
 type backup struct {
-	ranges   []base.RangeID // the ranges that this node held for the attempt
+	ranges   []base.RangeID // the ranges whose writes this node paused for the attempt
 	snapshot engine.Snapshot
 	used     clock.Mono // when a call last used the attempt
 	readers  int
@@ -78,8 +78,9 @@ func New(o Options, of Store) *Backups {
 	return b
 }
 
-// hold pauses writes to all ranges that this node leads. It responds once every range has drained
-// or its hold has failed. If LastMS is 0, it only lists the ranges.
+// hold pauses writes to all ranges that this node leads. It responds once each range has either
+// finished its in-flight writes or failed to pause. If the request's DurationMS is 0, hold pauses
+// nothing and only lists the ranges.
 func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupHold
 	if err := m.Decode(c.Body); err != nil {
@@ -118,7 +119,7 @@ func (b *Backups) ledRanges(exclude []base.Span) *wire.BackupHeld {
 	for _, v := range b.store.Replicas() {
 		if v.Serving && !wire.Within(exclude, v.Descriptor) {
 			r := wire.HeldRange{Range: v.Descriptor.Range, Span: v.Descriptor.Span}
-			if v.Loading { // a hold would fail anyway
+			if v.Loading { // a range that is being restored cannot be paused for a backup
 				r.Reason = fmt.Sprintf("range %d is being restored from a backup", r.Range)
 			}
 			all.Ranges = append(all.Ranges, r)
@@ -127,8 +128,8 @@ func (b *Backups) ledRanges(exclude []base.Span) *wire.BackupHeld {
 	return all
 }
 
-// fanOut starts n asynchronous operations by calling do for each. When all have reported their
-// result, it calls done with the first error, if any.
+// fanOut starts n asynchronous operations by calling the function do for each. When all operations
+// have reported a result, fanOut calls done with the first error, or with nil.
 func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 	var mu sync.Mutex
 	var first error
@@ -151,8 +152,8 @@ func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 	one(nil)
 }
 
-// take takes an engine snapshot and releases the held ranges. It fails unless every hold was still
-// active when the snapshot was taken.
+// take takes an engine snapshot for a backup, and resumes writes to the paused ranges. It fails if
+// the pause of any range ended before the snapshot was taken.
 func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupTake
 	if err := m.Decode(c.Body); err != nil {
@@ -205,8 +206,8 @@ func describe(from engine.Snapshot, r base.RangeID) (wire.SavedRange, error) {
 	}, nil
 }
 
-// release ends a backup's holds on the given ranges. done receives the longest time for which any
-// of them was held.
+// release resumes writes to the ranges that a backup has paused. The callback done receives the
+// duration of the longest pause.
 func (b *Backups) release(
 	number uint64, ranges []base.RangeID, at base.Timestamp, until clock.Mono,
 	done func(lasted time.Duration, err error),
@@ -260,9 +261,9 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// records reads a chunk of a range's records and returns the encoded response. same is true if the
-// chunk's hash equals m.Known, in which case the caller already has the records and the response
-// omits them.
+// records reads a chunk of a range's records and returns the encoded response. If the chunk's hash
+// equals m.Known, the caller already has the records. The response then omits them, and the result
+// same is true.
 func (b *Backups) records(
 	from engine.Snapshot, r base.RangeID, m *wire.BackupRead,
 ) (body []byte, same bool, err error) {
@@ -288,7 +289,8 @@ func (b *Backups) records(
 	return found.Append(make([]byte, 0, len(found.Records)+len(found.Next)+2*binary.MaxVarintLen64)), found.Same, nil
 }
 
-// end discards the node's state for a backup, and releases any ranges that are still held.
+// end discards the node's state for a backup, and resumes writes to any ranges that are still
+// paused.
 func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupEnd
 	if err := m.Decode(c.Body); err != nil {
@@ -354,8 +356,9 @@ func (b *Backups) Tidy() {
 	b.dropIf(func(attempt *backup) bool { return attempt.used <= before && attempt.readers == 0 })
 }
 
-// DropAll drops all snapshots, so that the engine can reclaim the space of data deleted since they
-// were taken. The affected backups start over with a new backup timestamp.
+// DropAll drops the engine snapshots of all backups, so that the engine can reclaim the space of
+// deleted data that the snapshots still pin. The affected backups start over with a new backup
+// timestamp.
 func (b *Backups) DropAll() { b.dropIf(func(*backup) bool { return true }) }
 
 // Close waits for all readers and closes all snapshots. The engine can be closed afterwards.

@@ -22,8 +22,8 @@ const (
 	// sentCost estimates the cost of reading, sending and storing records, as a multiple of the
 	// cost of only reading them.
 	sentCost = 5
-	// minPause is the shortest pause taken. Shorter ones accumulate, because timers are not precise
-	// enough for them.
+	// minPause is the shortest pause that the throttle takes, because timers are imprecise below
+	// it. Shorter pauses accumulate until their sum reaches minPause.
 	minPause = 5 * time.Millisecond
 	// maxPause ensures that a backup makes progress however busy the node is.
 	maxPause = time.Second
@@ -43,7 +43,7 @@ func (p *throttle) delay(now clock.Mono) time.Duration {
 // cores.
 func (p *throttle) charge(now clock.Mono, work time.Duration, spare float64) {
 	lack := max(0, 1-spare)
-	// quadratic, so light load barely slows a backup
+	// The factor grows quadratically with the CPU shortage, so light load barely slows a backup.
 	factor := idlePauseFactor + (busyPauseFactor-idlePauseFactor)*lack*lack
 	p.mu.Lock()
 	defer p.mu.Unlock()

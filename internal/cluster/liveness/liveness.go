@@ -1,5 +1,5 @@
-// Package liveness builds a node's heartbeats for placement, and executes the instructions in
-// placement's responses. The caller is responsible for sending the heartbeats.
+// Package liveness builds the heartbeats that a node sends to the placement service, and executes
+// the instructions in the responses. The caller is responsible for sending the heartbeats.
 package liveness
 
 import (
@@ -26,15 +26,15 @@ type Reporter struct {
 	Capacity func() allocator.Capacity
 	Stopping bool // the node is shutting down
 
-	describe      map[base.RangeID]bool // ranges whose descriptors placement has requested
+	describe      map[base.RangeID]bool // ranges whose descriptors the placement service has requested
 	catalogueAsOf base.Timestamp        // catalogue timestamp of the last response
 	number        uint64                // sequence number of the last heartbeat
 	sent          clock.Mono            // when Report began building the last heartbeat
-	// reported holds the state of each replica as last reported to placement. If it is nil, the
-	// next heartbeat is a full one.
+	// reported holds the state of each replica as last reported to the placement service. If the
+	// map is nil, the next heartbeat lists all replicas.
 	reported map[base.RangeID]reportedReplica
-	// recheck schedules when to examine unchanged replicas again, such as when their size estimate
-	// expires.
+	// recheck schedules when to examine an unchanged replica again, for example because its size
+	// estimate expires.
 	recheck *clock.Wheel[base.RangeID]
 }
 
@@ -44,12 +44,12 @@ type reportedReplica struct {
 	recheck clock.Handle
 }
 
-// Report returns the next heartbeat. The first one lists all replicas. Later ones are incremental,
-// so idle ranges add no cost.
+// Report returns the next heartbeat. The first heartbeat lists all replicas. Later heartbeats list
+// only the replicas that have changed, so idle ranges add no cost.
 func (r *Reporter) Report() *wire.Heartbeat {
 	r.number++
-	// Read the clock before examining the replicas, so that a lease granted for this heartbeat
-	// covers only replica states that the heartbeat reflects.
+	// Read the clock before examining the replicas. A lease granted for this heartbeat starts at
+	// this time, so the heartbeat must reflect every replica change up to this time.
 	r.sent = r.Store.Clock().Mono()
 	b := &wire.Heartbeat{
 		Node:      catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
@@ -59,7 +59,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 		Capacity:  r.Capacity(),
 		Stopping:  r.Stopping,
 	}
-	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // on error, a later heartbeat reports them
+	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // on error, a later heartbeat reports the removals
 	for _, id := range r.due() {
 		was, known := r.reported[id]
 		r.recheck.Cancel(was.recheck)
@@ -132,8 +132,8 @@ func (r *Reporter) due() []base.RangeID {
 	return slices.Compact(list)
 }
 
-// Execute applies placement's response to a heartbeat: it updates the cluster settings and the
-// lease, creates and removes replicas, and transfers leadership.
+// Execute applies the placement service's response to a heartbeat. It updates the cluster settings
+// and the node's lease, creates and removes replicas, and transfers leadership.
 func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	if reply.Resend {
 		r.reported = nil
@@ -151,7 +151,7 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		r.describe[id] = true
 	}
 	// Busy errors are ignored. They mean that another operation, such as a split, is changing the
-	// range on this node. Placement repeats the instruction if it is still needed.
+	// range on this node. The placement service repeats the instruction if it is still needed.
 	var errs []error
 	for _, d := range reply.Create {
 		if err := r.Store.CreateReplica(d, reply.AsOf); err != nil && fault.KindOf(err) != fault.Invalid &&
@@ -170,9 +170,9 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }
 
-// excepted returns the ranges that the lease in a response does not cover. Earlier versions of
-// placement do not list them, so in that case every range that the response asks to describe,
-// create or remove is excluded.
+// excepted returns the ranges that are not covered by the lease in a heartbeat response. Older
+// versions of the placement service do not list these ranges. For those versions, excepted returns
+// every range that the response asks the node to describe, create or remove.
 func excepted(reply *wire.HeartbeatReply) []base.RangeID {
 	if reply.Level >= command.ExceptLevel {
 		return reply.Except

@@ -1,10 +1,9 @@
-// Package oracleclient fetches timestamps from the timestamp oracle for all components of a node.
-// Requests that arrive while fetches are in flight are batched into the next one, so every
-// timestamp comes from a fetch that began after it was requested (K3, T4).
+// Package oracleclient fetches timestamps from the timestamp oracle for all components of a node. A
+// request never joins a fetch that is already in flight; it is batched into the next fetch. Every
+// timestamp therefore comes from a fetch that began after the timestamp was requested (K3, T4).
 //
 // The package also keeps an anchor: a recent oracle time, paired with the local time at which it
-// arrived. From the anchor it derives a lower bound on the oracle's current time without a round
-// trip.
+// arrived. The anchor gives a lower bound on the oracle's current time without a round trip.
 package oracleclient
 
 import (
@@ -41,15 +40,15 @@ type Fetcher struct {
 	hint     base.NodeID // the node that last responded, or that an error last named as leader
 	redirect base.NodeID // the leader named by the last error, to be tried next; 0 if none
 	failures int         // consecutive failures, used to rotate through the candidates
-	stale    base.NodeID // a node that Options.Leader returned but that failed; 0 if none
-	anchorMS int64       // the anchor's oracle time, in ms since 1970
+	stale    base.NodeID // a leader from Options.Leader whose fetch failed; 0 if none
+	anchorMS int64       // a recently received oracle time, in ms since 1970
 	anchorAt clock.Mono
 
-	// client identifies this process in request IDs. It is a timestamp issued to this process,
-	// which makes it unique.
+	// client identifies this process in request IDs. The value is unique because it is a timestamp
+	// that the oracle issued to this process.
 	client  uint64
 	number  uint64     // number of the last request ID issued
-	renewed clock.Mono // when the last fetch to refresh the anchor began
+	renewed clock.Mono // when the last fetch to refresh anchorMS began
 }
 
 type request struct {
@@ -58,8 +57,8 @@ type request struct {
 }
 
 const (
-	// maxFetches limits the fetches in flight. With two, a request that arrives during one fetch
-	// does not have to wait for it to return.
+	// maxFetches limits the number of fetches in flight. A limit of two lets a new request start
+	// its own fetch instead of waiting for the current fetch to return.
 	maxFetches   = 2
 	fetchTimeout = 500 * time.Millisecond
 )
@@ -80,15 +79,17 @@ func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err err
 	}
 }
 
-// OracleAnchor returns the last oracle time that this node has seen, in ms since 1970, and when it
-// arrived. If there is none, it returns false and starts a fetch in the background.
+// OracleAnchor returns the last oracle time that this node has seen, in ms since 1970, and the
+// local time at which it arrived. If the node has seen no oracle time yet, OracleAnchor returns
+// false and starts a fetch in the background.
 func (f *Fetcher) OracleAnchor() (ms int64, at clock.Mono, ok bool) {
 	f.withOracleTime(func(int64) { ms, at, ok = f.anchorMS, f.anchorAt, true })
 	return ms, at, ok
 }
 
-// anchorTTL is the age at which the anchor is refreshed. Extrapolating from an old anchor is
-// inaccurate, because clocks drift and a new oracle may be behind the previous one.
+// anchorTTL is the age at which the anchor (the cached oracle time) is refreshed. Extrapolating
+// from an old anchor is inaccurate, because clocks drift and a new oracle may be behind its
+// predecessor.
 const anchorTTL = 10 * time.Second
 
 // NewRequest returns a unique request ID for the first attempt of a write. It returns the zero
@@ -108,9 +109,10 @@ func (f *Fetcher) OracleTime() (now int64) {
 	return now
 }
 
-// withOracleTime calls use, with mu held, with a lower bound on the oracle's current time. It skips
-// the call if there is no anchor. If the anchor is missing or old, it also starts a background
-// fetch to refresh it.
+// withOracleTime passes a lower bound on the oracle's current time to the callback, which runs with
+// mu held. The bound is extrapolated from the anchor (the cached oracle time). If there is no
+// anchor yet, the callback is not called. If the anchor is missing or old, withOracleTime starts a
+// background fetch to refresh it.
 func (f *Fetcher) withOracleTime(use func(ms int64)) {
 	now := f.opts.Clock.Coarse()
 	f.mu.Lock()
@@ -176,9 +178,9 @@ func (f *Fetcher) candidate() base.NodeID {
 	return f.opts.Node
 }
 
-// handleResponse processes the result of a fetch that was sent to node from at time began, and
-// returns the first timestamp. It updates the anchor after a success, and the routing hints in
-// either case.
+// handleResponse processes the result of a fetch, and returns the first fetched timestamp. from is
+// the node that was called, and began is when the call was sent. Every result updates the hints
+// about which node runs the oracle. A successful result also updates the cached oracle time.
 func (f *Fetcher) handleResponse(
 	from base.NodeID, began clock.Mono, body []byte, err error,
 ) (first base.Timestamp, _ error) {
@@ -204,21 +206,23 @@ func (f *Fetcher) handleResponse(
 		f.stale = 0
 	}
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {
-		// A new oracle may be behind the time that this node extrapolated. Request numbers that
-		// continued from there would lie in the oracle's future and have to wait, so restart the
-		// numbering under a new client ID.
+		// The numbers in request IDs encode this node's estimate of the oracle's time, and a new
+		// oracle may be behind that estimate. Requests numbered from the old estimate would have to
+		// wait for the oracle to catch up. Restart the numbering under a new client ID instead.
 		f.client, f.number = uint64(m.First), 0
 	}
 	f.anchor(m.First.Millis(), began)
 	return m.First, nil
 }
 
-// anchor considers the oracle time ms, from a fetch that started at began, as the new anchor. A
-// slow response can give a weaker lower bound than the current anchor. In that case the current
-// anchor is kept, unless the response shows that the oracle is behind it. The caller must hold mu.
+// anchor decides whether a fetched oracle time, ms, replaces the anchor (the cached oracle time).
+// began is when the fetch started. A slow response can give a weaker lower bound on the oracle's
+// time than the anchor does. Such a response replaces the anchor only if it shows that the anchor
+// is ahead of the oracle. The caller must hold mu.
 func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	now := f.opts.Clock.Mono()
-	// ahead returns how far the current anchor, extrapolated to local time at, is ahead of ms.
+	// ahead extrapolates the cached oracle time to the given local time, and returns by how much
+	// the result exceeds ms.
 	ahead := func(at clock.Mono) time.Duration {
 		return time.Duration(f.anchorMS-ms)*time.Millisecond + minOracleElapsed(at.Sub(f.anchorAt))
 	}
@@ -228,6 +232,6 @@ func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	}
 }
 
-// minOracleElapsed returns the least amount by which oracle time advances while the local clock
-// advances by d. It allows 0.2% for the oracle running slow (T2) and the local clock running fast.
+// minOracleElapsed returns the minimum oracle time that passes while the local clock advances by d.
+// It subtracts 0.2%, because the oracle may run slow (T2) and the local clock may run fast.
 func minOracleElapsed(d time.Duration) time.Duration { return d - d/500 }

@@ -14,20 +14,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// applier applies a replica's committed entries to the state store in log order. If this node
-// cannot apply an entry yet (a split or a membership change), the applier stops there and resumes
-// in a later worker iteration.
+// applier applies a replica's committed entries to the state store in log order. A split or a
+// membership change sometimes cannot be applied immediately. The applier then stops at that entry,
+// and resumes in a later worker iteration.
 type applier struct {
 	r          *Replica
 	queue      []base.Entry // committed entries that have not been applied yet
 	split      split        // the split that the current batch applies, if any
 	requestLog mvcc.RangeRequestLog
 
-	// savesBegun is the value of Replica.savesBegun when the applier stopped at a membership
-	// change, or 0 if it is not waiting at one. See commitIndexDurable.
+	// savesBegun is nonzero while the applier waits at a membership change. It is the number of log
+	// writes that must have completed before the change is applied. See commitIndexDurable.
 	savesBegun uint64
-	// restoreStart is the index of the entry that began a restore, for as long as that entry may
-	// not be flushed to the state store. Otherwise it is 0. See Load.
+	// restoreStart is the index of the log entry that began a restore from a backup. It is reset to
+	// 0 once the effects of that entry are known to be flushed to the state store. See Load.
 	restoreStart uint64
 }
 
@@ -128,9 +128,9 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 // records fit.
 const stateRecordCapacity = 256
 
-// applyTo applies entries to a batch and commits it. It returns the results for the entries that
-// this replica proposed. On error it returns those collected so far, so that the caller can fail
-// them.
+// applyTo applies entries to a batch and commits the batch. It returns the results of the entries
+// that this replica proposed. On error, it still returns the results collected so far, so that the
+// caller can fail their proposals.
 func (a *applier) applyTo(batch engine.Batch, entries []base.Entry) (responses []response, err error) {
 	r := a.r
 	for i := range entries {
@@ -213,13 +213,13 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 
 // Load implements command.Loader. It ingests a backup's records as SSTables, bypassing the batch
 // and the memtables, so compactions have nothing to merge. This is safe because the range serves no
-// reads during a restore. The records become durable before the state record that counts them;
-// after a crash, log replay ingests them again.
+// reads during a restore. The backup's records become durable before the range's updated state
+// does. After a crash between the two, log replay ingests the records again.
 func (a *applier) Load(records []command.Record) error {
 	r := a.r
-	// Flush the entry that began the restore before ingesting anything. If a crash caused that
-	// entry to be replayed, it would find the ingested records and conclude that the range is in
-	// use.
+	// Before ingesting anything, flush the effects of the entry that began the restore. Otherwise
+	// that entry could be replayed after a crash. It would then find the ingested records and
+	// wrongly conclude that the range is already in use.
 	if a.restoreStart > 0 {
 		durable, err := r.env.DurableApplied(r.id)
 		if err == nil && durable < a.restoreStart {

@@ -8,9 +8,9 @@ import (
 )
 
 // refineCancelResults corrects the results of cancelling events that were already due (E8). The
-// state machine reports all of them as delivered, because deliveries are not in the log. If an
-// event fell due in this term and this leader has not delivered it, no group member has it or will
-// get it, so the result becomes withdrawn.
+// state machine reports every such event as delivered, because the log does not record deliveries.
+// The leader knows more about events that fell due in its own term. If it has not delivered such an
+// event, no consumer has received the event or ever will, so the result becomes ResultWithdrawn.
 func (l *leaderState) refineCancelResults() {
 	for _, c := range l.effects.Cancelled {
 		for i := range c.Changes {
@@ -23,13 +23,14 @@ func (l *leaderState) refineCancelResults() {
 	}
 }
 
-// forwardCancels notifies the dispatcher of due events that were just cancelled, so that it does
-// not deliver them.
+// forwardCancels passes the due events that were just cancelled to the dispatcher, so that the
+// dispatcher does not deliver them.
 func (l *leaderState) forwardCancels() {
 	for _, c := range l.effects.Cancelled {
 		var due []base.Position
 		for _, e := range c.Changes {
-			// An event that is due but whose guard is undecided is cancelled as if it were pending.
+			// ResultCancelled usually means that the event was not due yet. A due event also gets
+			// this result if its guard has not been evaluated.
 			open := e.Result == timeline.ResultCancelled && e.Position.DueMS <= l.r.state.Clock.Millis()
 			if e.Result == timeline.ResultDelivered || e.Result == timeline.ResultWithdrawn || open {
 				due = append(due, e.Position)

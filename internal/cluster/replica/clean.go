@@ -23,26 +23,28 @@ import (
 // Clean also records when the replica was last known to be up to date, for bounded-staleness reads.
 // It is safe for concurrent use.
 type Clean struct {
-	// lease returns when the node sent the heartbeat that earned its current lease, and when that
-	// lease expires.
+	// lease returns the node's current lease as two times: when the node sent the heartbeat that
+	// earned the lease, and when the lease expires.
 	lease  func() (sent, until clock.Mono)
 	steady clock.Steady
 	suffix atomic.Pointer[suffix] // written only by the replica's worker
-	// freshAt is a clock.Mono. The replica has applied everything that was committed at that time.
-	// It is 0 until the first read index request completes.
+	// freshAt is the latest time, as a clock.Mono, at which the replica is known to have been up to
+	// date. The replica has applied everything that was committed by then. freshAt is 0 until the
+	// first read index request completes.
 	freshAt atomic.Int64
-	// missed is the log position that a read last timed out waiting for, or nil.
+	// missed is the log position that the most recent timed-out read was waiting for. It is nil if
+	// no read has timed out.
 	missed atomic.Pointer[base.LogMark]
 }
 
 // suffix describes the entries that a replica has accepted but not applied. It is immutable. A
 // replica that cannot serve clean reads has a nil suffix.
 type suffix struct {
-	// leaseAfter restricts which leases are usable: only one granted for a heartbeat sent after
-	// this time. If it is 0, no lease is usable.
+	// leaseAfter restricts which leases are usable. A lease is usable only if it was granted for a
+	// heartbeat sent after this time. If leaseAfter is 0, no lease is usable.
 	leaseAfter clock.Mono
-	// unknownUpTo is the last index of the entries whose write sets are unknown, and which may
-	// therefore write any key. It is 0 if there are none.
+	// unknownUpTo is the index of the last unapplied entry whose write set is unknown, or 0 if
+	// there is no such entry. Such entries must be assumed to write every key.
 	unknownUpTo uint64
 	// dirty holds the write sets of the remaining unapplied entries, in log order.
 	dirty []dirty
@@ -55,22 +57,23 @@ type dirty struct {
 	writes []base.Span
 }
 
-// Allows reports whether the replica may serve a read of a span from its local store now, given
-// that the read tolerates missing up to behind writes. now reads the node's clock.
+// Allows reports whether the replica may currently serve a read of a span from its local store. The
+// argument behind is the number of recent writes that the read may miss. The function now reads the
+// node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.MissingWrites(now, read)
 	return known && writes <= behind
 }
 
 // MissingWrites returns the number of writes to a span that might be committed but have not been
-// applied here. known is false if the replica cannot determine that, for example because the node
-// has no valid lease.
+// applied here. The result known is false if the replica cannot determine that number, for example
+// because the node has no valid lease.
 func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
 	// Read the clock before the lease: reading the clock detects pauses, which invalidate the
 	// lease.
 	at := now()
-	// Read the lease before the suffix: a lease read afterwards could belong to a later epoch than
-	// the suffix.
+	// Load the lease before the list of unapplied entries. In the opposite order, the lease could
+	// belong to a later chain configuration than the list.
 	sent, until := c.lease()
 	s := c.suffix.Load()
 	if s == nil || s.leaseAfter == 0 || sent <= s.leaseAfter || at >= until || s.unknownUpTo != 0 {
@@ -96,12 +99,13 @@ func (c *Clean) MarkFresh(t clock.Mono) {
 	}
 }
 
-// Missed records that a read timed out while waiting for the replica to apply up to mark.
+// Missed records that a read timed out while waiting for the replica to apply its log up to the
+// given position.
 func (c *Clean) Missed(mark base.LogMark) { c.missed.Store(&mark) }
 
 // Behind reports whether the replica still lacks the entries that an earlier read timed out waiting
-// for, in which case another replica should serve the next read. It is false on the leader. It is
-// also false once the term has advanced, because the missing entries may then never commit.
+// for. If so, another replica should serve the next read. Behind is always false on the leader. It
+// is also false once the term has advanced, because the missing entries may then never commit.
 func (v *Visible) Behind() bool {
 	if v.Clean == nil {
 		return false
@@ -117,8 +121,7 @@ func (c *Clean) Age(now clock.Mono) (time.Duration, bool) {
 	return now.Sub(at), at != 0 && c.steady.Since(at)
 }
 
-// Dirty returns the number of entries that the replica has accepted and not applied, and that may
-// change keys.
+// Dirty returns the number of unapplied log entries on this replica that may change keys.
 func (c *Clean) Dirty() int {
 	if s := c.suffix.Load(); s != nil {
 		return len(s.dirty)
@@ -127,8 +130,9 @@ func (c *Clean) Dirty() int {
 }
 
 // accept marks the keys of newly accepted entries as dirty. It must run before the entries are
-// written to the log, because other replicas may commit them as soon as that write completes. The
-// entries replace any recorded at or above the first one's index.
+// written to the log, because other replicas may commit the entries as soon as that write
+// completes. As in the log, the new entries replace all entries from index entries[0].Index
+// onwards.
 func (c *Clean) accept(st *replication.Status, applied uint64, entries []base.Entry) {
 	s := c.suffix.Load()
 	switch {
@@ -162,7 +166,7 @@ func (s *suffix) add(entries []base.Entry) {
 		n--
 	}
 	if n < len(s.dirty) {
-		s.dirty = s.dirty[:n:n] // copy on the next append: readers may hold the old tail
+		s.dirty = s.dirty[:n:n] // force the next append to copy: readers may still use the removed entries
 	}
 	for i := range entries {
 		if d := touched(&entries[i]); d.all || len(d.writes) > 0 {
@@ -184,8 +188,8 @@ func touched(e *base.Entry) dirty {
 	return d
 }
 
-// prune removes applied entries from the suffix. Call it only after their effects are visible to
-// readers.
+// prune forgets the write sets of the entries that have been applied. Call it only after the
+// effects of those entries are visible to readers.
 func (c *Clean) prune(applied uint64) {
 	s := c.suffix.Load()
 	if s == nil || s.unknownUpTo == 0 && (len(s.dirty) == 0 || s.dirty[0].index > applied) {
@@ -203,8 +207,9 @@ func (c *Clean) prune(applied uint64) {
 	c.suffix.Store(&next)
 }
 
-// LocalPath returns the read path by which the replica can serve a read from its local store
-// without contacting another replica, or 0 if it cannot. now reads the node's clock.
+// LocalPath returns the read path by which the replica can serve a read from its local store,
+// without contacting another replica. It returns 0 if there is no such path. The function now reads
+// the node's clock.
 func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
 	switch {
 	case m.Local:
@@ -221,8 +226,8 @@ func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.Rea
 	return 0
 }
 
-// ReadIndexPath returns the read path of a read that needs a read index: it comes from either the
-// chain's tail or the leader.
+// ReadIndexPath returns the read path of a read that needs a read index. The path names the source
+// of the read index: the chain's tail or the leader.
 func (v *Visible) ReadIndexPath(m *wire.ReadRequest) wire.ReadPath {
 	if m.Newest && v.CommitNode != 0 {
 		return wire.PathTail
@@ -230,8 +235,9 @@ func (v *Visible) ReadIndexPath(m *wire.ReadRequest) wire.ReadPath {
 	return wire.PathLeader
 }
 
-// Explain describes how the replica serves a read and how stale the result may be. path is the
-// result of LocalPath or Asked. The caller fills in the node.
+// Explain describes how the replica serves a read and how stale the result may be. The argument
+// path is the result of LocalPath or ReadIndexPath. The caller must set the Node field of the
+// result.
 func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.ReadPath) *wire.ReadInfo {
 	info := &wire.ReadInfo{Path: path, Epoch: max(v.Descriptor.ConfigEpoch, v.Place.Epoch)}
 	if path == wire.PathTail || path == wire.PathLeader {

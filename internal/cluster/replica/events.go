@@ -30,20 +30,20 @@ func partitionsOf(d *base.RangeDescriptor) []base.PartitionID {
 	return parts
 }
 
-// failTimelineRead stops the node after a timeline read error. If the node kept running, the
-// range's events would never be delivered.
+// failTimelineRead stops the node after an error in reading the range's stored events. If the node
+// kept running, those events would never be delivered.
 func (l *leaderState) failTimelineRead(err error) {
 	l.r.fatal(fmt.Errorf("range %d cannot read its stored events: %w", l.r.id, err))
 }
 
 func milliseconds(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
-// oracleTime returns a lower bound on the oracle's current time, in ms since 1970. ago is how long
-// ago, at least, the oracle reached that millisecond.
+// oracleTime returns a lower bound on the oracle's current time, in ms since 1970. The second
+// result is the minimum time that has passed since the oracle reached that millisecond.
 func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 	if anchorMS, received, ok := l.r.env.OracleAnchor(); ok {
 		age := now.Sub(received)
-		age -= age / 500 // allow for 0.2% drift, the most by which the oracle runs slow (T2)
+		age -= age / 500 // the oracle may run up to 0.2% slow (T2)
 		ms, ago = anchorMS+age.Milliseconds(), age%time.Millisecond
 	}
 	if clockMS := l.r.state.Clock.Millis(); ms < clockMS && now >= l.firing.clockPassedAt {
@@ -52,8 +52,8 @@ func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 	return ms, ago
 }
 
-// nextDispatchAt returns when the next event that is only waiting for its time can be delivered, or
-// 0 if there is none.
+// nextDispatchAt returns the local time at which the next event becomes ready for delivery. It
+// considers only events that wait for nothing except time, and returns 0 if there are none.
 func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	if l.events == nil || l.splitting() {
 		return 0
@@ -69,14 +69,15 @@ func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	}
 	reached, ago := l.oracleTime(now)
 	if pause := timerDelay(reached, ms, l.r.opts.Dispatch.TimerResolution); pause > 0 {
-		return now.Add(pause - ago + pause/499) // compensate for the drift that oracleTime allows for
+		return now.Add(pause - ago + pause/499) // add back the 0.2% that oracleTime subtracts for drift
 	}
 	return now.Add(time.Millisecond) // the time has passed, but the work is blocked: poll
 }
 
-// proposeDispatchReports proposes the commands that the dispatcher needs: one that opens ordered
-// consumer groups under this leader, and others that record failed deliveries for which the group
-// member sent no nack.
+// proposeDispatchReports proposes the commands that the dispatcher needs in the log. There are two
+// kinds:
+//   - A command that opens ordered consumer groups under this leader.
+//   - Commands that record failed deliveries for which the consumer sent no nack.
 func (l *leaderState) proposeDispatchReports() {
 	if l.splitting() || l.r.holds() {
 		return
@@ -258,7 +259,7 @@ type SessionClose struct {
 	notice
 	Session  dispatch.SessionID
 	Returned []wire.Numbers // deliveries that never reached the group member
-	Taken    uint64         // the application has received all deliveries below this number
+	Taken    uint64         // the application has received all deliveries with lower sequence numbers
 }
 
 func (s SessionClose) deliver(r *Replica, _ clock.Mono) {

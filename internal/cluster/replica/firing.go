@@ -11,9 +11,10 @@ import (
 )
 
 // firing is the leader's single timer for all pending events of a range (E2, E11). An event becomes
-// due when the replicated range clock reaches its due time. Shortly before that time, firing
-// fetches a timestamp and proposes an advance: a command that only raises the range clock, slightly
-// ahead of the oracle. Replication is then finished by the due time, and only delivery remains.
+// due when the replicated range clock reaches the event's due time. Shortly before that time, the
+// leader fetches a timestamp and proposes an advance. An advance is a command that only moves the
+// range clock, to a time slightly ahead of the oracle. The advance is thus replicated by the due
+// time, and only delivery remains.
 //
 // All due times here are oracle times in ms since 1970.
 type firing struct {
@@ -21,20 +22,22 @@ type firing struct {
 	// pending holds the due time of each partition's first pending event, or 0 if the partition has
 	// none. It is nil until it has been loaded from the store.
 	pending        []int64
-	nextDue        int64      // earliest time in pending; 0 if no event is pending
-	needsTimestamp bool       // the next timestamp fetch must include one for an advance
-	fetching       bool       // that fetch is in flight
-	lastAdvanceAt  clock.Mono // when the last advance was appended
-	// advanceTarget is the time that the last advance carries. That advance is in flight while the
-	// range clock is below it.
+	nextDue        int64      // earliest due time of any pending event; 0 if there is none
+	needsTimestamp bool       // the next timestamp fetch must also serve a clock advance
+	fetching       bool       // a timestamp fetch for a clock advance is in flight
+	lastAdvanceAt  clock.Mono // when the last clock advance was appended to the log
+	// advanceTarget is the time to which the last proposed advance sets the range clock. The
+	// advance is still in flight while the range clock is below advanceTarget.
 	advanceTarget base.Timestamp
 	// nextDueAfterTarget is the due time of the first pending event after advanceTarget. It is 0 if
 	// there is none, and -1 if it has not been looked up yet.
 	nextDueAfterTarget int64
 	leadMS             int64 // how far ahead of the oracle the next advance sets the range clock
-	// measureStart is when the timer fired for the advance whose latency is being measured.
+	// measureStart is the start of the current latency measurement: the time at which the timer
+	// fired for a clock advance.
 	measureStart clock.Mono
-	// measuredAdvance is the time that this advance carries, or 0 if it has not been appended yet.
+	// measuredAdvance is the target time of the clock advance whose latency is being measured. It
+	// is 0 until that advance has been appended.
 	measuredAdvance base.Timestamp
 	// clockPassedAt is the local time by which the oracle is guaranteed to have caught up with the
 	// range clock.
@@ -43,12 +46,13 @@ type firing struct {
 
 const (
 	firstLeadMS = 10
-	// MaxLeadMS is the most by which a range clock may run ahead of the oracle, in milliseconds.
+	// MaxLeadMS is the maximum number of milliseconds by which a range clock may run ahead of the
+	// oracle.
 	MaxLeadMS = 50
 )
 
-// applied adapts leadMS to about twice the latency of the measured advance, once the range clock
-// has reached that advance's time.
+// applied completes the latency measurement of a clock advance, once the range clock has reached
+// the advance's target. It adapts leadMS to about twice the measured latency.
 func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	if f.measuredAdvance != 0 && f.measuredAdvance <= reached {
 		f.leadMS = min(max(2*now.Sub(f.measureStart).Milliseconds()+2, f.leadMS-1), MaxLeadMS)
@@ -56,10 +60,10 @@ func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	}
 }
 
-// advanceInterval returns the minimum time between two advances, which is half of leadMS. The
-// previous advance is then normally applied before the next one is proposed. If log writes are
-// slow, the next advance is proposed anyway, because it can still join the next group commit. If
-// log writes hang, the interval grows.
+// advanceInterval returns the minimum time between two advances of the range clock, which is half
+// of leadMS. This is normally enough for one advance to be applied before the next is proposed. If
+// log writes are slow, the next advance is proposed anyway, because it can still join the next
+// group commit. If log writes hang, the interval grows.
 func (f *firing) advanceInterval() time.Duration {
 	pause := milliseconds(f.leadMS) / 2
 	if f.measuredAdvance != 0 {
@@ -68,8 +72,8 @@ func (f *firing) advanceInterval() time.Duration {
 	return pause
 }
 
-// wake returns when to fetch the timestamp for the next advance, or 0 if no advance is needed or
-// possible now.
+// wake returns when to fetch the timestamp for the next advance of the range clock. It returns 0 if
+// no advance is currently needed or possible.
 func (f *firing) wake() clock.Mono {
 	due := f.nextUncovered()
 	if f.leader.r.holds() || f.leader.splitting() || due == 0 || f.needsTimestamp || f.fetching ||
@@ -83,9 +87,9 @@ func (f *firing) wake() clock.Mono {
 	return max(at, f.lastAdvanceAt.Add(f.advanceInterval()), 1)
 }
 
-// nextUncovered returns the due time, in ms since 1970, of the first pending event that no
-// in-flight advance will make due. It returns 0 if there is none, and -1 if it has not been looked
-// up yet.
+// nextUncovered returns the due time of the first event that will still be pending after all
+// in-flight clock advances. The time is in ms since 1970. The result is 0 if there is no such
+// event, and -1 if the event has not been looked up yet.
 func (f *firing) nextUncovered() int64 {
 	if f.advanceTarget > f.leader.r.state.Clock {
 		return f.nextDueAfterTarget
@@ -93,7 +97,8 @@ func (f *firing) nextUncovered() int64 {
 	return f.nextDue
 }
 
-// checkTimer requests a timestamp for the next advance if the timer has expired.
+// checkTimer requests a timestamp for the next advance of the range clock, if the timer has
+// expired.
 func (f *firing) checkTimer(now clock.Mono) {
 	expired := func() bool {
 		at := f.wake()
@@ -113,8 +118,8 @@ func (f *firing) checkTimer(now clock.Mono) {
 	}
 }
 
-// advance proposes raising the range clock to leadMS past the oracle time t, provided that this
-// makes an event due.
+// advance proposes moving the range clock to the oracle time t plus leadMS. It does nothing if no
+// event would become due by that time.
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {
@@ -155,8 +160,8 @@ func earlier(a, b int64) int64 {
 	return a
 }
 
-// refreshDue finds the partitions whose first pending event has become due, notifies the
-// dispatcher, and looks up the next pending event of each.
+// refreshDue finds the partitions whose first pending event has become due. For each such
+// partition, it notifies the dispatcher and looks up the next pending event.
 func (f *firing) refreshDue() error {
 	clockMS := f.leader.r.state.Clock.Millis()
 	if f.pending == nil {
@@ -183,8 +188,8 @@ func (f *firing) refreshDue() error {
 	return nil
 }
 
-// findNextAfterTarget looks up the first pending event that is due after the time of the last
-// advance.
+// findNextAfterTarget looks up the first pending event that is due after advanceTarget, and stores
+// its due time in nextDueAfterTarget.
 func (f *firing) findNextAfterTarget() error {
 	reachMS := f.advanceTarget.Millis()
 	f.nextDueAfterTarget = 0

@@ -15,14 +15,15 @@ import (
 // read from this replica's store. It is not a replicated command. Each replica collects garbage
 // independently, up to a timestamp derived from its own applied state.
 type Collect struct {
-	// Descriptor is the descriptor that the replica had published when the GC pass began. Every
-	// snapshot, split and protocol change replaces that pointer. The store may then again contain
-	// versions that the pass has already deleted, so the replica rejects the step and the pass
-	// ends.
+	// Descriptor is the range descriptor that the replica had published when the GC pass began. The
+	// replica rejects the step if it has published another descriptor since, which ends the pass.
+	// Every snapshot, split and protocol change publishes a new descriptor. After such a change,
+	// the store may again contain versions that the pass has already deleted.
 	Descriptor *base.RangeDescriptor
 	Garbage    mvcc.Garbage
-	// Counted is set if the pass has counted the range's old versions. Missing is then the number
-	// of bytes to add to State.Old.
+	// Counted is set if the pass has measured the total size of the range's superseded versions.
+	// The replica keeps its own running total in State.Old. Missing is then the measured size minus
+	// that running total, in bytes, and the replica adds it to correct State.Old.
 	Counted bool
 	Missing int64
 	Done    func(error) // called once, on the worker; it must not block
@@ -49,12 +50,14 @@ func (c *Collect) deliver(r *Replica, _ clock.Mono) {
 	c.Done(nil)
 }
 
-// commit deletes the garbage and updates the state record's count of old bytes in one batch (S1).
+// commit deletes the garbage and updates State.Old, the total size of superseded versions. Both
+// changes are written in one batch (S1).
 func (c *Collect) commit(r *Replica) error {
 	if c.Counted {
 		r.state.Old, r.state.OldEpoch = r.state.Old+c.Missing, r.state.Descriptor.SpanEpoch
 	}
-	// The count can be too low if the node previously ran a release that did not maintain it.
+	// State.Old can be too low if the node previously ran a release that did not maintain it, so
+	// stop at zero.
 	r.state.Old = max(0, r.state.Old-c.Garbage.Bytes)
 	batch := r.opts.Engine.NewBatch(false)
 	defer batch.Close()

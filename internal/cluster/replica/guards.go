@@ -2,23 +2,23 @@ package replica
 
 import "github.com/almanacdb/almanac/internal/statemachine/timeline"
 
-// guards notifies the node when the range has due events whose guards (conditions on keys, E9) are
-// undecided. The node then reads those events from the store and evaluates their guards until none
-// is left.
+// guards notifies the node when the range has due events whose guards have not been evaluated. A
+// guard is a condition on keys (E9). The node then reads those events from the store and evaluates
+// all of their guards.
 type guards struct {
 	leader *leaderState
 	// firstMS is the earliest due time, in ms since 1970, of an event with an undecided guard, or 0
 	// if there is none.
 	firstMS  int64
 	known    bool // firstMS is up to date
-	notified bool // the node has been notified that guards are due
+	notified bool // the node has been notified of due events with undecided guards
 }
 
 // noteAdded invalidates firstMS because events with guards may have been published.
 func (g *guards) noteAdded() { g.known = false }
 
-// noteRemoved invalidates firstMS because events with guards may have been decided, cancelled or
-// rescheduled.
+// noteRemoved invalidates firstMS because guards may have been evaluated, or their events may have
+// been cancelled or rescheduled.
 func (g *guards) noteRemoved() { g.known = g.known && g.firstMS == 0 }
 
 // work calls Env.Decide if an event with an undecided guard is due.
@@ -41,8 +41,8 @@ func (g *guards) work() error {
 	return nil
 }
 
-// tick makes work notify the node again if guards are still due, because the previous evaluation
-// may have failed.
+// tick clears the notified flag, because the previous evaluation may have failed. If due events
+// still have undecided guards, the node is then notified again.
 func (g *guards) tick() {
 	if g.notified {
 		g.notified, g.known = false, false

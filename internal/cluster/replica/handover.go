@@ -7,13 +7,14 @@ import (
 )
 
 // A handover is a planned leadership transfer, and causes no client-visible errors. The replication
-// protocol transfers leadership only to a replica that can take over immediately, and the leader
-// holds the writes that arrive in the meantime. If the transfer succeeds, the held writes are
-// rejected, without effect, with a redirect to the new leader. If it fails, this replica appends
-// them.
+// protocol transfers leadership only to a replica that can take over immediately. The old leader
+// queues the writes that arrive during the transfer. If the transfer succeeds, the queued writes
+// are rejected without effect and redirected to the new leader. If the transfer fails, the old
+// leader appends them.
 
-// Retire notifies the replica that its node is about to stop. The replica no longer accepts
-// leadership and, if it runs the oracle, prepares the oracle for a handover.
+// Retire notifies the replica that its node is about to stop. From then on, the replica declines
+// leadership. If the replica runs the timestamp oracle, it also prepares the oracle to move to
+// another node.
 type Retire struct{ notice }
 
 func (Retire) deliver(r *Replica, now clock.Mono) {
@@ -40,9 +41,10 @@ func (p PeerGone) deliver(r *Replica, now clock.Mono) {
 type Transfer struct {
 	notice
 	To base.ReplicaID // the new leader; 0 means any suitable replica
-	// Prepared delays a transfer of the system range until the oracle's persisted bound is close to
-	// the current time, so that the next oracle barely has to wait for it (T3). This takes at most
-	// one election timeout.
+	// Prepared applies only to the system range. It delays the transfer until the oracle's
+	// persisted upper bound on timestamps is close to the current time. The next oracle must wait
+	// until that bound has passed (T3), so this shortens its wait. The delay is at most one
+	// election timeout.
 	Prepared bool
 }
 
@@ -55,5 +57,5 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	r.machine.Notice(now, replication.HandOver{To: t.To})
-	r.status.Successor = r.machine.Status().Successor // start holding writes immediately
+	r.status.Successor = r.machine.Status().Successor // start queueing writes immediately
 }

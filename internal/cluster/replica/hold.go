@@ -13,20 +13,21 @@ import (
 
 // A backup is a consistent snapshot of all ranges at one timestamp (S7). It is taken in three
 // steps:
-//   1. Every leader holds its range. Writes wait as they do during a leadership transfer, and only
-//      commands that finish transactions proceed.
-//   2. Once all ranges have drained, the oracle issues the backup timestamp.
-//   3. Each node takes an engine snapshot, and each of its leaders confirms that its hold has not
-//      expired and that it is still the leader.
+//   1. Every leader pauses writes to its range; this pause is called a hold. Writes wait as they do
+//      during a leadership transfer. Only commands that finish transactions proceed.
+//   2. Once all ranges have finished their in-flight writes, the oracle issues the backup
+//      timestamp.
+//   3. Each node takes an engine snapshot. Each leader on the node then confirms that it is still
+//      the leader and that its hold has not expired.
 
 // Hold asks the leader to pause writes to its range for a backup. It completes once the range has
 // drained: the whole log is applied, and no transaction holds locks in the range.
 type Hold struct {
 	Backup   uint64        // unique ID of the backup attempt
-	Duration time.Duration // the hold expires after this duration
+	Duration time.Duration // writes resume after this duration at the latest
 	Until    clock.Mono    // deadline; 0 means none
-	// Done receives the span of the drained range. It is called once, on the worker, and must not
-	// block.
+	// Done receives the range's span once in-flight writes have finished. It is called once, on the
+	// worker, and must not block.
 	Done func(base.Span, error)
 }
 
@@ -59,10 +60,11 @@ type backupHold struct {
 	*Hold
 	since   clock.Mono
 	ends    clock.Mono
-	drained bool // the range has drained and Done has been called
+	drained bool // in-flight writes have finished and Done has been called
 }
 
-// respondToHold completes the active Hold once the range has drained.
+// respondToHold responds to a backup's Hold request once the range has finished its in-flight
+// writes and has no locks.
 func (l *leaderState) respondToHold() {
 	h, r := l.hold, l.r
 	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex || r.state.Locks > 0 {
@@ -72,7 +74,7 @@ func (l *leaderState) respondToHold() {
 	h.Done(r.state.Descriptor.Span, nil)
 }
 
-// holdEnds returns when the active hold expires, or 0 if there is none.
+// holdEnds returns when a backup's pause of the range expires, or 0 if the range is not paused.
 func (l *leaderState) holdEnds() clock.Mono {
 	if l.hold == nil {
 		return 0
@@ -80,7 +82,8 @@ func (l *leaderState) holdEnds() clock.Mono {
 	return l.hold.ends
 }
 
-// endHold ends the backup hold and resumes the held requests.
+// endHold ends a backup's pause of the range, and resumes the requests that were queued during the
+// pause.
 func (l *leaderState) endHold(now clock.Mono) {
 	h := l.hold
 	l.hold = nil
@@ -92,13 +95,16 @@ func (l *leaderState) endHold(now clock.Mono) {
 	l.r.deliverHeld(now)
 }
 
-// Release ends a backup's hold. If At is set, the node has taken its engine snapshot for that
-// backup timestamp. Release then succeeds only if the hold is still active and this replica
-// confirms its leadership. As for a read at At, all later writes get higher timestamps.
+// Release ends a backup's pause of a range (see Hold).
+//
+// A nonzero At field is the backup timestamp, and means that the node has taken its engine
+// snapshot. Release then succeeds only if the pause is still in effect and this replica confirms
+// its leadership. It also acts as a read at the backup timestamp, so all later writes get higher
+// timestamps.
 type Release struct {
 	ReadIndex
 	Backup  uint64
-	HeldFor time.Duration // how long the range was held; set before Done is called
+	HeldFor time.Duration // how long writes were paused; set before Done is called
 }
 
 func (q *Release) deliver(r *Replica, now clock.Mono) {
@@ -118,8 +124,8 @@ func (q *Release) deliver(r *Replica, now clock.Mono) {
 	l.endHold(now)
 }
 
-// bypassesHold reports whether a command of this kind is appended even though the range is holding
-// writes.
+// bypassesHold reports whether a command of kind k may be appended while the range's other writes
+// are paused.
 func (r *Replica) bypassesHold(k command.Kind) bool {
 	if r.state.Restoring() {
 		return r.status.Successor == 0 && k.Loads()
@@ -127,9 +133,9 @@ func (r *Replica) bypassesHold(k command.Kind) bool {
 	return r.status.Successor == 0 && k.Unlocks()
 }
 
-// rejectPrewrite rejects p and returns true if p is a prewrite and the range is held for a backup.
-// A prewrite must not wait for the hold: its transaction may already hold locks in other ranges,
-// which would keep those ranges from draining.
+// rejectPrewrite rejects p and returns true if p is a prewrite and the range is paused for a
+// backup. A prewrite must not wait for the pause to end. Its transaction may already hold locks in
+// other ranges, and the backup waits for those locks to be released.
 func (l *leaderState) rejectPrewrite(p *Proposal) bool {
 	rejected := l.hold != nil && p.isPrewrite
 	if rejected {
@@ -140,8 +146,8 @@ func (l *leaderState) rejectPrewrite(p *Proposal) bool {
 	return rejected
 }
 
-// dropPrewrites rejects the prewrites among writes if the range is held for a backup, and returns
-// the remaining writes, which can safely wait.
+// dropPrewrites rejects the prewrites in a list of writes if the range is paused for a backup. It
+// returns the remaining writes, which can safely wait.
 func (l *leaderState) dropPrewrites(writes []*Proposal) []*Proposal {
 	return slices.DeleteFunc(writes, l.rejectPrewrite)
 }

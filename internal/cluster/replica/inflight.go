@@ -52,14 +52,14 @@ func overlap(a, b []base.Span) bool {
 	return slices.ContainsFunc(a, func(s base.Span) bool { return slices.ContainsFunc(b, s.Overlaps) })
 }
 
-// maxScannedCommands limits how many in-flight commands are examined for one read. If there are
-// more, the read waits for all of them.
+// maxScannedCommands limits how many in-flight commands are examined for one read. If more commands
+// are in flight, the read waits for all of them.
 const maxScannedCommands = 256
 
-// readIndex returns the index of the last entry that may affect a read of the given spans. applied
-// is the leader's applied index, and last is the last index of its log. Entries that are not in u,
-// such as membership changes, and commands with an unknown write set are assumed to affect every
-// read.
+// readIndex returns the index of the last entry that may affect a read of the given spans. The
+// arguments applied and last are the leader's applied index and its last log index. An entry whose
+// write set is unknown is assumed to affect every read. That includes entries that are not in this
+// list, such as membership changes.
 func (u inFlightCommands) readIndex(applied, last uint64, read []base.Span) uint64 {
 	if len(read) == 0 || last-applied > maxScannedCommands {
 		return last

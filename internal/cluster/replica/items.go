@@ -62,8 +62,8 @@ type Campaign struct{ notice }
 
 func (Campaign) deliver(r *Replica, now clock.Mono) { r.machine.Notice(now, replication.Campaign{}) }
 
-// Configure gives the replica its range's protocol and membership as recorded by placement. If the
-// replica is waiting for a protocol change, this starts the new protocol.
+// Configure gives the replica its range's protocol and membership, as recorded by the placement
+// service. If the replica is waiting for a protocol change, Configure starts the new protocol.
 type Configure struct {
 	notice
 	Protocol      base.Protocol
@@ -80,8 +80,8 @@ func (c Configure) deliver(r *Replica, now clock.Mono) {
 	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
 }
 
-// Fence asks a chain replica to stop participating in the given epoch and all earlier ones.
-// Visible.Place shows when the fence is durable.
+// Fence asks a chain replica to stop participating in all chain configurations up to and including
+// the given epoch. Visible.Place shows when the replica has durably recorded the request.
 type Fence struct {
 	notice
 	Epoch uint64

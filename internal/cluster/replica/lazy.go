@@ -9,10 +9,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// lazyQueue defers commands that no client is waiting for: those that resolve transactions whose
-// clients already know the outcome. They are appended just before the next write, or before a read
-// of their keys, so they need no replication message or log write of their own. Otherwise a
-// client's next transaction would queue behind the log write that resolves its previous one.
+// lazyQueue defers the commands that resolve transactions whose clients already know the outcome.
+// No client waits for these commands. They are appended just before the next write, or before a
+// read of their keys, so they need no replication message or log write of their own. Without the
+// deferral, a client's next transaction would queue behind the log write that resolves its previous
+// transaction.
 type lazyQueue struct {
 	list     []*Proposal
 	deadline clock.Mono // when the commands are appended at the latest; 0 if the queue is empty
@@ -37,9 +38,11 @@ func (l *lazyQueue) affects(read []base.Span) bool {
 	})
 }
 
-// mayDeferLazy reports whether lazy commands may be deferred. They may not if the range is holding
-// writes, if a write is waiting for a lock, or if the range stores events, for which consumers may
-// be waiting.
+// mayDeferLazy reports whether lazy commands may be deferred. They must be appended immediately in
+// these cases:
+//   - The range's writes are paused.
+//   - A write is waiting for a lock.
+//   - The range stores events, so consumers may be waiting for the command.
 func (l *leaderState) mayDeferLazy() bool {
 	return !l.r.holds() && len(l.lockWaiters) == 0 && l.events == nil
 }
@@ -54,8 +57,8 @@ func (l *leaderState) appendLazy() {
 }
 
 // appendWithoutTimestamp appends a command that needs no timestamp from the oracle. If the command
-// commits transactions, it raises lastTimestamp to their highest commit timestamp: a later write
-// with a lower timestamp would be rejected when applied.
+// commits transactions, lastTimestamp is raised to their highest commit timestamp. This keeps the
+// leader from appending a later write with a lower timestamp, which the state machine would reject.
 func (l *leaderState) appendWithoutTimestamp(p *Proposal) {
 	l.append(p, 0)
 	l.lastTimestamp = max(l.lastTimestamp, command.CommitsUpTo(p.Envelope))

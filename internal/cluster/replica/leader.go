@@ -22,13 +22,14 @@ type leaderState struct {
 	fetches timestampFetches
 	// awaitingTimestamp holds the writes that are not part of a timestamp fetch yet.
 	awaitingTimestamp []*Proposal
-	// timestampRetries counts the writes whose timestamp was too low and that have not been
-	// appended with a new one yet. New reads wait while it is nonzero.
+	// timestampRetries counts the writes that are waiting for a new timestamp because their
+	// previous timestamp was too low. New reads wait while the count is nonzero.
 	timestampRetries int
-	// lastTimestamp is the highest write timestamp appended in this term or applied before it.
+	// lastTimestamp is the highest write timestamp so far. It covers the writes appended in this
+	// term and those applied before the term began.
 	lastTimestamp base.Timestamp
-	// lastTime is the oracle time of the last appended command that carries a time but no write
-	// timestamp.
+	// lastTime is the oracle time in the most recently appended command that needs only the current
+	// time, not a write timestamp.
 	lastTime base.Timestamp
 	// readWatermark is the highest timestamp at which a read was admitted in this term. Every later
 	// write must have a higher timestamp (K4).
@@ -49,7 +50,7 @@ type leaderState struct {
 	events       *dispatch.Dispatcher // nil unless the range belongs to a topic
 	oracle       *oracleRole          // nil unless this is the system range
 
-	hold             *backupHold // the active backup hold, or nil
+	hold             *backupHold // a backup's current pause of the range, or nil
 	sweepingAttempts bool        // a KindSweepAttempts command is in flight
 
 	effects command.Effects // side effects of the entries that are being applied
@@ -77,7 +78,7 @@ func (r *Replica) startLeading(now clock.Mono) {
 }
 
 // restoreFinished resets the in-memory state after a restore from a backup has replaced the range's
-// data, as after a snapshot.
+// data.
 func (r *Replica) restoreFinished(now clock.Mono) {
 	r.applier.requestLog = r.opts.RequestLog.Above(r.state.LastTimestamp)
 	if l := r.leader; l != nil {
@@ -122,8 +123,9 @@ func (r *Replica) stopLeading(cause *fault.Error) {
 }
 
 // leaderFor returns the leader state for a request that only the leader can serve. If it returns
-// nil, it has taken care of the request: it has either rejected it because this replica is not the
-// leader, or held it because this replica is campaigning or is not ready to serve yet.
+// nil, the request has already been handled in one of two ways:
+//   - It was rejected, because this replica is not the leader.
+//   - It was queued, because this replica is campaigning or is not ready to serve yet.
 func (r *Replica) leaderFor(q Item) *leaderState {
 	// r.status may be stale, because a message earlier in this iteration may have changed the role.
 	if !r.status.IsLeader {
@@ -138,8 +140,8 @@ func (r *Replica) leaderFor(q Item) *leaderState {
 	return r.leader
 }
 
-// holds reports whether this replica is holding requests that need a log entry. It does so during a
-// leadership transfer, a backup hold and a restore.
+// holds reports whether the range's writes are paused, so that requests that need a log entry must
+// wait. Writes are paused for a leadership transfer, for a backup, and during a restore.
 func (r *Replica) holds() bool {
 	return r.status.Successor != 0 || r.leader != nil && r.leader.hold != nil || r.state.Restoring()
 }
@@ -154,7 +156,7 @@ func (r *Replica) hold(q Item) {
 	r.held = append(r.held, q)
 }
 
-// deliverHeld delivers the held requests again.
+// deliverHeld retries the requests that were queued until this replica could serve them.
 func (r *Replica) deliverHeld(now clock.Mono) {
 	held := r.held
 	r.held = nil
@@ -163,7 +165,7 @@ func (r *Replica) deliverHeld(now clock.Mono) {
 	}
 }
 
-// notReady returns the error for a request whose deadline passed while it was held.
+// notReady returns the error for a request whose deadline passed while it was queued in r.held.
 func (r *Replica) notReady(Item) *fault.Error {
 	switch {
 	case r.status.Successor != 0:
@@ -178,16 +180,16 @@ func (r *Replica) notReady(Item) *fault.Error {
 	return fault.New(fault.Deadline, "range %d has a new leader that is not ready yet", r.id).OnRange(r.id)
 }
 
-// hasWork reports whether anything on the leader is waiting for leadership confirmation, a
-// timestamp or a timeout, and may therefore progress after a tick or a message.
+// hasWork reports whether a tick or a message may let the leader make progress. That is the case if
+// anything is waiting for leadership confirmation, a timestamp or a timeout.
 func (l *leaderState) hasWork() bool {
 	return l.oracle != nil || l.guards.notified || !l.reservations.Empty() ||
 		l.events != nil && l.events.Sessions() > 0 ||
 		l.reads.len() > 0 || l.shouldFetch()
 }
 
-// tick does the leader's periodic work, such as expiring reservations and idle sessions and
-// recovering abandoned transactions.
+// tick does the leader's periodic work. For example, it expires key reservations and idle sessions,
+// and starts recovery of abandoned transactions.
 func (l *leaderState) tick(now clock.Mono) {
 	l.origins.tick(now)
 	l.leaveJointConfig(now)

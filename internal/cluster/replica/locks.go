@@ -15,8 +15,9 @@ import (
 // alive.
 const lockRecoveryDelay = 500 * time.Millisecond
 
-// rebuildTxnTable reloads from the store which transactions have locks or records in the range. It
-// runs whenever the replica's state is replaced: at startup, after a snapshot and after a split.
+// rebuildTxnTable reloads the in-memory table of two-phase transactions from the locks and
+// transaction records in the store. It runs whenever the replica's state is replaced: at startup,
+// after a snapshot and after a split.
 func (r *Replica) rebuildTxnTable() {
 	r.txnTable = twophase.TxnTable{}
 	if r.state.FeatureLevel < command.TwophaseLevel {

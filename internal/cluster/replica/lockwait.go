@@ -32,12 +32,12 @@ type lockWaiter struct {
 	request  base.RequestID
 	writes   []base.Span
 	since    clock.Mono
-	conflict *fault.Error // Holder identifies the lock's owner, and is nil for a reservation
+	conflict *fault.Error // its Holder field is the lock's owner, or nil for a key reservation
 }
 
-// enqueueLockWaiter adds a command that was rejected without effect to the lock wait queue, and
-// returns nil. If the command must not wait or the queue is full, it returns the error for the
-// proposer.
+// enqueueLockWaiter adds a rejected command, which had no effect, to the lock wait queue. It
+// returns nil on success. If the command is not allowed to wait or the queue is full, it returns
+// the error to send to the proposer.
 func (l *leaderState) enqueueLockWaiter(now clock.Mono, p *Proposal, cause *fault.Error) *fault.Error {
 	h, err := command.DecodeHeader(p.Envelope)
 	if err != nil || !mayWaitForLock(&h, cause) {
@@ -63,8 +63,8 @@ func (l *leaderState) enqueueLockWaiter(now clock.Mono, p *Proposal, cause *faul
 	return nil
 }
 
-// mayWaitForLock reports whether a command that was rejected with cause may join the lock wait
-// queue. See lockWaiter for the wait-die rule.
+// mayWaitForLock reports whether a rejected command may join the lock wait queue, given the cause
+// of the rejection. See lockWaiter for the wait-die rule.
 func mayWaitForLock(h *command.Header, cause *fault.Error) bool {
 	if cause.Kind != fault.Locked {
 		return false

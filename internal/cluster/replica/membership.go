@@ -48,9 +48,9 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 	}})
 }
 
-// leaveJointConfig proposes the transition out of a joint configuration, regardless of which leader
-// entered it. If this replica is being removed, it transfers leadership instead, and its successor
-// proposes the transition.
+// leaveJointConfig proposes the transition out of a joint configuration, even if an earlier leader
+// entered that configuration. If this replica is being removed, it transfers leadership instead,
+// and its successor proposes the transition.
 func (l *leaderState) leaveJointConfig(now clock.Mono) {
 	d := &l.r.state.Descriptor
 	c := replication.ConfigurationOf(d)
@@ -86,10 +86,10 @@ func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 	return command.Result{}, nil
 }
 
-// commitIndexDurable reports whether a commit index that covers the membership change at the head
-// of the queue has been written to the log store. The change must not be applied earlier. Placement
-// destroys a removed replica once the others have applied the change, and if they forgot the change
-// in a crash, they would wait for that replica's vote.
+// commitIndexDurable reports whether the log store durably records that the next queued membership
+// change is committed. The change must not be applied before then. The reason is that the placement
+// service destroys a removed replica once the other replicas have applied the change. If a crash
+// made those replicas forget the change, they would wait for a vote from the destroyed replica.
 func (a *applier) commitIndexDurable() bool {
 	if a.savesBegun == 0 {
 		a.savesBegun = a.r.savesBegun

@@ -35,8 +35,8 @@ func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// ClockSample is the result of reading a voter's wall clock for the oracle (T2). The oracle treats
-// the reading as taken when it is received.
+// ClockSample is the result of reading a voter's wall clock for the oracle (T2). The oracle assumes
+// that the clock was read at the moment when the sample arrives.
 type ClockSample struct {
 	notice
 	Node        base.NodeID
@@ -64,7 +64,7 @@ type oracleRole struct {
 	oracle          *oracle.Oracle
 	status          *oracle.Status      // as of the last tick
 	waiting         []*TimestampRequest // waiting for the oracle to be ready or for leadership confirmation
-	bound           base.Timestamp      // the last persisted bound reported to the oracle
+	bound           base.Timestamp      // the persisted upper bound on timestamps, as last passed to the oracle
 	epoch           uint64              // configuration epoch of the oracle's current set of voters
 	pendingTransfer *Transfer           // a leadership transfer that is waiting for the oracle to prepare
 }
@@ -110,7 +110,8 @@ func voters(d *base.RangeDescriptor) (nodes []base.NodeID) {
 	return nodes
 }
 
-// boundApplied notifies the oracle when a higher timestamp bound has been persisted (T3).
+// boundApplied notifies the oracle when a higher upper bound on its timestamps has been persisted
+// (T3).
 func (w *oracleRole) boundApplied(now clock.Mono) {
 	if bound := w.leader.r.state.Bound; bound > w.bound {
 		w.bound = bound
@@ -118,8 +119,8 @@ func (w *oracleRole) boundApplied(now clock.Mono) {
 	}
 }
 
-// step ticks the oracle and performs the actions that it requests: sampling clocks, persisting a
-// new bound, or transferring leadership.
+// step ticks the oracle and performs the actions that the oracle requests: sampling clocks,
+// persisting a new upper bound on timestamps, or transferring leadership.
 func (w *oracleRole) step(now clock.Mono) {
 	r := w.leader.r
 	if d := &r.state.Descriptor; d.ConfigEpoch != w.epoch {
@@ -151,7 +152,8 @@ func (w *oracleRole) step(now clock.Mono) {
 }
 
 // request issues timestamps immediately if this replica holds the leader lease. Otherwise it queues
-// the request until a quorum round that began after the request arrived confirms leadership (T1).
+// the request until a quorum confirms leadership. The confirming round must begin after the request
+// arrived (T1).
 func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	q.since = now
 	switch {
@@ -169,7 +171,7 @@ func (w *oracleRole) issue(now clock.Mono, q *TimestampRequest) bool {
 		return false
 	}
 	first, err := w.oracle.Issue(q.N, now)
-	if fault.KindOf(err) == fault.Unavailable { // a high enough bound has not been persisted yet
+	if fault.KindOf(err) == fault.Unavailable { // the persisted upper bound on timestamps is still too low
 		return false
 	}
 	q.Done(first, err)

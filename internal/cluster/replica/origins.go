@@ -8,21 +8,21 @@ import (
 )
 
 // origins measures what share of a range's writes enters the cluster through each replica's node.
-// Placement uses the shares to position the head of a chain.
+// The placement service uses the shares to choose the head of a chain.
 type origins struct {
 	shares base.Shares // percentages for the last full minute
 	counts [base.MaxChain]int
 	total  int
-	epoch  uint64 // configuration epoch of the replica list that counts is indexed by
+	epoch  uint64 // configuration epoch of the replica list; counts[i] belongs to replica i
 	since  clock.Mono
 }
 
-// minWritesPerMinute is the smallest sample that is meaningful for placement. With fewer writes,
-// all shares are reported as zero.
+// minWritesPerMinute is the lowest write rate at which the shares are meaningful for choosing a
+// chain's head. Below this rate, all shares are reported as zero.
 const minWritesPerMinute = 60
 
-// count records a command that a client sent through node from. Internal commands (from is 0) are
-// ignored.
+// count records a command that a client sent through the given node. It ignores internal commands,
+// whose node ID is 0.
 func (o *origins) count(d *base.RangeDescriptor, from base.NodeID) {
 	if o.epoch != d.ConfigEpoch {
 		*o = origins{epoch: d.ConfigEpoch, since: o.since}

@@ -12,12 +12,15 @@ import (
 )
 
 // A range switches its replication protocol in three steps (C7):
-//   1. The leader appends a seal, the final entry of the log. A replica applies nothing after it.
-//   2. Each replica flushes its state and then reports to placement that it has applied the seal.
-//   3. Placement records a configuration of the replicas that have reported. Each of them starts a
-//      new protocol epoch with the same state, an empty log and a new Machine.
+//   1. The leader appends a seal, the final entry of the log. A replica applies nothing after the
+//      seal.
+//   2. Each replica flushes its state, and then reports to the placement service that it has
+//      applied the seal.
+//   3. The placement service records a new configuration that consists of the replicas that have
+//      reported. Each of those replicas starts a new protocol epoch with the same state, an empty
+//      log and a new Machine.
 //
-// Requests that arrive in the meantime are held.
+// Requests that arrive during the switch are queued.
 
 // ProtocolSwitcher provides the node services that a replica needs to switch its replication
 // protocol.
@@ -33,15 +36,15 @@ type ProtocolSwitcher interface {
 // switchState tracks a replica's progress through a switch of replication protocol.
 type switchState struct {
 	r        *Replica
-	sealTerm uint64                  // the term in which this replica appended the seal; 0 if it did not
-	durable  bool                    // the applied seal survives a crash
+	sealTerm uint64                  // term in which this replica appended the seal (the log's final entry), or 0
+	durable  bool                    // the seal has been applied, and that state survives a crash
 	next     *logstore.ProtocolEpoch // the new protocol epoch while it is being written to the log store
 	save     uint64                  // sequence number of that log write; 0 until it has begun
 }
 
-// Seal asks a range's leader to append the final entry of the log, either to switch the range to
-// another replication protocol or so that its keyspace or topic can be deleted. Done receives nil
-// once the seal has been applied.
+// Seal asks a range's leader to append a seal, the final entry of the log. A range is sealed before
+// it switches to another replication protocol, and before its keyspace or topic is deleted. Done
+// receives nil once the seal has been applied.
 type Seal struct {
 	Seal  replication.Seal
 	Until clock.Mono  // deadline; 0 means none
@@ -71,7 +74,7 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 		s.Done(res.Outcome(err))
 	}})
 	r.switching.sealTerm = mark.Term
-	r.stopLeading(r.notLeader()) // when the rejected requests are retried, they are held
+	r.stopLeading(r.notLeader()) // retries of the rejected requests will wait for the switch
 }
 
 func sealRejected(r base.RangeID) *fault.Error {
@@ -80,15 +83,17 @@ func sealRejected(r base.RangeID) *fault.Error {
 			"the requested protocol", r).OnRange(r)
 }
 
-// sealed reports whether a seal has been applied, or has been appended by this replica in the
-// current term. A sealed replica serves no requests.
+// sealed reports whether the log has been ended by a seal entry, in which case the replica serves
+// no requests. A seal counts once it is applied. A seal that this replica appended in the current
+// term counts immediately.
 func (s *switchState) sealed() bool {
 	return s.r.state.Next != 0 || s.sealTerm != 0 && s.sealTerm == s.r.status.Term
 }
 
-// status returns the replication protocol's status, adjusted for an applied seal. The other
-// replicas may then continue without this one, so it no longer counts as leader and has no lease. A
-// former leader is shown as campaigning, which makes it hold requests instead of rejecting them.
+// status returns the replication protocol's status, adjusted if the seal (the log's final entry)
+// has been applied. After the seal, the other replicas may continue without this replica, so it no
+// longer counts as leader and has no lease. A former leader is shown as campaigning, so that it
+// queues requests instead of rejecting them.
 func (s *switchState) status() replication.Status {
 	st := s.r.machine.Status()
 	if s.r.state.Next != 0 {
@@ -97,7 +102,8 @@ func (s *switchState) status() replication.Status {
 	return st
 }
 
-// seal applies a seal entry, or rejects it if the range has changed since it was proposed.
+// seal applies a seal, the final entry of the log. It rejects the entry if the range has changed
+// since the entry was proposed.
 func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	var s replication.Seal
 	if err := s.Decode(e.Data); err != nil {
@@ -109,8 +115,9 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	}
 	r := a.r
 	r.state.Next = s.To
-	// A protocol switch discards the log, so the seal is durable only after a flush of the state
-	// store. Without a next protocol the log is kept, and replay restores the seal after a crash.
+	// A protocol switch discards the log, so the sealed state is durable only after a flush of the
+	// state store. A range that is sealed for deletion needs no flush: it keeps its log, and replay
+	// applies the seal again after a crash.
 	r.switching.durable = s.To == base.NoProtocol
 	if r.status.IsLeader {
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
@@ -156,8 +163,8 @@ func (s *switchState) saveNext(t *scheduler.Iteration) {
 	s.save = r.savesBegun
 }
 
-// hardState returns the initial hard state of the new protocol epoch. Its term is at least as high
-// as all earlier terms, because they are all below the new epoch number.
+// hardState returns the initial hard state of the new protocol epoch. All earlier terms are below
+// the new epoch number, so starting at that number minus one ensures that the term never decreases.
 func (s *switchState) hardState() replication.HardState {
 	return replication.HardState{Term: s.next.Epoch - 1, Commit: s.r.state.Applied.Index}
 }

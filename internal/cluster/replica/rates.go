@@ -13,7 +13,8 @@ import (
 )
 
 // rates enforces a topic's publish rate limits with token buckets. Each leader gets a share of the
-// limits in proportion to its range's partitions, and allows a burst of one second's worth.
+// limits, in proportion to the number of partitions in its range. A leader allows bursts of up to
+// one second's share.
 type rates struct {
 	events, bytes tokenBucket
 }
@@ -38,9 +39,10 @@ func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
 	return 1 + int64(math.Ceil(-b.tokens/rate*1000))
 }
 
-// limitPublish applies the rate limits to a publish command. It marks the events that exceed them,
-// so that only those are rejected. An atomic part is admitted or rejected as a whole. Events that
-// the topic would not store anyway, such as duplicates, cost no tokens and are left unmarked.
+// limitPublish applies the rate limits to a publish command. It marks the events that exceed the
+// limits, so that only those events are rejected. The events of an atomic publish request are
+// admitted or rejected together. Events that the topic would not store anyway, such as duplicates,
+// cost no tokens and are left unmarked.
 func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
 	policy := &l.r.state.Policy
 	if policy.RateEvents == 0 && policy.RateBytes == 0 {
@@ -112,8 +114,10 @@ func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
 	return timeline.RateLimited(wait)
 }
 
-// eachPart calls pass for the events of a batch: once for all events of an atomic part, and once
-// per event otherwise. It skips parts that an earlier attempt of the request has already published.
+// eachPart calls the function pass for the events of a batch. A part is the share of the batch that
+// came from one publish request. The events of an atomic part are passed in a single call, and all
+// other events one at a time. A part is skipped if an earlier attempt of its request has already
+// published it.
 func eachPart(
 	r storage.Reader, st *command.State, b *timeline.Batch, pass func(*timeline.Forecast, []timeline.NewEvent) error,
 ) error {

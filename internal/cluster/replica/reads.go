@@ -10,16 +10,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ReadIndex requests the log index up to which a replica must apply before it serves a linearizable
-// read. A read at a timestamp must send it to the leader (K4). A read of the newest versions may
-// send it to any replica, which serves or redirects it.
+// ReadIndex requests a read index: the log index that a replica must have applied before it serves
+// a linearizable read. For a read at a timestamp, the request must go to the leader (K4). For a
+// read of the newest versions, the request may go to any replica, which either serves or redirects
+// it.
 type ReadIndex struct {
 	// At is the read timestamp. If it is 0, the leader fetches a fresh one.
 	At base.Timestamp
 	// Newest requests a read of the newest versions in one range, which needs no timestamp.
 	Newest bool
-	// Spans are the keys of a read at a timestamp. The read does not wait for writes to other keys.
-	// An empty list means all keys.
+	// Spans lists the keys that a read at a timestamp will access. The read does not wait for
+	// writes to other keys. An empty list means all keys.
 	Spans []base.Span
 	// Apply delays Done until this replica has applied up to the read index.
 	Apply bool
@@ -75,8 +76,9 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 		b.reply.Mark = base.LogMark{Index: reads.Index, Term: r.status.Term}
 		r.completeReadIndex(b)
 	case replication.ReadElsewhere, replication.ReadClean:
-		// In a chain the tail provides the read index, and callers find it in Visible.Commits. Do
-		// not name it in the error, because it is not the leader.
+		// In a chain, the tail provides the read index. Callers find the tail in
+		// Visible.CommitNode. Do not name the tail in the error, because callers would mistake it
+		// for the leader.
 		if r.status.Commits != 0 {
 			b.Reject(r.notLeader())
 			return true
@@ -98,7 +100,7 @@ func (r *Replica) readNewest(now clock.Mono) {
 // pendingReads holds the read index requests that are queued at the leader.
 type pendingReads struct {
 	awaitingTimestamp []*ReadIndex // need a fresh timestamp
-	blocked           []*ReadIndex // wait until the writes with a timestamp retry are appended
+	blocked           []*ReadIndex // waiting for writes that must first retry with a new timestamp
 	unconfirmed       []*ReadIndex // admitted, but waiting for leadership confirmation
 }
 
@@ -106,13 +108,15 @@ func (q *pendingReads) len() int {
 	return len(q.awaitingTimestamp) + len(q.blocked) + len(q.unconfirmed)
 }
 
-// admitRead admits a read at timestamp b.At (K4). In one step, it raises the read watermark, so
-// that no later write gets a timestamp at or below b.At, and chooses a read index that covers every
-// appended write that may affect the read. The request completes once leadership is confirmed.
+// admitRead admits a read at timestamp b.At (K4). It does two things atomically:
+//   - It raises the read watermark, so that no later write gets a timestamp at or below b.At.
+//   - It chooses a read index that covers every appended write that may affect the read.
+//
+// The request completes once leadership is confirmed.
 func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
-	// Let writes that are retrying their timestamp go first, so that reads cannot starve them. A
-	// hold is the exception: held writes get their timestamps only afterwards, and transactions
-	// need reads in order to finish.
+	// Writes that are retrying with a new timestamp go first, so that reads cannot starve them.
+	// This does not apply while the range's writes are paused. Paused writes get their timestamps
+	// only after the pause, and open transactions need reads in order to finish.
 	if l.timestampRetries > 0 && !l.r.holds() {
 		l.reads.blocked = append(l.reads.blocked, b)
 		return
@@ -164,7 +168,8 @@ func (r *Replica) completeReadIndex(b *ReadIndex) {
 	}})
 }
 
-// Wait asks any replica to respond once it has applied up to Mark.Index.
+// Wait asks a replica to respond once it has applied its log up to Mark.Index. The replica need not
+// be the leader.
 type Wait struct {
 	Mark  base.LogMark
 	Until clock.Mono // deadline; 0 means none

@@ -1,7 +1,7 @@
 // Package replica implements one replica of one range. It connects the replication protocol (Raft
-// or chain replication) to the state machine that applies the log. On the leader, it also assigns
-// timestamps to writes, serves read index requests, fires and delivers events and, for the system
-// range, runs the timestamp oracle.
+// or chain replication) to the state machine that applies the log. The leader replica also assigns
+// timestamps to writes, serves read index requests, and fires and delivers events. The leader of
+// the system range runs the timestamp oracle.
 //
 // One scheduler worker owns each replica and drives it; the replica has no goroutine of its own. In
 // this package, a save is one asynchronous write of a worker iteration's data to the log store.
@@ -34,8 +34,9 @@ import (
 // identical. The rest of this package is independent of the protocol. A Machine performs no I/O,
 // and only the worker that owns the replica calls it.
 type Machine interface {
-	// Step handles a message from another replica. An error means that the message was ignored,
-	// because it belongs to another configuration epoch or no correct replica could have sent it.
+	// Step handles a message from another replica. An error means that the message was ignored.
+	// Either the message belongs to another configuration epoch, or no correct replica could have
+	// sent it.
 	Step(now clock.Mono, m replication.Message) error
 	// Notice handles a local event from the host, such as a tick or a request to transfer
 	// leadership.
@@ -44,21 +45,23 @@ type Machine interface {
 	// Busy), nothing was appended. The caller must not modify data afterwards.
 	Propose(t base.EntryType, data []byte) (base.LogMark, error)
 	// Ready returns the work that has accumulated since the last call: entries to save, messages to
-	// send and entries to apply. It returns false if there is none. The host may call it again
-	// before earlier saves complete.
+	// send and entries to apply. It returns false if there is no work. The host may call Ready
+	// again before earlier log writes complete.
 	Ready(now clock.Mono) (replication.Ready, bool)
-	// Saved reports that the oldest in-flight save is durable.
+	// Saved reports that the oldest in-flight log write is durable.
 	Saved(now clock.Mono)
-	// Applied reports that the state machine has applied all entries up to mark. The host may
-	// report the entries of one Ready in several calls, and after later calls of Ready.
+	// Applied reports that the state machine has applied all entries up to the given log position.
+	// The host may spread the entries from one Ready call over several Applied calls. It may also
+	// call Ready again before it has reported all of those entries.
 	Applied(mark base.LogMark)
-	// Confirm reports whether this replica is known to have been the leader at some instant at or
-	// after since. The evidence is either the leader lease or a quorum round that began at or after
-	// since. If byRound is set, the lease is not used. Without such evidence, a round is in
-	// progress, and the caller should call again after the next Step.
+	// Confirm reports whether this replica is known to have been the leader at the time given by
+	// the argument since, or at any later time. The evidence is either the leader lease, or a
+	// quorum round that began no earlier than that time. If byRound is set, the lease does not
+	// count. If Confirm returns false, a quorum round is in progress, and the caller should call
+	// Confirm again after the next Step.
 	Confirm(now, since clock.Mono, byRound bool) bool
-	// Reads returns how this replica must serve a read of the newest versions that arrived at time
-	// since.
+	// Reads returns how this replica must serve a read of the newest versions. The argument since
+	// is the time at which the read arrived.
 	Reads(now, since clock.Mono) replication.Reads
 	Status() replication.Status
 	// Stop returns the machine's memory to the node's pools. No other call may follow it.
@@ -77,29 +80,32 @@ type Env interface {
 	Samples(r base.RangeID, nodes []base.NodeID)
 	// SendSession sends deliveries to a gateway.
 	SendSession(r base.RangeID, out dispatch.Batch)
-	// SendSnapshot streams a snapshot of the range's current state, followed by the message. The
-	// result arrives as a SnapshotSent. If the node has no memory for another snapshot, it returns
-	// false and no SnapshotSent follows. The replica calls it in a worker iteration before applying
-	// any entries.
+	// SendSnapshot streams a snapshot of the range's current state, followed by the message in out.
+	// The result arrives as a SnapshotSent. If the node has no memory for another snapshot,
+	// SendSnapshot returns false and no SnapshotSent follows. Within a worker iteration, the
+	// replica calls SendSnapshot before it applies any entries.
 	SendSnapshot(out replication.Outgoing) bool
 	// DurableApplied returns the highest applied index that would survive a crash.
 	DurableApplied(r base.RangeID) (uint64, error)
-	// ClaimSplit reserves, on this node and until EndSplit, the new range that splitting r creates.
-	// ok is false while another operation has claimed that range or its keys; retry in a later
-	// iteration. removed is true if this node's replica of the new range was removed before it was
-	// ever created.
+	// ClaimSplit reserves the new range that a split of range r creates. The reservation is local
+	// to this node and lasts until EndSplit.
+	//
+	// If ok is false, another operation has claimed the new range or its keys, and the caller must
+	// retry in a later iteration. If removed is true, this node's replica of the new range was
+	// removed before the split could create it.
 	ClaimSplit(r base.RangeID, s *command.Split) (removed, ok bool)
-	// EndSplit releases the claim and starts the new range's replica from first, a state that is
-	// already in the engine. If first is nil, no replica is started. If lead is set, the replica
-	// campaigns immediately.
+	// EndSplit releases the reservation made by ClaimSplit, and starts the new range's replica. The
+	// argument first is the replica's initial state, which must already be in the engine; nil means
+	// that no replica is started. If the argument lead is true, the replica campaigns immediately.
 	EndSplit(right base.RangeID, first *command.State, lead bool)
 	// Recover starts recovery of a transaction that has held a lock in this range for too long.
 	Recover(*base.Holder)
 	// Decide starts evaluating the guards of the range's due events.
 	Decide(base.RangeID)
-	// Changed reports that the replica has published a new Visible. serving is true for changes
-	// that placement needs promptly: the replica started or stopped serving as leader, or its
-	// progress in a chain or a protocol switch changed.
+	// Changed reports that the replica has published a new Visible. The argument serving is true if
+	// the placement service must learn of the change promptly. That is the case when the replica
+	// starts or stops serving as leader. It is also the case when the replica progresses in a chain
+	// reconfiguration or a protocol switch.
 	Changed(r base.RangeID, serving bool)
 	// Fatal stops the node, because its state can no longer be trusted.
 	Fatal(err error)
@@ -137,8 +143,8 @@ type Options struct {
 	// Unsaved is the node's memory pool for entries that have not been written to a log yet. Nil
 	// means no limit.
 	Unsaved *admission.Pool
-	// MaxQueued limits the length of each queue of waiting requests, such as those waiting for a
-	// timestamp or for the first entry of the term.
+	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds
+	// the requests that wait for a timestamp.
 	MaxQueued int
 }
 
@@ -153,7 +159,7 @@ type Replica struct {
 
 	status replication.Status
 	leader *leaderState // nil unless this replica leads and has applied its term's first entry
-	held   []Item       // requests that wait until the leader can serve them; see hold
+	held   []Item       // requests that wait until the leader can serve them; see Replica.hold
 
 	applier  applier
 	txnTable twophase.TxnTable // the transactions that hold locks in this range
@@ -161,8 +167,8 @@ type Replica struct {
 	newest   []*ReadIndex      // reads of the newest versions that cannot be served yet
 	waits    []*Wait           // requests that wait for entries to be applied
 	token    uint64            // identifies the most recent timestamp fetch
-	// savesBegun and savesEnded count the log writes that this replica has started and that have
-	// completed. The difference is the number in flight.
+	// savesBegun counts the log writes that this replica has started, and savesEnded counts those
+	// that have completed. The difference is the number in flight.
 	savesBegun, savesEnded uint64
 	unsaved                unsaved
 
@@ -206,8 +212,8 @@ func (r *Replica) leaderNode() base.NodeID {
 	return r.state.Descriptor.NodeOf(r.status.Leader)
 }
 
-// notLeader returns a NotLeader error that names the leader's node or, during a leadership
-// transfer, the successor's.
+// notLeader returns a NotLeader error that names the leader's node. If the leader is unknown
+// because of a leadership transfer, the error names the successor's node.
 func (r *Replica) notLeader() *fault.Error {
 	node := r.leaderNode()
 	if node == 0 {
@@ -249,8 +255,8 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	}
 	r.ticks++
 	r.machine.Notice(now, replication.Tick{})
-	// An idle chain replica takes part in no iterations, so it can only learn here that it may
-	// serve clean reads.
+	// An idle chain replica takes part in no worker iterations. A tick is therefore its only chance
+	// to learn that it may serve reads locally.
 	if r.status.Active {
 		r.status.LeaseAfter = r.switching.status().LeaseAfter
 		r.clean.accept(&r.status, r.state.Applied.Index, nil)

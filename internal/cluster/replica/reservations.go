@@ -79,8 +79,8 @@ func (l *leaderState) checkReservations(now clock.Mono, p *Proposal) error {
 }
 
 // readSetChanged reports whether a key in a prewrite's read set has changed since the client read
-// it. Such a prewrite is allowed past reservations, because applying it will reject it permanently
-// anyway. Its client then restarts the transaction and can make its own reservation.
+// the key. Such a prewrite does not wait for reservations, because the state machine is certain to
+// reject it. The client then restarts the transaction and can make its own reservation.
 func (l *leaderState) readSetChanged(p *Proposal) bool {
 	c, err := command.Decode(p.Envelope)
 	if err != nil {

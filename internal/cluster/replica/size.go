@@ -14,8 +14,8 @@ import (
 // Size describes how much data a range has.
 type Size struct {
 	Bytes uint64 // estimated disk usage on this node
-	// Live is the size in bytes of the range's keys and their newest values, or of its events. It
-	// is 0 while unknown.
+	// Live is the size of the range's current data in bytes, or 0 while unknown. For a keyspace, it
+	// counts the keys and their newest values. For a topic, it counts the events.
 	Live uint64
 	// Until is when the estimate expires. After that the size may change even if the replica's
 	// Visible has not.
@@ -72,8 +72,9 @@ func (r *Replica) Size(now clock.Mono) Size {
 	return Size{Bytes: s.bytes, Live: live, Until: s.until(applied)}
 }
 
-// minReliableEstimate is the size in bytes below which an estimate may consist entirely of
-// neighbouring ranges' data, because the engine counts whole SSTable blocks.
+// minReliableEstimate is the smallest disk usage estimate, in bytes, that is trusted without a
+// check. The engine counts whole SSTable blocks, so a smaller estimate may consist entirely of the
+// data of neighbouring ranges.
 const minReliableEstimate = 1 << 20
 
 // diskUsage estimates how many bytes the data of a span occupies on disk.

@@ -44,8 +44,8 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 // sendState sends a snapshot to a replica that has no state. It returns false if the node has no
 // memory for another snapshot.
 //
-// The accompanying message has no body, so only the receiver's store acts on it, never a
-// replication protocol. The snapshot matches the applied mark exactly, because the worker applies
+// The accompanying message has no body, so the receiving node's store handles it and no replication
+// protocol acts on it. The snapshot is exactly at the applied index, because the worker applies
 // nothing until sendState returns.
 func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
 	r.snap.sending = r.env.SendSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{

@@ -48,7 +48,7 @@ func (s *snapshots) drop() {
 }
 
 func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
-	// The store is exactly at the applied mark here, because a worker iteration collects messages
+	// The store is exactly at the applied index here, because a worker iteration collects messages
 	// before it applies entries.
 	out.Message.Snapshot.Mark = r.state.Applied
 	if r.snap.sending || !r.env.SendSnapshot(*out) {
@@ -81,8 +81,8 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 }
 
 // install replaces this replica's state with a received snapshot (S2, S3). It ingests the files and
-// the state record in one atomic, durable step. It then resets the log, in the same log write as
-// this iteration's entries and ahead of them.
+// the state record in one atomic, durable step. It then resets the log. The reset is part of this
+// iteration's log write, and precedes the iteration's new entries.
 func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {
@@ -116,14 +116,14 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.opts.Observe.SnapshotInstalled(observe.Snapshot{Range: r.id, Index: meta.Mark.Index, To: r.state.Replica})
 }
 
-// deleteSplitOffData deletes the data between the end of the snapshot's span and the end of the
-// replica's previous span. Such data exists if the snapshot includes a split that this replica
-// never applied. If this node has a replica of the new range, that replica starts from its own
-// snapshot, and cannot start until this replica has published its narrower span.
+// deleteSplitOffData deletes the keys that the replica owned before a snapshot but no longer owns.
+// Such keys exist if the snapshot includes a split that this replica never applied. The new range
+// does not need the local data: its replica on this node, if any, starts from its own snapshot.
+// That replica cannot start until this replica has published its narrower span.
 //
-// A crash before the next flush restores the deleted data. It then wastes space but is never read:
-// any range that later owns those keys on this node starts from a snapshot, which first deletes its
-// whole span.
+// A crash before the next flush restores the deleted data, which then wastes space but is never
+// read. Any range that later owns those keys on this node starts from a snapshot, and installing a
+// snapshot first deletes the range's whole span.
 func (r *Replica) deleteSplitOffData(span base.Span) error {
 	was := r.state.Descriptor.Span
 	if len(span.End) == 0 || len(was.End) > 0 && bytes.Compare(span.End, was.End) >= 0 {

@@ -13,10 +13,10 @@ import (
 // A split (R2, R4) narrows this range and writes the initial state of the new range in one batch.
 // The new range's replica then starts on its own worker.
 //
-// Between the leader appending a split and applying it, the new range may already have a leader on
-// another node. Reads and writes are safe, because both are ordered by the log, and those after the
-// split see the new span. Event delivery is not ordered by the log, so it is suspended during that
-// window.
+// The new range may elect a leader on another node before this leader has applied the split. Reads
+// and writes remain safe: the log orders them, and those that follow the split see the narrower
+// span. The log does not order event deliveries, so the leader suspends delivery from appending the
+// split until applying it.
 
 // split describes the split that the applier is currently applying.
 type split struct {
@@ -57,7 +57,7 @@ func (a *applier) claimSplit(e *base.Entry) bool {
 	return ok
 }
 
-// splitOff adds the new range to the batch that narrows this one.
+// splitOff writes the new range's initial state to the batch that applies the split.
 func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) error {
 	if a.split.removed {
 		return statestore.DestroyRange(batch, right.Range, right.Span)
@@ -79,8 +79,8 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 	return batch.Set(key, command.EncodeState(nil, a.split.first))
 }
 
-// endSplit starts the new range's replica once the batch is visible. If this replica is the leader,
-// the new one campaigns immediately.
+// endSplit starts the new range's replica. Call it once the split's batch is visible. If this
+// replica is the leader, the new replica campaigns immediately.
 func (a *applier) endSplit(now clock.Mono) {
 	r, s := a.r, a.split
 	a.split = split{}

@@ -97,8 +97,8 @@ func (m *splitKeySearch) searchPartitions() {
 // memory.
 const maxSplitKeyBytes = 512
 
-// searchKeys extends the prefix key one byte at a time, so that the split key is no longer than
-// necessary.
+// searchKeys searches for a split key by extending the given prefix one byte at a time, so that the
+// split key is no longer than necessary.
 func (m *splitKeySearch) searchKeys(key []byte) {
 	for m.distance > m.half/8 && m.err == nil && len(key) < maxSplitKeyBytes {
 		next := sort.Search(256, func(b int) bool { return m.reaches(append(bytes.Clone(key), byte(b))) })

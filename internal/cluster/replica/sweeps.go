@@ -15,8 +15,8 @@ import (
 // only when its next item expires.
 type sweeps struct {
 	leader *leaderState
-	// at holds the oracle time, in ms, of each partition's next check, or 0 if none is scheduled.
-	// It is nil until the first schedule is built.
+	// The field at holds the oracle time, in ms, of each partition's next retention check. An
+	// element is 0 if no check is scheduled. The slice is nil until the first schedule is built.
 	at       []int64
 	next     int64  // no check is scheduled before this time; 0 if none is scheduled
 	policy   uint64 // version of the topic policy that the schedule is based on
@@ -24,16 +24,18 @@ type sweeps struct {
 }
 
 const (
-	// maxPartitionsPerSweep limits the partitions that one worker iteration checks, and therefore
-	// those in one Sweep command.
+	// maxPartitionsPerSweep limits how many partitions one worker iteration checks for expired
+	// data. It therefore also limits the partitions in one Sweep command.
 	maxPartitionsPerSweep = 64
-	// minSweepMS is the minimum interval between two checks of a partition.
+	// minSweepMS is the minimum interval between two retention checks of a partition.
 	minSweepMS = 1000
-	// sweepDelayMS is the longest delay between a change to a partition and its next check.
+	// sweepDelayMS is the longest delay between a change to a partition and the partition's next
+	// retention check.
 	sweepDelayMS = 60_000
 )
 
-// blocked reports whether the leader cannot propose a Sweep now.
+// blocked reports whether the leader is currently unable to propose a Sweep command, which removes
+// expired data.
 func (s *sweeps) blocked() bool {
 	return s.leader.events == nil || s.inFlight || s.leader.splitting() || s.leader.r.holds()
 }
@@ -45,8 +47,8 @@ func (s *sweeps) wake(now clock.Mono) clock.Mono {
 	return s.leader.wakeAt(now, s.next)
 }
 
-// work runs the retention checks that are due, and proposes a Sweep for the partitions that need
-// one. It returns true if more checks are due.
+// work runs the retention checks that are due, and proposes a Sweep command for the partitions that
+// have data to remove. It returns true if more checks are due.
 func (s *sweeps) work(now clock.Mono) bool {
 	if s.blocked() {
 		return false
@@ -77,8 +79,8 @@ func (s *sweeps) work(now clock.Mono) bool {
 	return s.next != 0 && s.next <= nowMS
 }
 
-// checkPartitions runs the checks that are due, reschedules them, and returns the partitions that
-// need sweeping.
+// checkPartitions runs the retention checks that are due, and schedules the next ones. It returns
+// the partitions that have data to remove.
 func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	r, found, checked := s.leader.r, &timeline.Sweep{}, 0
 	s.next = 0
@@ -103,13 +105,14 @@ func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	return found, nil
 }
 
-// plan schedules a check of partition i for atMS, unless an earlier one is already scheduled.
+// plan schedules a retention check of partition i at time atMS, unless an earlier check is already
+// scheduled.
 func (s *sweeps) plan(i int, atMS int64) {
 	s.at[i], s.next = earlier(s.at[i], atMS), earlier(s.next, atMS)
 }
 
-// applied schedules checks of the partitions that the applied commands changed. If a Sweep left
-// work undone in a partition, that partition is checked again immediately.
+// applied schedules retention checks of the partitions that the applied commands changed. If a
+// Sweep command left expired data in a partition, that partition is checked again immediately.
 func (s *sweeps) applied(now clock.Mono) {
 	if s.at == nil {
 		return

@@ -24,9 +24,9 @@ func (g TimestampGrant) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// timestampFetch is one in-flight request to the oracle, with the reads, writes and clock advance
-// that are waiting for it. The reads and the advance share the first timestamp, so that the writes
-// get higher ones.
+// timestampFetch is one in-flight request to the oracle, together with the operations that wait for
+// it: reads, writes and an advance of the range clock. The reads and the clock advance share the
+// first fetched timestamp, so that the writes get higher timestamps.
 type timestampFetch struct {
 	token   uint64
 	reads   []*ReadIndex
@@ -67,12 +67,13 @@ func (l *leaderState) shouldFetch() bool {
 
 // writesReadyToFetch reports whether the queued writes may fetch their timestamps now.
 //
-// Writes wait while a log write is in flight, so that all that arrive meanwhile share the next
-// fetch, append, replication message and fsync. This wait is bounded: the oldest write waits only
-// for the log writes that were in flight when it arrived, plus one more. Without the bound, a
-// stream of commands that need no timestamp, such as acks, could starve it.
+// Client writes wait while a log write is in flight. All writes that arrive in that time then share
+// the next fetch, append, replication message and fsync. The wait is bounded: the oldest client
+// write waits only for the log writes that were in flight when it arrived, plus one more. Without
+// the bound, a stream of commands that need no timestamp, such as acks, could starve client writes.
 //
-// No write fetches a timestamp during a hold, because it could not be appended.
+// No write fetches a timestamp while the range's writes are paused, because the write could not be
+// appended.
 func (l *leaderState) writesReadyToFetch() bool {
 	return len(l.awaitingTimestamp) > 0 && !l.r.holds() && !l.waitsForSave(l.awaitingTimestamp[0])
 }
@@ -96,8 +97,8 @@ func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	if !l.shouldFetch() {
 		return
 	}
-	// Derive the token from the clock, so that it exceeds the tokens of earlier terms and of any
-	// earlier replica of this range on this node. Their grants may still arrive.
+	// Derive the token from the clock, so that it exceeds all tokens used in earlier terms or by an
+	// earlier replica of this range on this node. Responses with those old tokens may still arrive.
 	l.r.token = max(l.r.token+1, uint64(now))
 	a := timestampFetch{token: l.r.token, reads: l.reads.awaitingTimestamp, advance: l.firing.needsTimestamp}
 	l.reads.awaitingTimestamp, l.firing.needsTimestamp = nil, false
@@ -137,7 +138,7 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 		}
 		next++
 	}
-	if l.r.holds() { // these writes fetch new timestamps after the hold
+	if l.r.holds() { // writes are paused; they fetch new timestamps after the pause
 		l.awaitingTimestamp = append(l.dropPrewrites(a.writes), l.awaitingTimestamp...)
 		return
 	}

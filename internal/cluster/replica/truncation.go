@@ -13,8 +13,8 @@ type truncation struct {
 	due   bool // truncate in the current iteration
 }
 
-// truncateBytes is roughly how many bytes of log a size-triggered truncation retains. It triggers
-// at twice this size.
+// truncateBytes is roughly how many bytes of log remain after a truncation that the log's size
+// triggered. Such a truncation happens when the log reaches twice truncateBytes.
 const truncateBytes = 4 << 20
 
 // grew accounts for newly appended entries and returns their size in bytes.
@@ -26,8 +26,9 @@ func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	return bytes
 }
 
-// retained returns how many entries and bytes of the log to keep. The limits are higher while a
-// chain replica is out of the chain or catching up, so that it can rejoin without a snapshot.
+// retained returns how many entries and bytes of the log to keep. The limits are higher while any
+// replica of the range is out of the chain or catching up, so that the replica can rejoin without a
+// snapshot.
 func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	out := func(d base.ReplicaDescriptor) bool { return d.Role == base.RoleOut || d.Role == base.RoleSyncing }
 	if slices.ContainsFunc(r.state.Descriptor.Replicas, out) {

@@ -18,10 +18,10 @@ type unsaved struct {
 	saving    []int // bytes in each in-flight log write, oldest first
 }
 
-// Arrive wraps a message from another replica as an Item. It reserves memory for the message's
-// entries from share (Options.Unsaved) immediately, because they may wait a long time for a worker
-// that is blocked on the disk. If the pool is exhausted, it returns false, and the caller must drop
-// the message.
+// Arrive wraps a message from another replica as an Item. It immediately reserves memory for the
+// message's entries, because they may wait a long time for a worker that is blocked on the disk.
+// The memory comes from the given pool, which is Options.Unsaved. If the pool is exhausted, Arrive
+// returns false, and the caller must drop the message.
 func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	if len(m.Entries) == 0 {
 		return (*Message)(m), true
@@ -33,7 +33,7 @@ func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	return &arrival{(*Message)(m), share, size}, share.Take(size)
 }
 
-// arrival is a message for whose entries memory has been reserved.
+// arrival is a replication message together with the memory reserved for its entries.
 type arrival struct {
 	*Message
 	share *admission.Pool
@@ -57,8 +57,9 @@ func (u *unsaved) take(n int) bool {
 	return ok
 }
 
-// begin assigns all unbatched bytes to the log write that is starting. If save is false, the
-// replication protocol discarded those entries, and their memory is released.
+// begin assigns the memory of all newly received entries to the log write that is starting. If the
+// argument save is false, no log write starts because the replication protocol discarded the
+// entries. Their memory is then released.
 func (u *unsaved) begin(save bool) {
 	if save {
 		u.saving = append(u.saving, u.unbatched)

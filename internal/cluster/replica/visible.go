@@ -24,8 +24,8 @@ type Visible struct {
 	Level         uint32      // the range's feature level
 	IsLeader      bool
 	Serving       bool
-	Fenced        bool        // a chain replica that applies nothing for now; send reads elsewhere
-	CommitNode    base.NodeID // the node that provides read indexes for the newest versions; 0 means Leader
+	Fenced        bool        // this chain replica has stopped applying entries; send reads elsewhere
+	CommitNode    base.NodeID // serves read indexes for reads of the newest versions; 0 means the leader
 	Place         Place
 	Oracle        *oracle.Status // set only on the leader of the system range
 	NextDueMS     int64          // next due time of an event; 0 if none is pending or this is not the leader
@@ -48,30 +48,31 @@ type Visible struct {
 	Closing     bool           // the keyspace is being deleted, so new writes are rejected
 	Closed      bool           // Closing is set, and no transaction needs the range any more
 	Clean       *Clean         // unlike the other fields, its contents change in place
-	// Next is the protocol that the range is switching to. It is set once this replica has durably
-	// applied the seal and is waiting for the switch, and is 0 otherwise.
+	// Next is the replication protocol that the range is switching to. It is 0 until this replica
+	// has durably applied the final entry of the old protocol's log, and again after the switch.
 	Next base.Protocol
 }
 
 // Place describes a replica's position and progress in a chain. It is zero for other protocols.
 type Place struct {
-	Epoch     uint64    // epoch of the latest chain record or fence that the replica accepted
-	Role      base.Role // the replica's role in that record
+	Epoch     uint64    // latest chain configuration epoch that the replica accepted or was fenced at
+	Role      base.Role // the replica's role in its latest chain configuration
 	Active    bool      // the replica participates in that epoch
 	Effective bool      // the replica has applied that epoch's configuration entry
 	Saved     uint64    // index of the last durable log entry
-	// WaitsFor is the neighbour whose response this replica has been awaiting since the time Since,
-	// or the replica itself if its disk is stalled. It is 0 if the replica is not waiting.
+	// WaitsFor is the chain neighbour from which this replica is awaiting a response, or 0 if the
+	// replica is not waiting. If the replica's own disk is stalled, WaitsFor is the replica itself.
+	// The field Since is when the wait began.
 	WaitsFor  base.ReplicaID
 	Since     clock.Mono
 	Writes    base.Shares // on the head, the share of writes arriving through each replica's node
 	EntrySize uint64      // average size of a log entry, in bytes
 }
 
-// Epoch returns the latest configuration epoch that the replica has started. For a chain this can
-// be lower than the descriptor's epoch, because a new chain's descriptor names an epoch that the
-// replica has not saved yet. Reporting that epoch too early would make placement conclude that the
-// replica does not participate in it.
+// Epoch returns the latest configuration epoch that the replica has started. For a new chain, this
+// can be lower than the descriptor's epoch, which the replica may not have saved yet. If the
+// replica reported an unsaved epoch, the placement service would wrongly conclude that the replica
+// does not participate in that epoch.
 func (v *Visible) Epoch() uint64 {
 	if chained := v.Fenced || v.Place.Role != 0; chained {
 		return v.Place.Epoch

@@ -17,8 +17,9 @@ type Proposal struct {
 	Envelope []byte
 	// From is the node that received the command from a client, or 0 for an internal command.
 	From base.NodeID
-	// Until is the deadline; 0 means none. If it passes before the command is appended, Done
-	// receives a definite error. If it passes afterwards, the outcome is unknown.
+	// Until is the deadline; 0 means none. If the deadline passes before the command is appended,
+	// Done receives an error and the command has no effect. If the deadline passes after the
+	// append, the outcome is unknown.
 	Until clock.Mono
 	// Done is called once, on the worker; it must not block. A Result with a Rejection means that
 	// the command had no effect.
@@ -52,7 +53,7 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case l == nil:
 	case r.state.Restoring() && !h.Kind.Loads():
-		// Reject the write instead of holding it: a restore can outlast any deadline, and a write
+		// Reject the write instead of queueing it. A restore can outlast any deadline, and a write
 		// that timed out here would have an unknown outcome.
 		p.Reject(command.RestoringError(r.id))
 	case r.holds() && !r.bypassesHold(h.Kind):
@@ -112,8 +113,8 @@ func (r *Replica) busy() *fault.Error {
 }
 
 // append appends a proposal to the log with timestamp ts. The caller must have checked, in this
-// iteration, that ts is above the read watermark and above every timestamp appended so far (K4). A
-// command that needs only a time carries ts as that time.
+// iteration, that ts is above the read watermark and above every timestamp appended so far (K4). If
+// the command needs only the current time and no write timestamp, ts serves as the current time.
 func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.endTimestampRetry(p)
 	if p.needsTimestamp {
@@ -145,8 +146,8 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.r.appended.add(mark, p)
 }
 
-// proposeInternal proposes a command that the leader itself originates and that needs no write
-// timestamp. until is the deadline, as in Proposal; 0 means none.
+// proposeInternal proposes a command that originates at the leader itself and needs no write
+// timestamp. The argument until is the deadline, as in Proposal.Until; 0 means none.
 func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mono, done func(command.Result, error)) {
 	env, err := command.Encode(h, body)
 	if err != nil {
@@ -161,9 +162,9 @@ func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mo
 }
 
 // timestampUsable reports whether a write may be appended with timestamp ts. The timestamp must be
-// above the read watermark and the last write (K4). It must also not be far below the range clock:
-// the write may be a retry, and garbage collection may have removed the versions needed to
-// deduplicate it (K8).
+// above both the read watermark and the last write's timestamp (K4). It must also not be far below
+// the range clock. The write may be a retry, and garbage collection may already have removed the
+// old versions that are needed to detect the duplicate (K8).
 func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
 	late := max(l.lastTime, l.r.state.Clock).Millis() - ts.Millis()
 	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
@@ -201,7 +202,7 @@ func (l *leaderState) expireWrite(p *Proposal) *fault.Error {
 		OnRange(l.r.id).WithRemedy("check that node's disk: it is slow or overloaded")
 }
 
-// appendedWrite is a proposal that was appended to the log at mark.
+// appendedWrite is a proposal that has been appended to the log, together with its log position.
 type appendedWrite struct {
 	*Proposal
 	mark base.LogMark
@@ -211,12 +212,12 @@ type appendedWrite struct {
 // They outlive the term in which they were appended.
 type appendedWrites struct{ list []appendedWrite }
 
-// add records a write that was appended at mark.
+// add records a write that was appended at the given log position.
 //
-// The list may still contain a write from an earlier term at the same or a higher index. That write
-// is no longer in this leader's log, but it cannot be failed yet: until an entry commits at its
-// index, a replica that has it may become leader and commit it. It completes only when the entry at
-// its index, or an entry of a later term, is applied (K3).
+// The list may still contain a write from an earlier term whose index is at or above the new
+// write's index. The old write is no longer in this leader's log, but it cannot be failed yet.
+// Another replica that has the old write may still become leader and commit it. Its outcome is
+// known only once this replica applies the entry at its index, or any entry of a later term (K3).
 func (a *appendedWrites) add(mark base.LogMark, p *Proposal) {
 	i := len(a.list)
 	for i > 0 && a.list[i-1].mark.Index > mark.Index {
@@ -230,9 +231,9 @@ func (a *appendedWrites) upTo(index uint64) bool {
 	return len(a.list) > 0 && a.list[0].mark.Index <= index
 }
 
-// take removes and returns the proposal that became the entry at mark, or nil if there is none. It
-// rejects the proposals ahead of it at the same or a lower index, because other entries have
-// replaced them.
+// take removes and returns the proposal that was appended at the given log position, or nil if
+// there is none. It also rejects the proposals that precede that proposal in the list, because
+// other entries have replaced them in the log.
 func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Proposal {
 	for a.upTo(mark.Index) {
 		w := a.list[0]
@@ -246,10 +247,10 @@ func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Pro
 	return nil
 }
 
-// rejectOlderTerms rejects all writes from terms before term, after an entry of term has committed.
-// Every future leader has that entry, and no entry of an earlier term can follow it, so these
-// writes can never commit. Waiting for their indexes instead could take indefinitely if the range
-// gets no more writes.
+// rejectOlderTerms rejects all writes that were appended before the given term. Call it after an
+// entry of that term has committed. Every future leader has that entry, and no entry of an earlier
+// term can follow it, so the older writes can never commit. The alternative, waiting for other
+// entries to commit at their indexes, would never end if the range got no more writes.
 func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term
@@ -260,7 +261,8 @@ func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	})
 }
 
-// failAmbiguous completes the writes at or below index with an unknown outcome.
+// failAmbiguous fails the writes at or below the given log index, reporting that their outcome is
+// unknown.
 func (a *appendedWrites) failAmbiguous(index uint64, r base.RangeID) {
 	for a.upTo(index) {
 		w := a.list[0]
@@ -269,7 +271,7 @@ func (a *appendedWrites) failAmbiguous(index uint64, r base.RangeID) {
 	}
 }
 
-// expire completes the writes whose deadline has passed with an unknown outcome.
+// expire fails the writes whose deadline has passed, reporting that their outcome is unknown.
 func (a *appendedWrites) expire(now clock.Mono, r base.RangeID) {
 	a.list = expire(a.list, now, func(appendedWrite) *fault.Error { return unknownOutcome(r) })
 }

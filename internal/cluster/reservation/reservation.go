@@ -22,11 +22,12 @@ const (
 	// MaxDuration is the maximum lifetime of a reservation. It limits the harm if a client abandons
 	// its transaction.
 	MaxDuration = 3 * time.Second
-	// maxReservations limits both the granted and the waiting reservations of a range.
+	// maxReservations limits the number of granted reservations in a range. The same limit applies
+	// separately to waiting reservations.
 	maxReservations = 1000
-	// seniorityMargin is how much earlier than a transaction a write must have begun in order to
-	// ignore its reservation. It allows for the error in the time that clients put into request
-	// IDs.
+	// seniorityMargin determines which writes may ignore a reservation: those that began more than
+	// this long before the reserving transaction. The margin allows for inaccuracy in the start
+	// times that clients put into request IDs.
 	seniorityMargin = time.Second
 )
 
@@ -35,7 +36,7 @@ type Reservation struct {
 	// First is the request ID of the transaction's first attempt. It is the same for all attempts,
 	// and determines the transaction's age.
 	First base.RequestID
-	// Request is the request ID of the current attempt, which is the only one allowed to write the
+	// Request is the request ID of the current attempt. Only that attempt may write the reserved
 	// keys.
 	Request base.RequestID
 	Spans   []base.Span // sorted and non-overlapping
@@ -52,7 +53,7 @@ type Waiter struct {
 type Table struct {
 	granted   []grant
 	waiting   []Waiter
-	preempted []grant // taken over by older transactions; their owners are not notified
+	preempted []grant // reservations lost to older transactions; their owners are not notified
 }
 
 type grant struct {
@@ -113,7 +114,7 @@ func (t *Table) tryGrant(now clock.Mono, a *Reservation) bool {
 			t.preempted = append(t.preempted, h)
 			return true
 		}
-		return h.First == a.First && h.Request != a.Request // held by an earlier attempt
+		return h.First == a.First && h.Request != a.Request // reserved by an earlier attempt of this transaction
 	})
 	t.granted = append(t.granted, grant{*a, now.Add(MaxDuration)})
 	return true
@@ -166,7 +167,8 @@ func (t *Table) forgetPreempted(matches func(*grant) bool) {
 	t.preempted = slices.DeleteFunc(t.preempted, func(h grant) bool { return matches(&h) })
 }
 
-// end releases the matching reservations, and grants any waiting ones that they blocked.
+// end releases the matching reservations, and then grants the waiting reservations that are no
+// longer blocked.
 func (t *Table) end(now clock.Mono, matches func(*grant) bool) {
 	t.forgetPreempted(matches)
 	before := len(t.granted)
@@ -175,9 +177,11 @@ func (t *Table) end(now clock.Mono, matches func(*grant) bool) {
 	}
 }
 
-// Allow returns an error if another transaction has reserved a key that the request writes. A
-// transaction whose own reservation was preempted here is not blocked by younger transactions,
-// because they may be waiting for it in another range, which would be a deadlock.
+// Allow returns an error if another transaction has reserved a key that the request writes.
+//
+// There is an exception for a transaction whose own reservation in this range was preempted:
+// younger transactions do not block it. They may be waiting for it in another range, so blocking it
+// could cause a deadlock.
 func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
 	var first base.RequestID // set only if the request's reservation was preempted
 	if i := slices.IndexFunc(t.preempted, func(h grant) bool { return h.Request == request }); i >= 0 {
@@ -197,8 +201,9 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 	return nil
 }
 
-// senior reports whether a write began long before a transaction. Such a write is not blocked.
-// Otherwise a continuous stream of reservations would starve all writes that reserve nothing.
+// senior reports whether a write began long before a transaction's first attempt. Such a write
+// ignores the transaction's reservations. Without this rule, a continuous stream of reservations
+// would starve all writes that reserve nothing.
 func senior(write, first base.RequestID) bool {
 	return write != base.RequestID{} && first.Since().Millis()-write.Since().Millis() > seniorityMargin.Milliseconds()
 }

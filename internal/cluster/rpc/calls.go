@@ -37,8 +37,8 @@ func (c *call) end(body []byte, err error) {
 	c.done(body, err)
 }
 
-// callGrace is how much longer the caller waits than the timeout that it gives the callee. The
-// callee's error, which is more specific, then arrives before the caller times out.
+// callGrace is how long the caller keeps waiting after the callee's timeout has passed. The extra
+// time lets the callee's more specific error arrive before the caller times out.
 const callGrace = 200 * time.Millisecond
 
 // begin assigns an ID to a call and registers it as pending. It returns false if the node is
@@ -67,8 +67,8 @@ func (b *calls) take(to base.NodeID, id uint64) *call {
 	return c
 }
 
-// takeAll removes and returns the pending calls for which over returns true, oldest first. It scans
-// all calls, but runs so rarely that this is cheaper than keeping them sorted by deadline.
+// takeAll removes and returns the pending calls that match the predicate, oldest first. It scans
+// all calls. It runs so rarely that a scan is cheaper than keeping the calls sorted by deadline.
 func (b *calls) takeAll(over func(*call) bool) (list []*call) {
 	b.mu.Lock()
 	for id, c := range b.pending {
@@ -97,8 +97,8 @@ func (b *calls) reply(from base.NodeID, m *wire.Reply) {
 // mutates reports whether a method changes the cluster's data.
 func mutates(m wire.Method) bool { return m == wire.MethodPropose || m == wire.MethodPlacement }
 
-// lost returns the error for a call that was sent but got no response. reason is a verb phrase that
-// follows "node N".
+// lost returns the error for a call that was sent but got no response. The reason argument
+// completes the sentence "node N ...", for example with "disconnected".
 func (c *call) lost(reason string) *fault.Error {
 	switch c.method {
 	case wire.MethodPropose:

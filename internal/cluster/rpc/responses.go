@@ -18,7 +18,7 @@ import (
 const partSize = 1 << 20
 
 // maxQueuedResponseBytes limits the total size of the responses that wait for space in the
-// transport's queues. A single response may exceed it.
+// transport's queues. A larger response is accepted if no other response is waiting.
 const maxQueuedResponseBytes = 64 << 20
 
 // responseOverheadBytes estimates the memory that a queued response uses in addition to its body.
@@ -119,7 +119,7 @@ const partTimeout = 5 * time.Second
 type parts struct {
 	body  []byte
 	total uint64          // size of the complete body; 0 until the first part arrives
-	held  *admission.Pool // the pool from which total bytes are reserved
+	held  *admission.Pool // the memory pool in which the complete body's size is reserved
 }
 
 // begin reserves memory for the complete response. It returns false if the pool is exhausted.

@@ -52,8 +52,9 @@ type Peers struct {
 func New(o Options) *Peers {
 	p := &Peers{opts: o, stop: make(chan struct{})}
 	p.calls.pending = make(map[uint64]*call)
-	// Seed call IDs from the wall clock, so that they exceed those used before a restart, and a
-	// delayed response cannot match a new call. No process uses a million IDs per millisecond.
+	// Seed call IDs from the wall clock, so that they exceed the IDs used before a restart. A
+	// delayed response to an old call then cannot match a new call. The seed grows by about a
+	// million per millisecond, which is faster than any process uses IDs.
 	p.calls.last.Store(uint64(max(0, o.Clock.WallMS())) << 20)
 	return p
 }
@@ -101,9 +102,10 @@ func (p *Peers) Close() {
 // calls and for anything else that other nodes refer to by ID, such as sessions.
 func (p *Peers) Number() uint64 { return p.calls.last.Add(1) }
 
-// Call invokes a method on a node, which may be the local one, and passes the response to done. If
-// no response arrives, the error is UnknownOutcome if the call may have changed the cluster's data.
-// It is Unavailable if the call was not executed or is safe to retry.
+// Call invokes a method on a node, which may be the local node, and passes the response to done. If
+// no response arrives, done receives one of these errors:
+//   - UnknownOutcome, if the call may have changed the cluster's data.
+//   - Unavailable, if the call was not executed or is safe to retry.
 func (p *Peers) Call(to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done) {
 	p.call(transport.ClassCalls, to, m, r, body, timeout, done)
 }
@@ -178,9 +180,9 @@ func (p *Peers) Lost(n base.NodeID) {
 	}
 }
 
-// Unsent reports that the transport dropped queued messages to a node, and fails the calls among
-// them as definitely not sent. Other pending calls to that node are unaffected, because one that is
-// about to be queued may still be sent.
+// Unsent reports that the transport has dropped queued messages to a node. The calls among those
+// messages fail as definitely not sent. Other pending calls to the node stay pending, because they
+// may be about to be queued and may still be sent.
 func (p *Peers) Unsent(n base.NodeID, msgs []wire.Message) {
 	for i := range msgs {
 		if m := msgs[i].Call; m != nil {

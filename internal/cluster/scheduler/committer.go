@@ -20,18 +20,18 @@ type save struct {
 }
 
 // Committer implements group commit for a node's log store. It writes the batches of all workers in
-// submission order, with one fsync for all that are queued. Workers keep running meanwhile, so an
-// fsync delays only the messages that depend on it. The queue has no size limit of its own;
-// replicas bound it through replica.Options.Unsaved.
+// submission order, and all queued batches share one fsync. Workers keep running during the fsync,
+// so it delays only the messages that depend on it. The queue has no size limit of its own; the
+// memory pool replica.Options.Unsaved bounds it.
 type Committer struct {
 	transport transport.Transport
 	fatal     func(error)
 
 	mu     sync.Mutex
 	queue  []*save
-	taken  []*save // the saves of the commit in progress
+	taken  []*save // the log writes of the group commit in progress
 	spare  []*save
-	late   int  // number of messages waiting for the saves in queue and taken
+	late   int  // number of messages that wait for queued or in-progress log writes
 	busy   bool // a commit is in progress; stays true after a failure
 	closed bool
 	signal chan struct{} // capacity 1
@@ -39,20 +39,21 @@ type Committer struct {
 	failed error // first log store error; nothing is written or sent after it (S6)
 }
 
-// maxLateMessages limits the messages that wait for saves. Above it, the messages of further
-// iterations are dropped. While an fsync hangs, other nodes keep sending requests, and each one
-// queues a response here. Dropping a response is safe: its recipient retries as if the network had
-// lost it.
+// maxLateMessages limits the number of messages that wait for log writes. Once the limit is
+// reached, further messages are dropped. The limit is needed because other nodes keep sending
+// requests while an fsync hangs, and each request queues a response here. Dropping a response is
+// safe: its recipient retries as if the network had lost it.
 const maxLateMessages = 1 << 16
 
-// NewCommitter returns a committer that uses t to send the messages that waited for a save. If the
-// log store fails, it calls fatal once, and the node must then stop. Drive it with Run or Commit.
+// NewCommitter returns a committer. The transport t sends the messages that had to wait for a log
+// write. If the log store fails, the committer calls fatal once, and the node must then stop. Drive
+// the committer with Run or Commit.
 func NewCommitter(t transport.Transport, fatal func(error)) *Committer {
 	return &Committer{transport: t, fatal: fatal, signal: make(chan struct{}, 1), done: make(chan struct{})}
 }
 
-// submit queues a save, whose batch must be finalized. If the batch is empty and no earlier save is
-// pending, submit completes the save immediately.
+// submit queues a log write, whose batch must be finalized. If the batch is empty and no earlier
+// write is pending, the write completes immediately.
 func (c *Committer) submit(s *save) {
 	c.mu.Lock()
 	idle := len(c.queue) == 0 && !c.busy
@@ -73,16 +74,16 @@ func (c *Committer) submit(s *save) {
 	}
 }
 
-// Pending reports whether any save is queued or in progress. The simulator uses it.
+// Pending reports whether any log write is queued or in progress. The simulator uses it.
 func (c *Committer) Pending() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.queue)+len(c.taken) > 0
 }
 
-// Take moves all queued saves into a new commit, unless one is in progress. Commit calls it. The
-// simulator calls it earlier, to model that saves that arrive during an fsync must wait for the
-// next one.
+// Take moves all queued log writes into a new group commit, unless a commit is already in progress.
+// Commit normally calls Take itself. The simulator calls Take ahead of Commit to model a slow
+// fsync: writes that arrive between the two calls must wait for the next commit.
 func (c *Committer) Take() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -92,8 +93,8 @@ func (c *Committer) Take() {
 	}
 }
 
-// Commit writes the saves that Take selected, with one fsync if any of them requires it. It then
-// sends the messages that waited for them and notifies the workers.
+// Commit performs the log writes that Take selected, with at most one fsync. It then sends the
+// messages that were waiting for those writes, and notifies the workers.
 func (c *Committer) Commit() {
 	c.Take()
 	saves := c.taken
@@ -113,7 +114,8 @@ func (c *Committer) Commit() {
 	c.mu.Unlock()
 }
 
-// release sends the messages that waited for a save, and notifies the save's worker.
+// release sends the messages that waited for a log write, and notifies the worker that submitted
+// the write.
 func (c *Committer) release(s *save) {
 	if s.err == nil {
 		s.late.flush(c.transport)
@@ -166,7 +168,8 @@ func (c *Committer) commitRecovering() {
 	c.Commit()
 }
 
-// Close waits until all queued saves are written and Run has returned. Close the workers first.
+// Close waits until all queued log writes have completed and Run has returned. Close the workers
+// first.
 func (c *Committer) Close() {
 	c.mu.Lock()
 	c.closed = true

@@ -30,8 +30,9 @@ func newMailbox(limit int) *mailbox {
 	return &mailbox{limit: limit, signal: make(chan struct{}, 1)}
 }
 
-// post adds an item, and returns false if the mailbox is full or closed. The limit does not apply
-// to responses, to mail from the committer or to mail for the worker itself, because those are few.
+// post adds an item, and returns false if the mailbox is full or closed. Three kinds of mail are
+// exempt from the size limit, because their volume is low: responses, mail from the committer, and
+// mail for the worker itself.
 func (b *mailbox) post(m mail) bool {
 	b.mu.Lock()
 	if b.closed || (m.run == nil && m.saved == nil && !m.isResponse && len(b.items) >= b.limit) {

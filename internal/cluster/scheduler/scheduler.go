@@ -42,10 +42,10 @@ type Replica interface {
 	// this iteration.
 	Deliver(now clock.Mono, item Item) bool
 	// Tick is called once per tick interval, or less often while the replica is quiescent. Missed
-	// ticks are skipped. The result has the same meaning as that of Deliver.
+	// ticks are skipped. Tick reports whether the replica has work to do in this iteration.
 	Tick(now clock.Mono) bool
-	// Quiescent reports, after a tick, whether the replica can do without ticks for a long time,
-	// provided that it receives nothing in the meantime.
+	// Quiescent is called after a tick. It reports whether the replica is idle and can do without
+	// ticks for a long time. Normal ticks resume as soon as the replica receives anything.
 	Quiescent() bool
 	// Notify is called at the time that Wake returned, or later.
 	Notify(now clock.Mono)
@@ -57,8 +57,8 @@ type Replica interface {
 	// Wake returns when to call Notify, or 0 for never. It is called after Finish, and the result
 	// stays in effect until the replica takes part in another iteration.
 	Wake(now clock.Mono) clock.Mono
-	// Saved is called in a later iteration, once the writes of an iteration in which the replica
-	// called NotifySaved are durable. There is one call per such iteration, in order.
+	// Saved reports that an earlier iteration's log writes are durable. It is called once for each
+	// iteration in which the replica called NotifySaved, in the order of those iterations.
 	Saved(now clock.Mono)
 	// Stop fails all waiting requests. No other call follows it.
 	Stop()
@@ -129,8 +129,8 @@ type Options struct {
 }
 
 // Worker is an event loop that owns and runs a set of replicas. An iteration involves only the
-// replicas that have work after a mailbox item, a tick, a wake-up or a completed save, so idle
-// replicas cost it nothing.
+// replicas that have work to do, so idle replicas cost nothing. Work comes from mailbox items,
+// ticks, wake-ups and completed log writes.
 type Worker struct {
 	opts        Options
 	box         *mailbox
@@ -139,8 +139,8 @@ type Worker struct {
 	active      []*member // the replicas that take part in the current iteration
 	spare       []*member
 	iteration   Iteration
-	begun       uint64       // number of saves submitted to the committer
-	ended       uint64       // number of saves that the committer has completed
+	begun       uint64       // number of log writes submitted to the committer
+	ended       uint64       // number of log writes that the committer has completed
 	saveWaiters []saveWaiter // callbacks registered by AfterSaves, oldest first
 	running     base.RangeID // the range whose replica is being called, or 0; for panic reports
 	failed      bool
@@ -164,14 +164,14 @@ func NotHosted(r base.RangeID) *fault.Error {
 }
 
 // Post queues an item for the replica of a range. It returns false if the mailbox is full. If the
-// worker does not own the range, it later rejects the item.
+// worker does not own the range, the worker rejects the item later.
 func (w *Worker) Post(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item})
 }
 
 // Respond queues the response to one of a replica's own requests. It ignores the mailbox limit,
-// because the replica waits for the response without a deadline and bounds its outstanding requests
-// itself.
+// because the replica would wait indefinitely for a dropped response. The replica limits its own
+// outstanding requests, so responses cannot pile up.
 func (w *Worker) Respond(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item, isResponse: true})
 }
@@ -205,12 +205,13 @@ func (w *Worker) Remove(id base.RangeID) {
 
 // saveWaiter is a callback registered by AfterSaves.
 type saveWaiter struct {
-	after uint64 // call f once this many saves have completed
+	after uint64 // call f once Worker.ended reaches this value
 	f     func(error)
 }
 
-// AfterSaves calls f once, on the worker, when all saves submitted so far have been written and
-// published. If one of them fails, f receives an error. Call it through Do.
+// AfterSaves calls f once, on the worker, when all log writes submitted so far have completed and
+// are visible to readers. If one of the writes fails, f receives an error. Call AfterSaves through
+// Worker.Do.
 func (w *Worker) AfterSaves(f func(error)) {
 	w.saveWaiters = append(w.saveWaiters, saveWaiter{w.begun, f})
 	w.runSaveWaiters()
@@ -224,8 +225,8 @@ func (w *Worker) runSaveWaiters() {
 	}
 }
 
-// activate adds a replica to the current iteration or, if that is already finishing, to the next
-// one.
+// activate adds a replica to the current iteration. If that iteration is already finishing, the
+// replica joins the next iteration instead.
 func (w *Worker) activate(m *member) {
 	if !m.active {
 		m.active = true
@@ -314,8 +315,8 @@ func (w *Worker) saved(now clock.Mono, s *save) {
 }
 
 // iterateRecovering calls Iterate and recovers from panics. A replica panics if it cannot continue,
-// for example because it cannot read its log. That stops the node, because the other replicas may
-// be only halfway through the iteration, so nothing from the iteration is saved or sent. The
+// for example because it cannot read its log. The other replicas may then be only halfway through
+// the iteration. Nothing from the iteration is therefore saved or sent, and the node stops. The
 // simulator calls Iterate directly and sees the panic.
 func (w *Worker) iterateRecovering() (again bool) {
 	defer func() {
@@ -426,7 +427,8 @@ func (w *Worker) drainMail(m mail) {
 	}
 }
 
-// stop stops a replica. A replica that has panicked may panic again.
+// stop stops a replica. It recovers from panics, because a replica that has already panicked may
+// panic again while stopping.
 func (w *Worker) stop(id base.RangeID) {
 	defer func() {
 		if cause := recover(); cause != nil && !w.failed {

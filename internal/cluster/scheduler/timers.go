@@ -17,8 +17,8 @@ type member struct {
 	wakeAt    clock.Mono
 }
 
-// timer is an entry in the worker's timing wheel: a replica's tick if ticks is set, and otherwise
-// its wake-up.
+// timer is an entry in the worker's timing wheel. It schedules a replica's next tick if the field
+// ticks is true, and otherwise the replica's wake-up.
 type timer struct {
 	*member
 	ticks bool

@@ -1,6 +1,7 @@
 // Package sessions carries event deliveries from the leaders of ranges to the gateways. A session
-// is one gateway subscription at one leader. On the gateway's node, the package routes each
-// session's deliveries to its subscription. Package dispatch decides which events a session gets.
+// connects one subscription on a gateway to one range leader. On the gateway's node, this package
+// routes each session's deliveries to the subscription. Package dispatch decides which events a
+// session gets.
 package sessions
 
 import (
@@ -18,8 +19,8 @@ import (
 // Sink receives the deliveries of a session. Each leader calls it from one goroutine at a time. Its
 // methods must not block.
 type Sink interface {
-	// Deliver receives a batch of deliveries. first is the sequence number of the first one within
-	// the session.
+	// Deliver receives a batch of deliveries. Deliveries are numbered consecutively within a
+	// session, and the argument first is the number of deliveries[0].
 	Deliver(first uint64, deliveries []wire.Delivery)
 	// End reports that the leader has ended the session.
 	End(why *fault.Error)
@@ -81,16 +82,16 @@ func (s *Sessions) end(_ base.NodeID, c *wire.Call, _ rpc.Done) {
 	}
 }
 
-// Send sends a leader's batch of deliveries to the session's gateway, and returns nil. If the batch
-// cannot be sent, it returns an item that the caller should post to the range's replica, which
-// takes the deliveries back.
+// Send sends a leader's batch of deliveries to the session's gateway, and returns nil on success.
+// If the batch cannot be sent, Send returns a mailbox item. The caller should post that item to the
+// range's replica, so that the events can be delivered again.
 func (s *Sessions) Send(r base.RangeID, out dispatch.Batch) replica.Item {
 	if out.Session.Gateway == s.node {
 		sink := s.sink(out.Session.ID)
 		switch {
 		case sink == nil:
-			// The gateway closes a session at the leader before it unregisters the sink, but that
-			// call may have been lost.
+			// The gateway no longer has this session. It asked the leader to close the session
+			// before it unregistered the sink, but that request may have been lost.
 			return replica.SessionClose{Session: out.Session, Returned: []wire.Numbers{numbers(&out)}}
 		case out.Deliveries == nil:
 			sink.End(out.End)

@@ -21,7 +21,8 @@ func (p *rateLimiter) limit(rate uint64) {
 	p.rate = rate
 }
 
-// take admits n bytes, and returns how long the caller must wait for the bytes admitted earlier.
+// take admits a transfer of n bytes. It returns how long the caller must wait before transferring
+// them, so that earlier transfers can finish at the configured rate.
 func (p *rateLimiter) take(now clock.Mono, n int) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -30,8 +30,8 @@ type incoming struct {
 	lastFileAt clock.Mono     // when the latest file arrived; guarded by arrivals.mu
 	state      *command.State // nil until the final file has arrived; guarded by arrivals.mu
 
-	// adding is held while a file is being staged. A sender whose call timed out may resend the
-	// file or start over in the meantime.
+	// adding is locked while a file is being staged. The lock is needed because a sender whose call
+	// timed out may concurrently resend the file or restart the snapshot.
 	adding sync.Mutex
 	files  *statestore.Installer
 }
@@ -46,7 +46,7 @@ func (in *incoming) add(f statestore.File) error {
 // Install makes the snapshot and the state record visible and durable, atomically.
 func (in *incoming) Install(stateRecord []byte) error { return in.files.Install(stateRecord) }
 
-// Abort drops the staged files. It waits for a file that is being staged.
+// Abort drops the staged files. If a file is being staged, Abort first waits for that to finish.
 func (in *incoming) Abort() {
 	in.adding.Lock()
 	defer in.adding.Unlock()
@@ -54,8 +54,8 @@ func (in *incoming) Abort() {
 }
 
 // begin returns the incoming snapshot that a file belongs to, or nil if the snapshot's first file
-// was never received. A file of a different snapshot aborts the one in progress for that range, and
-// so does any first file.
+// was never received. A range has at most one incoming snapshot. That snapshot is aborted if a
+// first file arrives, or if a file of a different snapshot arrives.
 func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.NodeID, m *wire.SnapshotFile) *incoming {
 	b.mu.Lock()
 	in := b.ranges[m.Range]
@@ -94,8 +94,8 @@ func (b *arrivals) drop(which func(base.RangeID, *incoming) bool) {
 	}
 }
 
-// abandonTimeout is how long after its latest file an incomplete snapshot is discarded. It exceeds
-// the time for which a sender retries a file.
+// abandonTimeout is how long an incomplete snapshot is kept after its most recent file arrived. The
+// timeout is longer than a sender keeps retrying one file.
 const abandonTimeout = 2 * maxFileAttempts * (fileTimeout + fileRetryDelay)
 
 // Tidy deletes the staged files of snapshots whose senders have stopped sending. Call it
@@ -105,7 +105,8 @@ func (s *Snapshots) Tidy() {
 	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.lastFileAt.Add(abandonTimeout) < now })
 }
 
-// take removes and returns the fully received snapshot of a range at mark, or nil if there is none.
+// take removes and returns a range's fully received snapshot for the given log position. It returns
+// nil if there is no such snapshot.
 func (b *arrivals) take(r base.RangeID, mark base.LogMark) *incoming {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -117,8 +118,9 @@ func (b *arrivals) take(r base.RangeID, mark base.LogMark) *incoming {
 	return in
 }
 
-// expect checks, on the first file of a snapshot for a new replica, that the replica can be created
-// on this node. This avoids transferring a snapshot that cannot be used.
+// expect checks that this node can create the replica that a snapshot is meant for, to avoid
+// transferring a snapshot that cannot be used. The check runs only for the first file, and only if
+// the replica does not exist yet.
 func (s *Snapshots) expect(m *wire.SnapshotFile) error {
 	if s.store.Replica(m.Range) != nil || m.Seq > 0 {
 		return nil
@@ -138,8 +140,8 @@ func (s *Snapshots) receive(from base.NodeID, c *wire.Call) error {
 	if err == nil {
 		err = s.takeFile(from, &m)
 	}
-	// Keep the staged files after an Invalid error. It may come from a delayed duplicate of an
-	// earlier file, whose result the sender no longer awaits.
+	// Keep the staged files after an Invalid error. The cause may be a delayed duplicate of an
+	// earlier file. The sender ignores the response to such a duplicate and continues the transfer.
 	if err != nil && fault.KindOf(err) != fault.Invalid {
 		s.incoming.drop(func(r base.RangeID, in *incoming) bool {
 			return r == m.Range && in.from == from && in.id == m.ID
@@ -180,7 +182,8 @@ func (s *Snapshots) takeFile(from base.NodeID, m *wire.SnapshotFile) error {
 }
 
 // Arrived handles the replication message that follows the files of a snapshot. It passes the
-// snapshot to the range's replica or, if there is none, creates the replica from it.
+// snapshot to the range's replica. If this node has no such replica, Arrived creates the replica
+// from the snapshot.
 func (s *Snapshots) Arrived(m *replication.Message) {
 	in := s.incoming.take(m.Range, m.Snapshot.Mark)
 	if in == nil {

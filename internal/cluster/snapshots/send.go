@@ -54,7 +54,7 @@ const (
 	fileRetryDelay  = time.Second
 )
 
-// next reads and sends the next file. The acknowledgement triggers the one after it.
+// next reads and sends the next file. When the receiver acknowledges the file, next runs again.
 func (t *sending) next() {
 	f, err := t.reader.Next()
 	if err != nil {

@@ -29,7 +29,7 @@ type Options struct {
 	Transport transport.Transport
 	// Memory is the memory pool for outgoing snapshots.
 	Memory *admission.Pool
-	// After runs a function that may block, after a delay and on another goroutine.
+	// After calls a function on another goroutine after a delay. The function may block.
 	After   func(time.Duration, func())
 	Logger  *slog.Logger
 	Observe *observe.Listener
@@ -39,17 +39,17 @@ type Options struct {
 type Store interface {
 	// Replica returns the published state of a range's local replica, or nil if there is none.
 	Replica(r base.RangeID) *replica.Visible
-	// Submit queues an item for a range's replica, or rejects the item if that fails.
+	// Submit queues an item for a range's replica. If the item cannot be queued, Submit rejects it.
 	Submit(r base.RangeID, item replica.Item)
 	// Respond queues a response that a replica is waiting for, even if its mailbox is full.
 	Respond(r base.RangeID, item replica.Item)
 	// DiskScarce returns an error if there is too little disk space to accept new data for a range.
 	DiskScarce(r base.RangeID) error
-	// Expect returns an error if the replica id cannot currently be created on this node from a
-	// snapshot with state st.
+	// Expect returns an error if this node cannot currently create the replica with the given ID
+	// from a snapshot whose state is st.
 	Expect(st *command.State, id base.ReplicaID) error
-	// Begin creates the replica id from a fully received snapshot. If it cannot, it discards the
-	// files.
+	// Begin creates the replica with the given ID from a fully received snapshot. If the replica
+	// cannot be created, Begin discards the snapshot's files.
 	Begin(st *command.State, id base.ReplicaID, files replica.Installer)
 }
 

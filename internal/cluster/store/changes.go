@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// ChangeSet collects the ranges whose local replicas have changed since the last call of Take. It
-// lets heartbeats to placement skip idle ranges.
+// ChangeSet collects the ranges whose local replicas have changed since the last call of Take. The
+// node uses it to leave idle ranges out of its heartbeats to the placement service.
 type ChangeSet struct {
-	Urgent chan struct{} // signalled when a change should be reported to placement immediately
+	Urgent chan struct{} // signalled when the placement service should learn of a change at once
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]bool

@@ -39,8 +39,8 @@ func (d *Disk) Set(c allocator.Capacity) {
 	if (old == nil) != (f == nil) {
 		d.observe.DiskScarce(observe.Space{Scarce: f != nil, Free: c.DiskFree, Reserve: c.Reserve()})
 	}
-	// Drop backup snapshots only when a threshold is crossed, so that a node that stays low on
-	// space can still be backed up.
+	// Drop the engine snapshots of backups only at the moment when free space falls below a
+	// threshold. A node that stays low on space can then still be backed up.
 	if old == nil && f != nil || full && !wasFull {
 		d.dropBackups()
 	}

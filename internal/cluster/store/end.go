@@ -11,11 +11,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// endRanges prepares the ranges in a span for deletion. It acts on those that this node leads,
-// without waiting, and the caller polls for progress. If Close is set, it closes the ranges to new
-// writes, and returns those that are closed and that no transaction needs. Otherwise it seals their
-// logs, and returns those that are already sealed. It finds the ranges among the local replicas,
-// because placement may not know about the latest split.
+// endRanges prepares the ranges in a span for deletion. It starts the work on the ranges that this
+// node leads and does not wait, so the caller must poll. The request's Close field selects the
+// step:
+//   - If Close is true, endRanges closes the ranges to new writes. It returns the closed ranges
+//     that no transaction needs any more.
+//   - If Close is false, endRanges seals each range's log by appending a final entry. It returns
+//     the ranges that are already sealed.
+//
+// The ranges are looked up among the local replicas, because the placement service may not know
+// about the latest split.
 func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.EndRanges
 	if err := m.Decode(c.Body); err != nil {

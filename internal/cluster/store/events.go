@@ -16,7 +16,7 @@ import (
 )
 
 // ReadEvents evaluates an event query on one engine snapshot of the local replica. The caller must
-// first wait for the replica to apply up to a read index; see Allow.
+// first wait for the replica to apply up to a read index; see AwaitReadIndex.
 func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventReadReply, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
@@ -134,7 +134,7 @@ func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			return
 		}
 		h.serveRead(c, req.Scans(), done, func(reserve func(int) error) ([]byte, error) {
-			if err := reserve(2 * timeline.MaxPageBytes); err != nil { // one page as read, and one encoded
+			if err := reserve(2 * timeline.MaxPageBytes); err != nil { // the page, plus its encoded copy
 				return nil, err
 			}
 			reply, err := h.store.ReadEvents(c.Range, req)

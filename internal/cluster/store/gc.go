@@ -18,11 +18,11 @@ import (
 // Collect configures MVCC garbage collection. The zero value selects the defaults; the simulator
 // uses shorter intervals.
 type Collect struct {
-	Interval        time.Duration // interval between the starts of rounds over all ranges; default 10 s
-	MinBytes        int64         // minimum bytes of old versions that justify a pass; default 1 MiB
+	Interval        time.Duration // how often a round over all ranges starts; default 10 s
+	MinBytes        int64         // bytes of old versions below which a range is skipped; default 1 MiB
 	VersionsPerStep int           // number of versions that one step examines; default 1024
-	// PieceBytes is how many bytes of versions a pass scans before it compacts that part of the
-	// range to reclaim disk space. The default is 64 MiB.
+	// PieceBytes is how many bytes of versions the collector scans in a range before it compacts
+	// the scanned keys to reclaim disk space. The default is 64 MiB.
 	PieceBytes int64
 	Pause      time.Duration // delay between steps, which leaves capacity for clients; default 5 ms
 }
@@ -49,8 +49,9 @@ type collector struct {
 	last        map[base.RangeID]passRecord
 }
 
-// passRecord describes the last completed pass over a range. That pass left the versions between
-// limit and clock (the range clock when it began) in place.
+// passRecord describes the last completed garbage collection pass over a range. The field limit is
+// the timestamp up to which the pass deleted old versions. The field clock is the range clock when
+// the pass began. Versions between the two timestamps were left in place.
 type passRecord struct {
 	limit, clock base.Timestamp
 	at           clock.Mono
@@ -65,8 +66,8 @@ type pass struct {
 	finished  bool      // the scan has reached the end of the range
 	walk      *mvcc.Collection
 	freed     int64      // bytes deleted in the current piece
-	toCompact *base.Span // a finished piece that still has to be compacted
-	old       int64      // bytes of old versions found in finished pieces
+	toCompact *base.Span // keys that have been scanned but not compacted yet
+	old       int64      // bytes of superseded versions found in the completed pieces of the scan
 }
 
 // beginRound starts a round over all ranges, unless one is in progress or the last one began
@@ -111,7 +112,7 @@ func (c *collector) beginNextPass() {
 // gcLimit returns the timestamp up to which a replica may delete overwritten versions (K8).
 func gcLimit(v *replica.Visible) base.Timestamp {
 	limit := command.Collectable(v.GCThreshold, v.Clock)
-	if v.Locks > 0 { // a transaction that holds locks may still commit below the limit
+	if v.Locks > 0 { // a transaction that holds locks may still commit with a timestamp below limit
 		limit = min(limit, v.Settled)
 	}
 	return limit
@@ -126,9 +127,11 @@ func (c *collector) oracleMS(now clock.Mono) int64 {
 	return ms + now.Sub(at).Milliseconds()
 }
 
-// worthwhile reports whether a range needs a pass: it has many old versions, and enough of them
-// have become collectable since the last pass. A large enough range whose old versions have not
-// been counted also needs a pass, to count them.
+// worthwhile reports whether a range needs a garbage collection pass. There are two cases:
+//   - The range has many old versions, and enough of them have become collectable since the last
+//     pass.
+//   - The range has at least MinBytes of data and the size of its old versions is unknown. The pass
+//     then measures that size.
 func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
 	least := c.s.opts.Collect.MinBytes
 	if !v.OldCounted {
@@ -141,15 +144,17 @@ func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.
 	if limit < v.GCThreshold && v.Serving {
 		c.raiseClock(now, v)
 	}
-	// A pass normally requires a quarter of the history left by the last pass to be collectable.
-	// After a while, also collect a smaller remainder below the GC threshold.
+	// The last pass left a time window of history in place. Normally, wait until a quarter of that
+	// window has become collectable. As an exception, collect a smaller window if it reaches the GC
+	// threshold and the last pass was at least HistoryKept ago.
 	remainder := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
 	return limit > last.limit && (remainder || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
-// raiseClock advances the clock of an idle range once all versions below its GC threshold are old
-// enough to collect. The range clock stops when there are no writes, so the most recent of those
-// versions would otherwise never be collected.
+// raiseClock advances the range clock of an idle range, so that garbage collection can proceed up
+// to the GC threshold. A version is collectable only once it is HistoryKept older than the range
+// clock, and that clock stops when there are no writes. raiseClock acts once the oracle's time is
+// HistoryKept past the GC threshold.
 func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
 	enough := v.GCThreshold.Millis() + command.HistoryKept.Milliseconds()
 	if v.Clock.Millis() > enough || c.oracleMS(now) <= enough {
@@ -163,8 +168,8 @@ func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
 	c.s.Propose(0, v.Descriptor.Range, env, now.Add(countTimeout), func(command.Result, error) {})
 }
 
-// step runs the next step of the current pass. err is the result of the previous step. If the pass
-// has failed or finished, step starts the next one.
+// step runs the next step of the current garbage collection pass. err is the result of the previous
+// step. If the pass has failed or finished, step starts the pass over the next range.
 func (c *collector) step(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -190,8 +195,8 @@ func (c *collector) step(err error) {
 	c.beginNextPass()
 }
 
-// walk scans the next versions and sends the garbage among them to the replica. It schedules the
-// next step for after the replica has deleted them.
+// walk scans the next batch of versions, and sends the collectable versions to the replica for
+// deletion. The next step runs after the replica has deleted them.
 func (c *collector) walk() (err error) {
 	p, o := c.pass, &c.s.opts
 	if p.walk == nil {
@@ -215,7 +220,8 @@ func (c *collector) walk() (err error) {
 	}}
 	p.finished = !more
 	if p.finished && !p.initial.OldCounted {
-		// Writes during the pass can make this correction slightly inaccurate.
+		// Correct the replica's running total of superseded bytes to the total that this pass
+		// measured. Writes during the pass can make the correction slightly inaccurate.
 		item.Counted, item.Missing = true, p.old-p.initial.Old
 	}
 	if len(garbage.Keys) == 0 && !item.Counted {
@@ -226,8 +232,9 @@ func (c *collector) walk() (err error) {
 	return nil
 }
 
-// endPiece finishes the current piece, and marks it for compaction if at least an eighth of it was
-// deleted. The next piece starts at the key next.
+// endPiece finishes the current piece of the scan. If at least an eighth of the piece's bytes were
+// deleted, the piece is marked for compaction. The argument next is the key at which the following
+// piece starts.
 func (p *pass) endPiece(next []byte) {
 	if p.freed >= p.walk.Bytes/8 && p.freed > 0 {
 		p.toCompact = &base.Span{Start: p.remaining.Start, End: next}
@@ -240,8 +247,9 @@ func (p *pass) endPiece(next []byte) {
 	p.walk, p.freed, p.remaining.Start = nil, 0, next
 }
 
-// compactPiece compacts the last finished piece to reclaim its disk space. That can take a minute,
-// so it releases c.mu meanwhile and close does not wait for it.
+// compactPiece compacts the most recently scanned piece of the range to reclaim its disk space.
+// Compaction can take a minute, so compactPiece releases c.mu while it runs, to avoid blocking
+// collector.close.
 func (c *collector) compactPiece() error {
 	span := c.pass.toCompact
 	if span == nil {

@@ -13,12 +13,12 @@ type OpenEvent struct {
 	OnlyIf    []byte // the encoded guard; see mvcc.Guard
 }
 
-// OpenEvents calls fn for each due event of a range whose guard is undecided, until fn returns
-// false. It finds none unless this node leads the range.
+// OpenEvents calls fn for each due event of a range whose guard has not been evaluated, until fn
+// returns false. If this node does not lead the range, OpenEvents does nothing.
 //
 // The range clock may run ahead of the oracle, so an event is included only once the oracle has
-// also reached its due time. No timestamp below the due time can be issued after that, so the guard
-// sees everything that was written before the event fell due.
+// also reached the event's due time. From then on, the oracle issues no timestamp below the due
+// time. The guard therefore sees everything that was written before the event fell due.
 func (s *Store) OpenEvents(r base.RangeID, fn func(OpenEvent) bool) error {
 	if v := s.Replica(r); v == nil || !v.Serving {
 		return nil

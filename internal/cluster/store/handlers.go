@@ -169,8 +169,8 @@ func (h handlers) remove(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// fence makes a replica stop participating in its chain, and responds once that is durable. Writes
-// to the chain are stalled until then.
+// fence makes a replica stop participating in its chain, and responds once the replica has durably
+// recorded that it has stopped. Writes to the chain are stalled until then.
 func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Fence
 	err := m.Decode(c.Body)
@@ -184,7 +184,8 @@ func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.awaitFence(c.Range, m.Epoch, h.peers.Deadline(c), done)
 }
 
-// fencePollInterval is how often awaitFence checks whether a fence is durable.
+// fencePollInterval is how often awaitFence checks whether a replica has durably stopped
+// participating in its chain.
 const fencePollInterval = 2 * time.Millisecond
 
 func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, done rpc.Done) {

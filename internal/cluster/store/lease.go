@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Lease allows a node's chain replicas to serve reads without contacting other nodes (C4).
-// Placement grants it in the response to a heartbeat, and does not remove a replica from its chain
-// while that replica could still serve reads under the lease.
+// Lease allows a node's chain replicas to serve reads without contacting other nodes (C4). The
+// placement service grants the lease in its response to a heartbeat. It does not remove a replica
+// from its chain while that replica could still serve reads under the lease.
 type Lease struct {
 	Sent   clock.Mono // when the node sent the heartbeat
 	Until  clock.Mono
@@ -23,9 +23,9 @@ type lease struct {
 	steady clock.Steady
 }
 
-// current returns the most recent lease, which may have expired. It returns nil if there is none,
-// or if the node has been paused since the lease began. The caller must read the clock first,
-// because that is what detects a pause.
+// current returns the most recent lease, which may have expired. It returns nil if there is no
+// lease, or if the node's process has been suspended since the lease began. The caller must read
+// the clock first, because suspensions are detected when the clock is read.
 func (l *lease) current() *Lease {
 	if last := l.last.Load(); last != nil && l.steady.Since(last.Sent) {
 		return last
@@ -33,8 +33,8 @@ func (l *lease) current() *Lease {
 	return nil
 }
 
-// of returns a function that reports the node's lease if it covers range r, and zeros otherwise.
-// See replication.Start.
+// of returns a function that reports the node's lease for range r. That function returns zeros if
+// no lease covers the range. See replication.Start.
 func (l *lease) of(r base.RangeID) func() (sent, until clock.Mono) {
 	return func() (sent, until clock.Mono) {
 		if last := l.current(); last != nil && !slices.Contains(last.Except, r) {

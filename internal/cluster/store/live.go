@@ -9,12 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// countTimeout is the deadline for proposing the result of a count of live bytes.
+// countTimeout is the timeout for proposing the command that records a range's counted live bytes.
 const countTimeout = 5 * time.Second
 
 // liveCounter counts the live bytes (keys and their newest values) of the ranges that this node
-// leads, one range at a time, in the background. The number is unknown for a new range and after a
-// split.
+// leads. It works in the background, on one range at a time. A count is needed for a new range and
+// after a split.
 type liveCounter struct {
 	busy   sync.Mutex // held during a count
 	closed atomic.Bool

@@ -65,7 +65,7 @@ func (o *oldestLocks) visit(s *Store, d *base.RangeDescriptor, req *wire.LocksRe
 func (o *oldestLocks) trim() { o.List = wire.Oldest(o.List, o.limit) }
 
 // parts returns the state of the requested transaction parts, as recorded in the ranges that this
-// node leads. A part is a two-phase transaction's share of one range.
+// node leads. A part is the portion of a two-phase transaction that falls into one range.
 func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	req := new(wire.PartsRequest)
 	if err := req.Decode(c.Body); err != nil {

@@ -68,13 +68,13 @@ func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 }
 
 // keepEntries returns how many applied entries a newly opened replica keeps in its log for slow
-// followers. The log store keeps the position of every entry in memory, so nodes with many replicas
-// keep fewer per log: about a million in total.
+// followers. The log store keeps the position of every entry in memory. A node with many replicas
+// therefore keeps fewer entries per log, aiming at about a million entries across all logs.
 func keepEntries(replicas int) uint64 { return uint64(min(max((1<<20)/(replicas+1), 128), 4096)) }
 
 // own returns this node's replica in a range descriptor. It fails if the replica belonged to an
-// earlier instance of this node, because that replica may have cast votes and acknowledged entries
-// that this instance does not remember.
+// earlier instance of this node, from before the node lost its data. That replica may have cast
+// votes and acknowledged entries that this instance does not remember.
 func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	r, ok := d.ReplicaOn(s.opts.Node)
 	if !ok {
@@ -159,9 +159,9 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	return nil
 }
 
-// follow passes placement's latest record of a chain to this node's replica. If the replica does
-// not exist yet, follow requests a snapshot from the tail instead. The replica starts from that
-// snapshot and installs the next record that it receives.
+// follow passes a chain's latest configuration from the placement service to this node's replica.
+// If the replica does not exist yet, follow requests a snapshot from the chain's tail instead. The
+// replica is then created from the snapshot, and gets its configuration from a later call.
 func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
 	if v := s.Replica(d.Range); v != nil && v.Replica == own.Replica {
 		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(d)})

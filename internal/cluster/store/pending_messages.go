@@ -15,8 +15,8 @@ import (
 )
 
 // pendingMessages buffers replication messages for replicas that do not exist on this node yet.
-// Usually a split is about to create the replica. It can then respond to a buffered vote request
-// immediately, so the new range elects a leader within a few round trips.
+// Usually a split is about to create the replica. The new replica can then respond to a buffered
+// vote request immediately, so the new range elects a leader within a few round trips.
 type pendingMessages struct {
 	mu     sync.Mutex
 	ranges map[base.RangeID]pendingMessage
@@ -24,7 +24,7 @@ type pendingMessages struct {
 
 // pendingMessage is the most recent message for one range.
 type pendingMessage struct {
-	message *replication.Message // nil if it carried entries, which are large and will be resent
+	message *replication.Message // nil if the message had entries, which are large and will be resent
 	at      clock.Mono
 	since   clock.Mono // when the first message arrived, or a snapshot was last requested
 }
@@ -32,14 +32,16 @@ type pendingMessage struct {
 const (
 	// maxPendingRanges limits the number of ranges in pendingMessages.
 	maxPendingRanges = 1024
-	// maxGapFactor is the longest gap between two messages, as a multiple of their TTL, for which
-	// they still count as one series. A candidate that loses an election retries after up to two
-	// election timeouts.
+	// maxGapFactor determines when messages for a missing replica count as arriving continuously.
+	// The count restarts after a pause of more than maxGapFactor times the messages' TTL. The
+	// factor must cover a candidate that loses an election, which retries after up to two election
+	// timeouts.
 	maxGapFactor = 4
 )
 
-// keep buffers a message for ttl. It returns true, at most once per ttl, if messages for the range
-// have been arriving for longer than ttl.
+// keep buffers a message for the duration ttl. It returns true if messages for the range have been
+// arriving for longer than ttl, which means that the replica is overdue. For each range, it returns
+// true at most once per ttl.
 func (e *pendingMessages) keep(now clock.Mono, m *replication.Message, ttl time.Duration) (overdue bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -81,10 +83,12 @@ func (e *pendingMessages) take(now clock.Mono, r base.RangeID, ttl time.Duration
 	return last.message
 }
 
-// missingReplica handles a message for a replica that does not exist on this node. If no split
-// creates the replica within an election timeout, none is coming: either the split reached this
-// node inside a snapshot, or the request to create the range arrived too late. The node then asks
-// the sender for a snapshot, from which it creates the replica.
+// missingReplica handles a message for a replica that does not exist on this node. It first allows
+// one election timeout for a split to create the replica. After that, the node asks the sender for
+// a snapshot and creates the replica from it.
+//
+// A replica can stay missing for two reasons. The parent range may have skipped the split by
+// installing a snapshot, or the request to create the range may have arrived too late.
 func (h handlers) missingReplica(m *replication.Message) {
 	s := h.store
 	if !s.pending.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
@@ -95,8 +99,8 @@ func (h handlers) missingReplica(m *replication.Message) {
 		func([]byte, error) {})
 }
 
-// mayBegin returns an error if a replica must not be created on this node because it has a
-// tombstone.
+// mayBegin returns an error if this node has a tombstone for a replica. Such a replica was removed
+// and must not be created again.
 func (s *Store) mayBegin(r base.RangeID, id base.ReplicaID) error {
 	gone, err := s.opts.Log.HasTombstone(logstore.Tombstone{Range: r, Replica: id})
 	if err == nil && gone {
@@ -128,7 +132,7 @@ func (h snapshotStore) claimFor(st *command.State, id base.ReplicaID) error {
 	if err := h.spans.claim(d.Range, d.Span); err != nil {
 		return err
 	}
-	if err := h.mayBegin(d.Range, id); err != nil { // check after claiming, so no removal is in progress
+	if err := h.mayBegin(d.Range, id); err != nil { // holding the claim excludes a concurrent removal
 		h.spans.release(d.Range)
 		return err
 	}
@@ -154,8 +158,9 @@ func (h snapshotStore) Begin(st *command.State, id base.ReplicaID, files replica
 	h.begin(&first, false)
 }
 
-// prepareLog creates the log of a claimed range before its state is installed. After a crash,
-// recovery would interpret a state without a log as a lost log store.
+// prepareLog creates an empty log for a range. It must run before the range's state is installed.
+// Otherwise a crash could leave a state without a log, which recovery would interpret as a lost log
+// store.
 func (h snapshotStore) prepareLog(r base.RangeID) error {
 	log := h.opts.Log.Log(r)
 	if log.Exists() {

@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Propose submits a command to the local replica of a range; see replica.Proposal. from is the node
-// that received the command from a client, or 0 for an internal command. The command holds memory
-// from Options.Proposals until done is called.
+// Propose submits a command to the local replica of a range; see replica.Proposal. The argument
+// from is the node that received the command from a client, or 0 for an internal command. The
+// command's memory is charged to the pool Options.Proposals until done is called.
 func (s *Store) Propose(
 	from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error),
 ) {
@@ -21,7 +21,7 @@ func (s *Store) Propose(
 		return
 	}
 	if err := s.disk.Scarce(r); err != nil && command.Grows(env) {
-		if v := s.Replica(r); v != nil && v.IsLeader { // a follower redirects instead: the leader's disk decides
+		if v := s.Replica(r); v != nil && v.IsLeader { // only the leader rejects; a follower redirects
 			done(command.Result{}, err)
 			return
 		}
@@ -56,8 +56,9 @@ func (s *Store) Propose(
 // that carries the command to a follower.
 const maxCommand = transport.MaxMessage - 64<<10
 
-// proposalCopies is the number of copies of a command in memory until it is applied: the original,
-// one in the log batch, and one in the frame for each of two followers.
+// proposalCopies is the number of copies of a command that are in memory until the command is
+// applied. They are the original, one copy in the log batch, and one copy in the network frame for
+// each of two followers.
 const proposalCopies = 4
 
 // proposalOverheadBytes estimates the memory that a proposal uses in addition to its command.

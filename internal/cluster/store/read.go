@@ -17,14 +17,14 @@ import (
 )
 
 // maxLagWait is the longest time that a read waits for a lagging replica to catch up. A healthy
-// follower learns the commit index within a few milliseconds or, if that message is lost, from the
-// leader's next heartbeat.
+// follower learns the commit index within a few milliseconds. If the message with the commit index
+// is lost, the follower has to wait for the leader's next heartbeat.
 const maxLagWait = 300 * time.Millisecond
 
-// AwaitReadIndex obtains a read index, and calls done once the local replica has applied up to it.
-// The read index comes from the range's leader or, for a read of the newest versions in a chain,
-// from the tail. If the local replica takes too long to catch up, it is marked as behind, and the
-// caller should retry on another replica.
+// AwaitReadIndex obtains a read index, and calls done once the local replica has applied up to that
+// index. The read index normally comes from the range's leader. In a chain, a read of the newest
+// versions gets it from the tail instead. If the local replica takes too long to catch up, it is
+// marked as lagging, and the caller should retry on another replica.
 func (s *Store) AwaitReadIndex(
 	r base.RangeID, leader base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
 ) {
@@ -79,9 +79,9 @@ func noteFresh(v *replica.Visible, sent clock.Mono, err error) {
 	}
 }
 
-// Serve evaluates a read on the local replica like ReadLocal, and counts it by read path. If
-// m.Explain is set, the reply also describes how the read was served. path is the result of
-// replica.Visible.AtOnce.
+// Serve evaluates a read on the local replica like ReadLocal, and counts the read in the statistics
+// for its read path. If m.Explain is set, the reply also describes how the read was served. The
+// argument path is the result of replica.Visible.LocalPath.
 func (s *Store) Serve(
 	reserve func(bytes int) error, r base.RangeID, m *wire.ReadRequest, at base.Timestamp, path wire.ReadPath,
 ) (wire.ReadReply, error) {
@@ -101,20 +101,20 @@ func (s *Store) Serve(
 	return reply, err
 }
 
-// ReadLocal evaluates reads on the local replica at timestamp at, for which the caller must have
-// waited with Allow. If at is 0, it reads the newest versions. It runs on the caller's goroutine,
-// which is safe because versions at or below at no longer change.
+// ReadLocal evaluates reads on the local replica at the given timestamp. A timestamp of 0 reads the
+// newest versions. The caller must first wait with AwaitReadIndex. ReadLocal runs on the caller's
+// goroutine, which is safe because versions at or below the read timestamp no longer change.
 //
-// If reserve is not nil, ReadLocal calls it with a number of bytes before growing the reply by that
-// much, and fails if it returns an error.
+// The optional callback reserve accounts for memory. Before the reply grows, the callback receives
+// the number of additional bytes. If the callback returns an error, the read fails.
 func (s *Store) ReadLocal(
 	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp,
 ) (wire.ReadReply, error) {
 	return s.readLocal(reserve, r, reads, at, false)
 }
 
-// readLocal implements ReadLocal. If local is set, the read uses the latest timestamp whose data is
-// final on this replica (K9), instead of the newest versions, which may be locked.
+// readLocal implements ReadLocal. If the argument local is true, the read uses the latest timestamp
+// whose data is final on this replica (K9). This avoids the newest versions, which may be locked.
 func (s *Store) readLocal(
 	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
 ) (wire.ReadReply, error) {
@@ -193,10 +193,10 @@ func (s *Store) evaluate(
 	return reply, nil
 }
 
-// checkLocks returns an error if a two-phase transaction has locked a key in reads at or below the
-// read timestamp. Locks above that timestamp are ignored, because their transactions also commit
-// above it. checkLocks may replace the reader (*from) and the read timestamp (reply.At). If it
-// succeeds, the caller must call end after reading.
+// checkLocks returns an error if a two-phase transaction has locked one of the keys to be read. It
+// ignores locks above the read timestamp, because their transactions also commit above that
+// timestamp. checkLocks may replace the reader (*from) and the read timestamp (reply.At). If it
+// succeeds, the caller must call the returned function after reading.
 func (s *Store) checkLocks(
 	v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool, from *storage.Reader, reply *wire.ReadReply,
 ) (end func(), err error) {
@@ -206,9 +206,9 @@ func (s *Store) checkLocks(
 	case local && v.Settled >= v.GCThreshold:
 		reply.At = v.Settled
 		return end, nil
-		// A read of the newest versions must take the last timestamp, the locks and the versions
-		// from one engine snapshot, because a transaction commits above the timestamps of its
-		// locks.
+		// A read of the newest versions must get three things from the same engine snapshot: the
+		// range's last timestamp, the locks and the versions. The reason is that a transaction
+		// commits at a higher timestamp than that of its locks.
 	default:
 		snapshot := s.opts.Engine.NewSnapshot()
 		end = func() { _ = snapshot.Close() }

@@ -14,8 +14,8 @@ type Reads struct {
 	Lease       time.Duration          // time left on the node's lease for chain reads; 0 if it has none
 }
 
-// reads holds the counters behind Reads. They are atomic so that counting adds no lock to clean
-// reads, whose speed is the purpose of chain replication.
+// reads holds the counters that Store.Reads reports. The counters are atomic so that counting adds
+// no lock to a chain replica's local reads, which must stay fast.
 type reads struct {
 	served      [wire.ReadPaths]atomic.Uint64
 	tailQueries atomic.Uint64

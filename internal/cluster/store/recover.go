@@ -72,16 +72,17 @@ func firstState(log *logstore.Log) (*command.State, error) {
 	return st, nil
 }
 
-// leftovers holds the contents of both stores during recovery. Its methods reduce states to the
-// replicas that must be reopened.
+// leftovers holds the contents of the log store and the state store during recovery. Its methods
+// update the map in the states field until it holds exactly the replicas that must be reopened.
 type leftovers struct {
 	log    *logstore.Store
 	engine engine.Engine
 	states map[base.RangeID]*command.State
 }
 
-// finishRemovals deletes the state of every replica that has a tombstone. It keeps the range's log
-// if that belongs to a newer replica on this node, as shown by the log's initial state.
+// finishRemovals deletes the state of every replica that has a tombstone. It also deletes the
+// range's log, unless the log belongs to a newer replica of the range on this node. The initial
+// state that is stored with the log identifies the log's replica.
 func (l *leftovers) finishRemovals() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
@@ -109,9 +110,10 @@ func (l *leftovers) finishRemovals() error {
 	return nil
 }
 
-// addFirstStates adds the replicas that were created but never flushed, whose only state record is
-// the initial one in their log. If such a replica has a tombstone, only its log is deleted: its
-// state is already gone, and other ranges may now own parts of its initial span.
+// addFirstStates adds the replicas that were created but never flushed to the state store. The only
+// state record of such a replica is the initial record in its log. If the replica has a tombstone,
+// addFirstStates deletes the log instead. It deletes no keys, because the replica's state is
+// already gone and other ranges may now own parts of its initial span.
 func (l *leftovers) addFirstStates() error {
 	for _, id := range l.log.Ranges() {
 		if l.states[id] != nil {
@@ -139,8 +141,8 @@ func (l *leftovers) addFirstStates() error {
 	return nil
 }
 
-// deleteLog deletes the log of a removed replica. Such a log exists only if an earlier release,
-// which deleted the state first, crashed during a removal.
+// deleteLog deletes the log of a removed replica. Such a log can be left only by an earlier
+// release, which deleted a replica's state before its log and could crash in between.
 func (l *leftovers) deleteLog(r base.RangeID) error {
 	b := l.log.NewBatch()
 	b.DeleteRange(r)
@@ -170,9 +172,9 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	return s.newReplica(st, rec.HardState, true)
 }
 
-// checkBothStores returns a Corrupt error if a replica is in only one of the two stores. New
-// replicas are exempt (S3): a crash may lose either the log or the state of a range that was just
-// split off, and replaying the split recreates it.
+// checkBothStores returns a Corrupt error if a replica is in the log store but not in the state
+// store, or the reverse. New replicas are exempt (S3). A crash may lose either the log or the state
+// of a range that was just split off, and replaying the split recreates the lost part.
 func (l *leftovers) checkBothStores() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {

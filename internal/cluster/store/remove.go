@@ -31,10 +31,11 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		defer s.spans.release(r)
 		return s.tombstoneAbsent(r, id)
 	}
-	// The removal must not delete the span from before the latest split, because another range now
-	// owns part of it. So the replica must first replay every split that it had applied before a
-	// crash, and the claim prevents it from applying a new one. The flush makes the current span
-	// durable, because recovery may have to finish the deletion from the durable state record.
+	// The removal must delete only the replica's current span, because another range owns the keys
+	// that a split has moved away. Three measures ensure this:
+	//   - After a restart, the replica must first replay every split that it had applied before.
+	//   - The claim above prevents the replica from applying a new split.
+	//   - The flush makes the current span durable, in case recovery has to finish the deletion.
 	if s.spans.replaying(rep) {
 		s.spans.release(r)
 		return fault.New(fault.Busy,
@@ -51,8 +52,9 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		s.spans.release(r)
 		ended <- err
 	}
-	// Wait for the worker's in-flight log writes before deleting the log. They would otherwise
-	// recreate entries, and the worker owns the log's handle until they complete.
+	// Wait for the worker's in-flight log writes before deleting the log. Those writes would
+	// otherwise recreate entries after the deletion. The worker also owns the log's handle until
+	// they complete.
 	if !s.worker(r).Do(func(w *scheduler.Worker) {
 		w.Remove(r)
 		w.AfterSaves(func(err error) {
@@ -80,7 +82,7 @@ func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	}
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(t)
-	if s.spans.get(r) == nil && s.opts.Log.Has(r) { // the log of a split-off range whose state a crash lost
+	if s.spans.get(r) == nil && s.opts.Log.Has(r) { // a split created this log, but a crash lost its state
 		b.DeleteRange(r)
 	}
 	return b.Commit(true)
@@ -107,7 +109,7 @@ func (s *Store) destroy(v *replica.Visible) error {
 }
 
 // erase deletes the state of a removed replica. The deletion is durable only after the next flush.
-// If a crash undoes it, recovery finds the tombstone and repeats it.
+// If a crash undoes the deletion, recovery finds the tombstone and deletes the state again.
 func erase(e engine.Engine, d *base.RangeDescriptor) error {
 	b := e.NewBatch(true)
 	defer b.Close()
@@ -119,7 +121,7 @@ func erase(e engine.Engine, d *base.RangeDescriptor) error {
 
 // Removed returns up to n of the replicas for which this node has tombstones. Successive calls go
 // through the tombstones round-robin. A tombstone is kept for as long as its range exists, so
-// long-lived ones must not prevent the others from being reported.
+// always returning the first n could hide the others indefinitely.
 func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 	list, err := s.opts.Log.Tombstones()
 	if err != nil || len(list) == 0 {
@@ -140,13 +142,13 @@ func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 
 // Forget deletes the tombstones of replicas whose ranges were no longer in the catalogue at
 // timestamp asOf. A tombstone prevents a delayed request from recreating its replica. To keep that
-// protection, the store from then on rejects all create requests based on a catalogue older than
-// asOf. Newer catalogues do not contain these ranges.
+// protection, the store from then on rejects every create request that is based on a catalogue
+// older than asOf. Requests based on a newer catalogue cannot name the deleted ranges.
 func (s *Store) Forget(list []wire.ReplicaRemove, asOf base.Timestamp) error {
 	var forget []logstore.Tombstone
 	for _, r := range list {
 		if s.spans.claim(r.Range) != nil {
-			continue // it may be in the middle of a removal; leave it for a later call
+			continue // a removal may be in progress; keep the tombstone until a later call
 		}
 		defer s.spans.release(r.Range)
 		if s.Replica(r.Range) == nil && !s.opts.Log.Has(r.Range) {

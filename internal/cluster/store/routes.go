@@ -12,8 +12,9 @@ import (
 // span more ranges learns the others from later errors or from the catalogue.
 const maxRoutes = 16
 
-// redirect attaches routing hints to a routing error (R5): the descriptors of the target range and
-// of the local ranges that overlap spans. It returns other errors unchanged.
+// redirect attaches routing hints to a routing error (R5), and returns other errors unchanged. The
+// hints are the descriptors of the target range and of the local ranges that overlap the given
+// spans.
 func (s *Store) redirect(err error, target base.RangeID, spans ...base.Span) error {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange:
@@ -42,9 +43,9 @@ type route struct {
 	leader base.NodeID // 0 if unknown
 }
 
-// known returns the route of range r, followed by those of other ranges that overlap spans, up to
-// maxRoutes in total. It considers only ranges that have a replica on this node, or are about to
-// get one from a split.
+// known returns up to maxRoutes routes. The route of range r comes first, followed by the routes of
+// other ranges that overlap the given spans. A range is included only if it has a replica on this
+// node, or is about to get one from a split.
 func (t *spanTable) known(r base.RangeID, spans []base.Span) []route {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

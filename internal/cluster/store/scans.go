@@ -10,14 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// BeginScan limits the number of concurrent scans of keys or events to Limits.Scans. It waits for a
-// free slot, and the caller must call end after the scan. It returns a Busy error if ctx ends or
-// maxWait elapses first. The system range is exempt, so that client scans cannot block range
-// lookups.
+// BeginScan waits for a scan slot, which limits concurrent scans of keys or events to Limits.Scans.
+// The caller must call the returned function after the scan. BeginScan returns a Busy error if ctx
+// ends or maxWait elapses before a slot is free. The system range is exempt, so that client scans
+// cannot block range lookups.
 //
-// A running scan pins one block per engine level, and any memtables that are flushed meanwhile. A
-// block is at least as large as a value. No memory pool accounts for this, so the number of scans
-// has to bound it.
+// The limit exists to bound memory that no pool accounts for. A running scan pins one block per
+// engine level, and a block is at least as large as a value. The scan also pins any memtables that
+// are flushed while it runs.
 func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Duration) (end func(), err error) {
 	if r == base.SystemRange {
 		return func() {}, nil
@@ -35,9 +35,9 @@ func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Dura
 	return func() { s.scans.Release(1) }, nil
 }
 
-// serveRead runs read on another goroutine and responds to the call with its result. A scan waits
-// for a slot for at most half of the call's timeout, so that the caller receives the Busy error
-// instead of timing out.
+// serveRead runs the function read on another goroutine, and sends its result as the response to
+// the call. A scan first waits for a slot (see BeginScan). The wait is limited to half of the
+// call's timeout, so that the caller receives the Busy error instead of timing out.
 func (h handlers) serveRead(
 	c *wire.Call, scans bool, done rpc.Done, read func(reserve func(bytes int) error) ([]byte, error),
 ) {

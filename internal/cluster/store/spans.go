@@ -30,8 +30,9 @@ type spanTable struct {
 // claim reserves a range on this node.
 type claim struct {
 	spans []base.Span
-	// begins is the descriptor of a split-off range whose replica is about to start. Its worker
-	// already accepts items for it. It is nil for other claims.
+	// begins is set only for a range that a split has just created and whose replica is about to
+	// start. It is that range's descriptor. The range's worker already accepts mailbox items for
+	// the replica.
 	begins *base.RangeDescriptor
 }
 
@@ -75,8 +76,8 @@ func (t *spanTable) over(s base.Span) []*replica.Replica {
 	return t.ordered[from:to]
 }
 
-// search returns the index in ordered of the replica whose span begins at start, or the index at
-// which to insert one, and whether it exists.
+// search looks in t.ordered for the replica whose span begins at the given key. It returns the
+// replica's index and true, or the insertion index and false.
 func (t *spanTable) search(start []byte) (int, bool) {
 	return slices.BinarySearchFunc(t.ordered, start, func(rep *replica.Replica, start []byte) int {
 		return bytes.Compare(spanOf(rep).Start, start)
@@ -85,15 +86,16 @@ func (t *spanTable) search(start []byte) (int, bool) {
 
 func spanOf(rep *replica.Replica) base.Span { return rep.Visible().Descriptor.Span }
 
-// claim reserves a range until release is called. The claim covers the given spans and the span of
-// the range's local replica, if any. It fails if the range is already claimed, or if any of those
-// keys is claimed or owned by another local range.
+// claim reserves a range on this node until spanTable.release is called. The claim covers the given
+// spans, and also the span of the range's local replica if there is one. It fails if the range is
+// already claimed. It also fails if another local range owns or has claimed any of the covered
+// keys.
 func (t *spanTable) claim(r base.RangeID, spans ...base.Span) error {
 	return t.claimFrom(r, r, spans...)
 }
 
-// claimFrom is like claim, but allows the spans to overlap the local range owner, from which r is
-// being split off.
+// claimFrom is like claim, but for a range r that a split is creating. The argument owner is the
+// range that is being split, and the spans may overlap its keys.
 func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

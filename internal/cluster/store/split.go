@@ -40,8 +40,8 @@ func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
 
 // begin starts the replica of a claimed range from a state that is already in the engine, and
 // releases the claim. It runs on the worker that will own the replica, because only that worker may
-// use the range's log. If the log exists from before a crash, it is kept: other replicas rely on
-// its entries and its vote.
+// use the range's log. If the log exists from before a crash, it is kept, because other replicas
+// rely on the entries and the vote recorded in it.
 func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {

@@ -53,9 +53,10 @@ type Options struct {
 	Oracle        oracle.Options
 	Dispatch      dispatch.Options
 	Machines      Machines
-	KeepEntries   uint64 // see replica.Options; 0 means 4096, or fewer with over 256 replicas
-	// Proposals is the memory pool for commands, from their arrival until their response. Reads
-	// limits the memory of reads served for other nodes. Nil means no limit.
+	KeepEntries   uint64 // see replica.Options; 0 selects 4096, or fewer above 256 replicas per node
+	// Proposals is the memory pool for commands, from their arrival until their response. The Reads
+	// field below limits the memory of reads that are served for other nodes. For both fields, nil
+	// means no limit.
 	Proposals *admission.Pool
 	// Unsaved is the memory pool for entries that have not been written to the log store yet; see
 	// replica.Options. The system range is exempt.
@@ -75,16 +76,18 @@ type Options struct {
 	Decide func(base.RangeID)
 	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
-	// After runs a function that may block, after a delay and on another goroutine. The default
-	// starts a goroutine. The simulator runs functions with no delay inline.
+	// After calls a function on another goroutine after a delay. The function may block. The
+	// default implementation starts a goroutine. The simulator's implementation calls the function
+	// inline if the delay is zero.
 	After func(time.Duration, func())
-	// IdleCPUs returns the number of recently idle CPU cores. Backups are throttled harder when it
-	// is below one. Nil means always one.
+	// IdleCPUs returns the number of recently idle CPU cores. Backups are throttled harder when
+	// less than one core is idle. If IdleCPUs is nil, one core is assumed to be idle.
 	IdleCPUs func() float64
 	// Fatal is called on an unrecoverable error. The node must then stop (S6).
 	Fatal func(error)
 	// LogCorrupt is called instead of Fatal when a replica finds that its log is corrupt or has
-	// lost its last entries, which other replicas can repair. If it is nil, Fatal is called.
+	// lost its last entries. Such a log can be repaired from other replicas. If LogCorrupt is nil,
+	// Fatal is called.
 	LogCorrupt func(error)
 }
 
@@ -250,7 +253,7 @@ func (s *Store) Workers() []*scheduler.Worker { return s.workers }
 // Committer returns the committer, so that the simulator can run its commits.
 func (s *Store) Committer() *scheduler.Committer { return s.commits }
 
-// Cluster holds the cluster-wide settings that a node learns from placement.
+// Cluster holds the cluster-wide settings that a node learns from the placement service.
 type Cluster struct {
 	Level        uint32 // the feature level that all nodes support (K12)
 	SnapshotRate uint64 // per-node limit in each direction, in bytes per second; 0 means none
@@ -333,7 +336,8 @@ func (s *Store) Post(r base.RangeID, item replica.Item) error {
 	return nil
 }
 
-// Submit queues an item for a range's replica. If that fails, it rejects the item immediately.
+// Submit queues an item for a range's replica. If the item cannot be queued, Submit rejects it
+// immediately.
 func (s *Store) Submit(r base.RangeID, item replica.Item) {
 	if err := s.Post(r, item); err != nil {
 		item.Reject(err)
@@ -390,19 +394,20 @@ func (s *Store) panicked(err error) {
 	s.opts.Fatal(err)
 }
 
-// oraclePrepareAttempts is the number of HandOver attempts during which the oracle may prepare its
-// transfer. Attempts are 50 ms apart, so this is slightly more than an election timeout.
+// oraclePrepareAttempts limits how long HandOver waits for the timestamp oracle to prepare its move
+// to another node, as a number of attempts. Attempts are 50 ms apart, so the wait is slightly
+// longer than an election timeout.
 const oraclePrepareAttempts = 25
 
-// HandOver prepares the node for a graceful shutdown. It transfers the leadership of its ranges to
-// other replicas and declines new leadership. Call it repeatedly, counting attempts, until it
-// returns 0.
+// HandOver prepares the node for a graceful shutdown. It transfers the leadership of the node's
+// ranges to other replicas, and makes the node decline new leadership. Call HandOver repeatedly,
+// with an increasing attempt number, until it returns 0.
 //
-// It returns the number of ranges that could run without this node but still depend on it:
-//   - ranges that it leads, or that have no known leader;
-//   - ranges in which it has appended a write whose outcome is still pending;
-//   - chains whose writes pass through it. Placement removes the node from those once it learns
-//     that the node is stopping.
+// The result is the number of ranges that could run without this node but still depend on it:
+//   - Ranges that the node leads, or that have no known leader.
+//   - Ranges in which the node has appended a write whose outcome is still pending.
+//   - Chains whose writes pass through the node. The placement service removes the node from these
+//     chains once it learns that the node is stopping.
 func (s *Store) HandOver(attempt int) int {
 	n, replicas := 0, s.Replicas()
 	for _, v := range replicas {
@@ -410,8 +415,9 @@ func (s *Store) HandOver(attempt int) int {
 			n++
 		}
 	}
-	// Keep the system range here while this node is still in a chain. Placement on a new leader
-	// would first wait for heartbeats from all nodes, which would delay the removal.
+	// Keep the leadership of the system range, and with it the placement service, while this node
+	// is still in a chain. After a move, the placement service would first wait for heartbeats from
+	// all nodes, which would delay this node's removal from its chains.
 	keepPlacement := n > 0 && attempt < oraclePrepareAttempts
 	for _, v := range replicas {
 		if !elsewhere(v, s.opts.Node, base.RoleVoter) {
@@ -429,10 +435,12 @@ func (s *Store) HandOver(attempt int) int {
 	return n
 }
 
-// inChain reports whether a chain's writes pass through the node's replica, and another replica
-// could serve without it. This includes a replica that is still saving a new epoch and is not
-// active yet. It also includes a fenced replica until it sees the record that excludes it: if
-// placement moves before writing that record, the new placement leader needs this node's heartbeat.
+// inChain reports whether a chain's writes pass through the node's replica although another replica
+// could serve without it. Two kinds of inactive replica also count:
+//   - A replica that is still saving a new chain configuration.
+//   - A replica that has been fenced (asked to stop participating), until it sees the configuration
+//     that excludes it. If the placement service moves before writing that configuration, its new
+//     leader needs this node's heartbeat.
 func inChain(v *replica.Visible, node base.NodeID) bool {
 	own, _ := v.Descriptor.ReplicaOn(node)
 	return own.Role.Writes() && (!v.Fenced || v.Place.Role.Writes()) && elsewhere(v, node, base.RoleServing)
