@@ -15,9 +15,9 @@ func (d *Dispatcher) MayHaveDelivered(p base.PartitionID, pos base.Position) boo
 }
 
 // mayHaveDelivered reports whether a member of the group may have received the event at pos. New
-// events are delivered in position order, so this holds for every event up to l.last, except
-// tracked events that are still waiting, for example behind another event with the same ordering
-// key.
+// events are delivered in position order, so any event up to l.last may have been received. The
+// exception is an event that is still waiting for its first delivery, for example behind another
+// event with the same ordering key.
 func (l *partitionDispatcher) mayHaveDelivered(pos base.Position) bool {
 	it := l.items[pos]
 	return pos.Compare(l.last) <= 0 && (it == nil || it.delivered)

@@ -30,7 +30,7 @@ type SessionID struct {
 	ID      uint64
 }
 
-// Batch is a batch of deliveries for a session, or the session's end.
+// Batch carries deliveries to a session, or reports that the session has ended.
 type Batch struct {
 	Session SessionID
 	// First is the number of the batch's first delivery. Deliveries of a session are numbered
@@ -45,9 +45,9 @@ type Options struct {
 	SessionTimeout time.Duration // a session ends if it is not refreshed for this time; default 6 s
 	BatchEvents    int           // maximum number of events in a batch; default 500
 	BatchBytes     int           // maximum size of a batch, not counting its last event; default 1 MiB
-	// TimerResolution is the granularity of timers, in whole milliseconds. Ack deadlines are
-	// rounded up to a multiple of it, and the replica does the same for due times and retries. 0
-	// disables the rounding.
+	// TimerResolution is the granularity of timers, in whole milliseconds. The Dispatcher rounds
+	// ack deadlines up to a multiple of TimerResolution. The replica rounds its timers for due
+	// times and retries in the same way. Zero disables the rounding.
 	TimerResolution time.Duration
 	// Memory is the memory budget for tracked events, which all Dispatchers of a node share. If it
 	// is nil, memory is unbounded.
@@ -77,25 +77,28 @@ func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
 
 // Dispatcher delivers the due events of one range to sessions.
 type Dispatcher struct {
-	// Marked is set if transactions may hold locks on events, which must then not be delivered. The
-	// owning replica sets it before it calls Pump.
+	// Marked is set if transactions may hold locks on events. Pump then checks each event for a
+	// lock, and does not deliver locked events. The owning replica sets Marked before it calls
+	// Pump.
 	Marked bool
 
 	opts       Options
 	sessions   []*session                                  // in the order in which they were opened
 	partitions map[base.PartitionID][]*partitionDispatcher // one per group, in order of opening
-	busy       []*partitionDispatcher                      // those that may have an event to deliver
+	busy       []*partitionDispatcher                      // partition dispatchers that may have work
 	first      int                                         // round-robin offset into busy for the next Pump
 	// expiry holds the ack deadlines of the deliveries that applications have taken.
 	expiry expiry
-	// opened has an entry for each ordered group and partition for which this leader has requested
-	// a timeline.OpenGroup command. The value is true once the command has been applied.
+	// opened tracks the timeline.OpenGroup commands, which fence off earlier leaders' deliveries to
+	// ordered groups. An entry is added when this leader requests the command, and becomes true
+	// once the command has been applied.
 	opened  map[timeline.GroupPartition]bool
 	toOpen  []timeline.GroupPartition // the entries for the next OpenGroup command
 	load    Load                      // totals as of the last call to Expire
 	reports []*item                   // items whose delivery failure is not in the log yet
-	// deliveredUpTo holds, for each partition, the highest position that may have been delivered by
-	// a partitionDispatcher that has since discarded its items.
+	// deliveredUpTo holds, for each partition, the highest position that may have been delivered.
+	// It is updated when a partitionDispatcher discards its state, so that MayHaveDelivered stays
+	// correct.
 	deliveredUpTo map[base.PartitionID]base.Position
 }
 
@@ -107,12 +110,12 @@ type session struct {
 	granted    uint64      // number of credits since the session opened
 	sent       uint64      // number of deliveries since the session opened
 	taken      uint64      // the application has taken all deliveries below this number
-	untaken    []*delivery // deliveries not taken yet, by number; some may already be settled
+	untaken    []*delivery // sent but not taken by the application yet; may include settled events
 	heartbeat  uint64      // the highest Heartbeat that the gateway has reported
-	// lastProgress is when the application last showed progress, or when a delivery was last sent
-	// while no other was waiting for the application.
+	// lastProgress is when the application last showed progress. It is also reset when a delivery
+	// is sent to a session without a backlog, so that idle time does not count as a stall.
 	lastProgress clock.Mono
-	stalled      bool // its waiting deliveries were reassigned, and it has not progressed since
+	stalled      bool // the application makes no progress, so its deliveries were reassigned
 	lastSeen     clock.Mono
 	groupDeleted bool // the session's group was deleted
 }
@@ -142,8 +145,8 @@ func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 }
 // Sessions returns the number of open sessions.
 func (d *Dispatcher) Sessions() int { return len(d.sessions) }
 
-// Open opens a session without credits. It does nothing if the session is open. The group must
-// exist in every partition.
+// Open opens a session, initially without credits. It does nothing if the session is already open.
+// The group must exist in every partition in parts.
 func (d *Dispatcher) Open(
 	now clock.Mono, r storage.Reader, id SessionID, parts []base.PartitionID, g base.GroupID,
 ) error {
@@ -174,7 +177,7 @@ type SessionUpdate struct {
 	Granted   uint64         // number of credits since the session opened
 	Taken     uint64         // the application has taken all deliveries with lower numbers
 	Heartbeat uint64         // increases while the application makes progress on events of any range
-	Returned  []wire.Numbers // deliveries that no application has received or will receive
+	Returned  []wire.Numbers // deliveries that never reached an application, to be redelivered
 	Extended  []wire.Extension
 }
 
@@ -198,7 +201,7 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 }
 
 // Pause returns the reason why a session receives no new events from at least one of its
-// partitions, or wire.NotPaused.
+// partitions. It returns wire.NotPaused if no partition is paused.
 func (d *Dispatcher) Pause(id SessionID) (cause wire.Pause) {
 	if s := d.session(id); s != nil {
 		for _, l := range s.partitions {
@@ -208,8 +211,8 @@ func (d *Dispatcher) Pause(id SessionID) (cause wire.Pause) {
 	return cause
 }
 
-// DeliveryStatus returns a group's number of members, number of events in flight and pause state in
-// one partition.
+// DeliveryStatus returns the status of a group in one partition: its number of members, its number
+// of events in flight, and whether delivery is paused.
 func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.DeliveryStatus {
 	h := wire.DeliveryStatus{Partition: p.Partition}
 	l := d.partitionFor(p, g)
@@ -220,8 +223,8 @@ func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.Del
 	return h
 }
 
-// Flights returns the in-flight deliveries of the event at pos, at most one per group. nowMS is the
-// oracle time that corresponds to now.
+// Flights returns the in-flight deliveries of the event at pos, at most one per group. The
+// parameters now and nowMS are the current time on the monotonic clock and on the timestamp oracle.
 func (d *Dispatcher) Flights(now clock.Mono, nowMS int64, p base.PartitionID, pos base.Position) (list []wire.Flight) {
 	for _, l := range d.partitions[p] {
 		it := l.items[pos]
@@ -278,15 +281,16 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 	}
 }
 
-// Return gives deliveries that this node could not send back to their groups.
+// Return makes deliveries available to their group again, after this node has failed to send them
+// to the session.
 func (d *Dispatcher) Return(id SessionID, numbers ...wire.Numbers) {
 	if s := d.session(id); s != nil {
 		s.giveBack(numbers)
 	}
 }
 
-// giveBack makes deliveries that no application received available again. They do not count as
-// attempts.
+// giveBack makes the events of the given deliveries available to the group again. No application
+// has received these deliveries, so they do not count as attempts.
 func (s *session) giveBack(numbers []wire.Numbers) {
 	byNumber := func(del *delivery, n uint64) int { return cmp.Compare(del.number, n) }
 	for _, n := range numbers {
@@ -305,8 +309,8 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 	}
 }
 
-// take starts the ack deadlines of the deliveries with numbers less than below, which the
-// application has taken.
+// take records that the application has taken all deliveries with a number less than the last
+// argument. It starts the ack deadlines of those deliveries.
 func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	if below = min(below, s.sent); below > s.taken {
 		s.taken, s.lastProgress, s.stalled = below, now, false
@@ -323,9 +327,10 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	}
 }
 
-// Close ends a session, and immediately returns all its unsettled deliveries to their groups.
-// Deliveries with numbers below taken count as attempts, because the application received them.
-// returned lists the deliveries that never reached the member.
+// Close ends a session, and immediately returns all its unsettled deliveries to their groups. The
+// parameter returned lists the deliveries that never reached the member. Any other delivery whose
+// number is less than the parameter taken counts as an attempt, because the application received
+// it.
 func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) {
 	if s := d.session(id); s != nil {
 		s.giveBack(returned)
@@ -343,10 +348,12 @@ func (d *Dispatcher) drop(s *session, taken uint64) {
 	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
 }
 
-// reassignStalled takes the prefetched deliveries away from a session whose application has made no
-// progress for a whole ack deadline, if another member has credits for them. The stalled
-// application may still take those events later. The failures are therefore recorded in the log,
-// which gives the redeliveries new attempt numbers, as in ordered groups.
+// reassignStalled takes prefetched deliveries away from a stalled session, so that another member
+// can process them. A session is stalled if its application has made no progress for a whole ack
+// deadline. Nothing is reassigned unless another member has credits.
+//
+// The stalled application may still take those events later. Each reassignment is therefore
+// recorded in the log, so that the redelivery gets a new attempt number.
 func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
 		if !del.inFlight() {
@@ -433,7 +440,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		return err
 	}
 	// The group was deleted, or its generation changed because of a reset or an OpenGroup command.
-	// All deliveries in flight are void.
+	// All deliveries in flight are invalid.
 	if !ok || rec.Generation != l.group.Generation {
 		for _, it := range l.items {
 			l.end(it)
@@ -460,7 +467,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		if err != nil {
 			return err
 		}
-		if ok { // otherwise a later command in the same batch has settled it
+		if ok { // if the entry is gone, a later command in the same batch has settled the event
 			l.retry(&e)
 		}
 	}
@@ -472,9 +479,9 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	return err
 }
 
-// Released is called when a transaction or a guard decision has stopped blocking events of a
-// partition. It makes the blocked events deliverable again. It also rereads the groups, because
-// their cursors may have moved past those events and past settled events that follow them.
+// Released makes the blocked events of a partition deliverable again. The replica calls it after a
+// transaction has released its locks or a guard has been evaluated. Released also rereads the
+// groups' records, because their cursors may have advanced.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 	for _, l := range slices.Clone(d.partitions[p]) {
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group}); err != nil {
@@ -508,7 +515,8 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		byID := func(a, b base.PartitionID) int {
 			return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 		}
-		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) { // sorted, as dropping a few may suffice
+		// deterministic order; early drops free memory
+		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) {
 			for _, l := range slices.Clone(d.partitions[p]) {
 				d.dropIfIdle(l)
 			}
@@ -535,9 +543,9 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	}
 }
 
-// NextReady returns the earliest oracle time, in Unix milliseconds, at which an event that is only
-// waiting for its due time or retry time can be delivered. It returns 0 if there is no such event,
-// or if no member has credits for it.
+// NextReady returns the earliest time at which a waiting event reaches its due time or retry time.
+// The result is oracle time in Unix milliseconds. Events for which no member has credits are
+// ignored. NextReady returns 0 if no event is waiting.
 func (d *Dispatcher) NextReady() int64 {
 	next := int64(math.MaxInt64)
 	for _, l := range d.busy {

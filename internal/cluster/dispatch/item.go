@@ -13,15 +13,17 @@ import (
 // deadline.
 const itemBytes = 256
 
-// item is an event that a partitionDispatcher tracks, because it has been read and is not settled
-// yet, or because it is in the group's retry list. An item is in flight to a session, is waiting
-// for delivery, or has a failure that is being recorded in the log.
+// item is an event that a partitionDispatcher tracks in memory. The event has either been read and
+// not settled yet, or is in the group's retry list. An item is in one of three states:
+//   - waiting for delivery;
+//   - in flight to a session;
+//   - failed, and waiting for the failure to be recorded in the log.
 type item struct {
 	owner      *partitionDispatcher
 	pos        base.Position
 	key        uint64 // hash of the ordering key; 0 if the event is not ordered
-	deliveries uint32 // all deliveries, recorded or not; also the latest attempt number
-	untaken    uint32 // deliveries that no application took, which count against no limit
+	deliveries uint32 // deliveries so far; also the latest attempt number
+	untaken    uint32 // deliveries that no application took; exempt from MaxDeliveries
 	recorded   uint32 // deliveries that are recorded in the log
 	failures   uint32
 	readyMS    int64 // oracle time before which the event is not delivered
@@ -29,8 +31,8 @@ type item struct {
 	replayed   bool  // the group had settled the event before a redrive or replay
 	delivered  bool  // a member may have received the event
 	flight     *delivery
-	// report is the failure of the last delivery that still has to be recorded in the log, or 0 if
-	// there is none.
+	// report is the reason why the last delivery failed. It is non-zero only until that failure has
+	// been recorded in the log.
 	report timeline.FailureKind
 }
 
@@ -72,7 +74,8 @@ func (q *queue) remove(it *item) {
 // ready reports whether the first item can be delivered at the oracle time nowMS.
 func (q queue) ready(nowMS int64) bool { return len(q) > 0 && q[0].readyMS <= nowMS }
 
-// expiring is a delivery with the ack deadline that it had when it was added to expiry.
+// expiring is an entry in the list of ack deadlines. The field at is the delivery's deadline when
+// the entry was added; the deadline may have been extended since.
 type expiring struct {
 	at       clock.Mono
 	delivery *delivery

@@ -20,8 +20,9 @@ func inOrder(a, b *item) int { return a.pos.Compare(b.pos) }
 // ordered reports whether the group is in ordered mode.
 func (l *partitionDispatcher) ordered() bool { return l.keyQueues != nil }
 
-// addToKeyQueue adds an item to the queue of its ordering key. An item above scan is kept in
-// l.ahead until catchUp, because unread events with the same key may precede it.
+// addToKeyQueue adds an item to the queue of its ordering key. If the item lies beyond the read
+// position l.scan, unread events with the same key may precede it. The item then waits in l.ahead
+// until catchUp moves it into the queue.
 func (l *partitionDispatcher) addToKeyQueue(it *item, key uint64) {
 	if it.key = key; l.more && it.pos.Compare(l.scan) > 0 {
 		i, _ := slices.BinarySearchFunc(l.ahead, it, inOrder)
@@ -64,8 +65,9 @@ func (l *partitionDispatcher) leaveKeyQueue(it *item) {
 	l.wait(q.head)
 }
 
-// yield is called when the delivery of the head of a keyQueue ends without an ack. If an earlier
-// event of that key was redriven or replayed in the meantime, the earlier event becomes the head.
+// yield restores the order within an ordering key after a delivery has ended without an ack. An
+// earlier event with that key may have been redriven or replayed during the delivery. If so, the
+// earlier event becomes the head of the keyQueue.
 func (l *partitionDispatcher) yield(it *item) {
 	if q := l.keyQueues[it.key]; q.head == it && len(q.rest) > 0 && inOrder(q.rest[0], it) < 0 {
 		l.leaveKeyQueue(it)
@@ -73,8 +75,8 @@ func (l *partitionDispatcher) yield(it *item) {
 	}
 }
 
-// isKeyHead reports whether the item may be delivered as far as its ordering key is concerned: it
-// is the head of its keyQueue, or it is not ordered.
+// isKeyHead reports whether no other event with the same ordering key must be delivered before the
+// item. This is always true for an item without an ordering key, and in shared mode.
 func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	if it.key == 0 {
 		return true
@@ -82,7 +84,8 @@ func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	return l.keyQueues[it.key].head == it
 }
 
-// catchUp moves the items that scan has reached from l.ahead into their key queues.
+// catchUp moves items from l.ahead into their key queues, once the read position l.scan has reached
+// them.
 func (l *partitionDispatcher) catchUp() {
 	n := 0
 	for ; n < len(l.ahead) && (!l.more || l.ahead[n].pos.Compare(l.scan) <= 0); n++ {
@@ -94,9 +97,9 @@ func (l *partitionDispatcher) catchUp() {
 	l.ahead = slices.Delete(l.ahead, 0, n)
 }
 
-// Opening returns the command that must be applied before this leader first delivers to an ordered
-// group in a partition, or nil if no group is waiting for one. The command fences off the
-// deliveries of earlier leaders. The caller must pass its outcome to Opened.
+// Opening returns an OpenGroup command to propose, or nil if none is needed. The command fences off
+// the deliveries of earlier leaders. This leader delivers nothing to an ordered group until the
+// command has been applied. The caller must pass the command's outcome to Opened.
 func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	if len(d.toOpen) == 0 {
 		return nil
@@ -106,8 +109,8 @@ func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	return o
 }
 
-// Opened takes the outcome of a command from Opening. If the command was not applied, the next call
-// to Opening includes its partitions again.
+// Opened records the outcome of a command that Opening returned. If the command was not applied,
+// the next call to Opening includes its partitions again.
 func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	if !applied {
 		d.toOpen = append(d.toOpen, o.Partitions...)
@@ -121,9 +124,9 @@ func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	}
 }
 
-// requireOpen blocks deliveries to an ordered group until an OpenGroup command has incremented the
-// group's generation. This is needed only once per leader, because the leader records all of its
-// own lost deliveries in the log.
+// requireOpen blocks deliveries to an ordered group until an OpenGroup command has fenced off the
+// deliveries of earlier leaders. One such command per leader is enough. The leader fences off its
+// own lost deliveries by recording them in the log.
 func (l *partitionDispatcher) requireOpen() {
 	id := timeline.GroupPartition{Partition: l.partition, Group: l.group.Group}
 	opened, requested := l.parent.opened[id]

@@ -10,7 +10,7 @@ import (
 )
 
 // partitionDispatcher delivers the events of one partition to one group. Each due event is in
-// exactly one of three states: not read yet (after scan), tracked in items, or settled.
+// exactly one of three states: not read yet, tracked in the items map, or settled.
 type partitionDispatcher struct {
 	parent     *Dispatcher
 	partition  base.PartitionID
@@ -18,23 +18,27 @@ type partitionDispatcher struct {
 	roundRobin int // index of the session that received the last batch
 
 	group         timeline.Group // the group's record, as last applied
-	scan          base.Position  // every event up to here is in items or is settled
-	last          base.Position  // highest position delivered since begin
-	skipMarks     bool           // some events above scan may already be settled
-	more          bool           // there may be due events above scan
-	nextMS        int64          // oracle time before which no event above scan is due
+	scan          base.Position  // read position: every event up to here is in items or is settled
+	last          base.Position  // highest position delivered since the last call to begin
+	skipMarks     bool           // some events after the read position may already be settled
+	more          bool           // there may be due events that have not been read yet
+	nextMS        int64          // no unread event is due before this oracle time
 	busy          bool           // l is in Dispatcher.busy
 	retriesUnread bool           // the retry list has not been read yet, because memory was low
 
-	items          map[base.Position]*item
-	unlisted       int // number of items not in the retry list, which hold back the cursor
-	inFlight       int // number of items that are in flight
-	waiting        queue
-	blocked        []*item             // items blocked by a lock or an undecided guard; may be stale
-	keyQueues      map[uint64]keyQueue // by hash of the ordering key; nil in shared mode
-	ahead          []*item             // items above scan, not in a keyQueue yet; may be stale
-	awaitingOpen   bool                // deliver nothing until an OpenGroup command has been applied
-	nextAsideCheck int                 // number of ack markers at which cursorBlockers next searches
+	items    map[base.Position]*item
+	unlisted int // number of items not in the retry list, which hold back the cursor
+	inFlight int // number of items that are in flight
+	waiting  queue
+	// blocked holds the items that wait for a transaction's lock or for the evaluation of their
+	// guard. It may still contain items that have since been dropped.
+	blocked   []*item
+	keyQueues map[uint64]keyQueue // by hash of the ordering key; nil in shared mode
+	// ahead holds the items beyond the read position, which cannot join a keyQueue yet. It may
+	// still contain items that have since been dropped.
+	ahead          []*item
+	awaitingOpen   bool // deliver nothing until an OpenGroup command has been applied
+	nextAsideCheck int  // cursorBlockers next searches at this number of out-of-order acks
 }
 
 // begin resets l to the replicated state of the group g, and discards all in-memory delivery state.
@@ -108,10 +112,9 @@ func (l *partitionDispatcher) canDeliver() bool {
 	return !l.group.Policy.Paused && !l.awaitingOpen && !unknown && l.credit() > 0
 }
 
-// forgettable reports whether l can be discarded without losing information, such as delivery
-// counts that are not in the log. Replicated state can always be read again. When memory is low, a
-// partitionDispatcher without sessions may also discard its unreplicated state, which has the same
-// effect as a change of leader.
+// forgettable reports whether l can be discarded. That is normally the case if l has no sessions
+// and all its state can be read again from storage. When memory is low, l may be discarded even if
+// delivery counts that are not in the log are lost. A change of leader would lose those counts too.
 func (l *partitionDispatcher) forgettable() bool {
 	short := l.parent.opts.Memory.Full()
 	if len(l.sessions) > 0 || l.unlisted > 0 && !short {
@@ -176,7 +179,7 @@ func (l *partitionDispatcher) leave(s *session) (held []*delivery) {
 	return held
 }
 
-// markDue records that there may be due events above scan.
+// markDue records that there may be due events that have not been read yet.
 func (l *partitionDispatcher) markDue() {
 	l.more = true
 	l.markBusy()
@@ -206,8 +209,8 @@ func (l *partitionDispatcher) giveBack(it *item) {
 	l.wait(it)
 }
 
-// wait queues an item for delivery, unless another event with its ordering key must go first or its
-// last failure is not recorded in the log yet.
+// wait queues an item for delivery. It does nothing if another event with the same ordering key
+// must go first, or if the item's last failure is not recorded in the log yet.
 func (l *partitionDispatcher) wait(it *item) {
 	if it.report == 0 && l.isKeyHead(it) {
 		l.waiting.add(it)
@@ -215,13 +218,15 @@ func (l *partitionDispatcher) wait(it *item) {
 	}
 }
 
-// settled stops tracking the given settled events, and advances scan to the group's cursor.
+// settled stops tracking the given settled events, and advances the read position l.scan to the
+// group's cursor.
 func (l *partitionDispatcher) settled(positions []base.Position) {
 	for _, pos := range positions {
 		if it := l.items[pos]; it != nil {
 			l.drop(it)
 		}
-		// An event above scan can be settled if an earlier leader delivered it.
+		// An event that this leader has not read yet can be settled if an earlier leader delivered
+		// it.
 		l.skipMarks = l.skipMarks || pos.Compare(l.scan) > 0
 	}
 	if l.group.Cursor.Compare(l.scan) > 0 {
@@ -229,8 +234,8 @@ func (l *partitionDispatcher) settled(positions []base.Position) {
 	}
 }
 
-// dropExpired stops tracking the events up to upTo, which retention has deleted. It keeps those
-// whose retry entries contain a copy of the event.
+// dropExpired stops tracking the events that retention has deleted, which are those at or before
+// upTo. An event stays tracked if its retry entry contains a copy of it.
 func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) error {
 	var gone []*item
 	for pos, it := range l.items {
@@ -279,8 +284,8 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 
 func (l *partitionDispatcher) hasCapacity() bool { n, _ := l.capacity(); return n > 0 }
 
-// pause returns the reason why l delivers no new events although more may be due, or
-// wire.NotPaused.
+// pause returns the reason why l delivers no new events although more may be due. It returns
+// wire.NotPaused if delivery is not paused.
 func (l *partitionDispatcher) pause() wire.Pause {
 	if l.group.Policy.Paused {
 		return wire.Paused
@@ -291,13 +296,14 @@ func (l *partitionDispatcher) pause() wire.Pause {
 	return wire.NotPaused
 }
 
-// capacity returns how many new events may be delivered, and which limit determines that number.
-// Each delivery must have space for either result: for an ack in the ack window, and for a failure
-// in the retry list.
+// capacity returns how many new events may be delivered, and which limit determines that number. A
+// delivery may end in an ack or a failure. It therefore needs a free slot both in the window of
+// out-of-order acks and in the retry list.
 //
-// Two exceptions prevent a deadlock. The lowest unsettled event needs no space in the window,
-// because its ack advances the cursor, so even a full window drains. That event also needs no space
-// in the retry list if entries of the list are waiting for scan to reach them (l.ahead).
+// Two exceptions for the lowest unsettled event prevent a deadlock:
+//   - The event needs no slot in the window, because its ack advances the cursor.
+//   - The event needs no slot in the retry list if l.ahead is not empty. The retries in l.ahead
+//     cannot be delivered until the events before them have been read.
 //
 // When memory is low, l delivers one event at a time.
 func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
@@ -327,7 +333,8 @@ type pick struct {
 	event timeline.Event
 }
 
-// pick selects the events to deliver: first the waiting items, then new events after scan.
+// pick selects the events to deliver: first the items in l.waiting, then events that have not been
+// read yet.
 func (l *partitionDispatcher) pick(r storage.Reader, clockMS, nowMS int64, o Options) ([]pick, error) {
 	if err := l.readRetries(r); err != nil {
 		return nil, err
@@ -379,8 +386,9 @@ func (l *partitionDispatcher) pickWaiting(
 }
 
 // blockIfHeld reports whether an event must be withheld from the group, and if so adds it to
-// l.blocked. An event is withheld while its guard is undecided, or while an unresolved transaction
-// acks, cancels or moves it. Dispatcher.Released unblocks it.
+// l.blocked. An event is withheld until its guard has been evaluated. It is also withheld while an
+// unresolved transaction is acking, cancelling or moving it. Dispatcher.Released unblocks the
+// event.
 func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
 	if ev.Undecided() {
 		l.blocked = append(l.blocked, it)
@@ -396,8 +404,8 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 	return held, err
 }
 
-// pickNew reads due events above scan and appends the deliverable ones to picked. It skips events
-// that are already settled.
+// pickNew reads the due events after the read position l.scan, and appends those that can be
+// delivered to picked. It skips events that are already settled.
 func (l *partitionDispatcher) pickNew(
 	r storage.Reader, clockMS, nowMS int64, n, maxBytes int, picked []pick,
 ) ([]pick, error) {
@@ -445,7 +453,8 @@ func (l *partitionDispatcher) pickNew(
 	return picked, nil
 }
 
-// unsettled filters out the events that have an ack marker. All events must lie in (from, scan].
+// unsettled filters out the events that the group has already acked out of order. All events must
+// lie in (from, l.scan].
 func (l *partitionDispatcher) unsettled(
 	r storage.Reader, from base.Position, events []timeline.Event,
 ) ([]timeline.Event, error) {
@@ -457,9 +466,12 @@ func (l *partitionDispatcher) unsettled(
 	return slices.DeleteFunc(events, func(ev timeline.Event) bool { return settled[ev.Position] }), err
 }
 
-// cursorBlockers returns the events to set aside in the retry list so that the cursor can advance.
-// It returns none until out-of-order acks fill half of the ack window. It then returns the events
-// before the median ack marker that are in flight or queued behind their ordering key.
+// cursorBlockers returns the slow events that hold back the group's cursor. The caller moves them
+// to the retry list, so that the cursor can advance.
+//
+// The result is empty until out-of-order acks fill half of the ack window. After that, an event is
+// returned if it precedes the median out-of-order ack and is either in flight or queued behind its
+// ordering key.
 func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, err error) {
 	marks, half := int(l.group.Acked), int(l.group.Policy.Window)/2
 	if marks < max(half, 1) {

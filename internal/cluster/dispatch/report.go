@@ -4,8 +4,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The leader records in the log the failures that no client reports: missed ack deadlines, lost
-// deliveries, and events that are set aside. This file collects them into Settle commands.
+// Some delivery failures are detected by the leader and not reported by a client, such as missed
+// ack deadlines and deliveries to closed sessions. This file collects those failures into Settle
+// commands, which record them in the log. The same commands move slow events to the retry list
+// (timeline.FailureAside).
 
 // maxReport is the maximum number of failures in one command.
 const maxReport = 1000
@@ -20,8 +22,8 @@ func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
 // application had taken it.
 //
 // In a shared group, the loss is recorded in the log only if the event has reached MaxDeliveries.
-// In an ordered group it is always recorded, so that the next delivery gets a new attempt number
-// and a late ack of this one is rejected.
+// In an ordered group, the loss is always recorded. The next delivery then gets a new attempt
+// number, and a late ack of the lost delivery is rejected.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	cause := timeline.FailureLost
 	if !taken {
@@ -38,10 +40,12 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 	it.owner.giveBack(it)
 }
 
-// Reports returns a command with failures that are not in the log yet, or nil if there are none.
-// The caller must pass the command's outcomes to Reported. untakenSupported is set if the range's
-// feature level allows timeline.FailureUntaken. Otherwise such deliveries are reported as
-// timeline.FailureLost, and count as attempts.
+// Reports returns a command with the delivery failures that are not in the log yet, or nil if there
+// are none. The caller must pass the command's outcomes to Reported.
+//
+// untakenSupported is true if the range's feature level allows timeline.FailureUntaken. If it is
+// false, deliveries that no application took are reported as timeline.FailureLost, and count
+// against MaxDeliveries.
 func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 	s, n := &timeline.Settle{}, 0
 	var last *partitionDispatcher
@@ -76,13 +80,13 @@ var failureMessages = map[timeline.FailureKind]string{
 	timeline.FailureLost:    "the member went away without an ack",
 }
 
-// reporting reports whether the item still has a failure to record, that is, it has not been
-// settled since the failure.
+// reporting reports whether the item has a failure that must still be recorded in the log. It
+// returns false if the event has been settled since the failure.
 func (it *item) reporting() bool { return it.report != 0 && it.owner.items[it.pos] == it }
 
-// Reported takes the outcomes of a command from Reports. If outcomes is empty, the failures were
-// not recorded, and Reports returns them again. The caller must first pass the command's effects to
-// Changed.
+// Reported processes the outcomes of a command that Reports returned. Empty outcomes mean that the
+// failures were not recorded, so the next call to Reports returns them again. Before calling
+// Reported, the caller must pass the command's effects to Changed.
 func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 	n := 0
 	for i := range s.Batches {

@@ -29,7 +29,7 @@ type Surveys struct {
 type surveyed struct {
 	timeline.Survey
 	topic   base.TopicID
-	applied uint64 // lower bound of the range's applied index at the time of the survey
+	applied uint64 // the range had applied at least this log index when it was surveyed
 	at      clock.Mono
 }
 
@@ -51,7 +51,8 @@ type Backlog struct {
 // NewSurveys returns a Surveys with an empty cache.
 func NewSurveys(g *Gateway) *Surveys { return &Surveys{gateway: g} }
 
-// Readable returns nil if this node can complete a read of the range, from any replica.
+// Readable tests whether this node can read the range, from any of its replicas. It returns the
+// error of the test read, or nil.
 func (s *Surveys) Readable(ctx context.Context, of *base.RangeDescriptor) error {
 	_, err := s.gateway.router.Read(ctx,
 		wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(of.Span.Start)}}})
@@ -59,16 +60,16 @@ func (s *Surveys) Readable(ctx context.Context, of *base.RangeDescriptor) error 
 }
 
 const (
-	// surveyBudget is the approximate time that one call spends surveying ranges. The next call
-	// starts with the ranges that this one did not reach.
+	// surveyBudget is the approximate time that one call to Backlogs may spend computing the
+	// backlogs of ranges. The next call starts with the ranges that were left out.
 	surveyBudget = time.Second
-	// nameLookupTimeout limits how long one call waits for the names of groups.
+	// nameLookupTimeout limits how long one call to Backlogs waits for the names of groups.
 	nameLookupTimeout = 2 * time.Second
 )
 
 // Backlogs returns the number of pending events, and the backlogs of up to maxGroups groups in
-// order of decreasing lag. A final entry without a name sums up the remaining groups and those
-// whose names could not be looked up.
+// order of decreasing lag. The last entry has no name, and is the sum of all other groups. That sum
+// includes any group whose name could not be looked up.
 func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -103,7 +104,8 @@ func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, 
 	s.name(ctx, wanted)
 	others, seen := Backlog{}, map[groupName]bool{}
 	for _, t := range list {
-		// A group that was just deleted may have the name of a new one.
+		// A group that was just deleted may have the same name as a new group. Report each name
+		// only once.
 		if n, ok := s.names[t.id]; ok && !seen[n] {
 			seen[n] = true
 			groups = append(groups, Backlog{n.topic, n.group, t.Backlog})
@@ -137,7 +139,7 @@ func (s *Surveys) survey() {
 		if now() > until {
 			break
 		}
-		// A range that was just removed or split is handled by the next call.
+		// Survey fails if the range was just removed or split. The next call picks up the change.
 		if found, err := s.gateway.store.Survey(v.Descriptor.Range); err == nil {
 			led[v.Descriptor.Range] = surveyed{found, v.Descriptor.Topic, v.Applied.Index, now()}
 		}

@@ -25,8 +25,8 @@ type Changed struct {
 const maxCancelBatch = 1000
 
 // Cancel cancels events of a topic and returns one result for each, in order. After a
-// fault.UnknownOutcome error, some of the events may have been cancelled. A retry with the same
-// request ID returns the results of the first attempt. id may be zero.
+// fault.UnknownOutcome error, some of the events may have been cancelled. id is an optional request
+// ID: a retry with the same ID returns the results of the first attempt.
 func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
 	id, err := g.changeID(ctx, id)
 	if err != nil {
@@ -35,8 +35,9 @@ func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, r
 	return g.cancelAll(ctx, id, topic, refs)
 }
 
-// changeID returns the request ID for the commands of a cancel or a move: the client's, or else a
-// new one, because the router retries too. It is zero while some nodes do not support it.
+// changeID returns the request ID for the commands of a cancel or a move. If the client supplied no
+// ID, changeID generates one, because the router's own retries must be idempotent too. It returns
+// zero until all nodes support request IDs on these commands.
 func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.RequestID, error) {
 	if g.store.Level() < command.ChangeOnceLevel {
 		return base.RequestID{}, nil
@@ -47,7 +48,7 @@ func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.Request
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	err := g.router.CheckRequest(ctx, id)
-	g.router.AssignRequestID(&id) // a successful check has fetched the oracle time that a new ID needs
+	g.router.AssignRequestID(&id) // generating an ID needs the oracle time, which CheckRequest has fetched
 	return id, err
 }
 
@@ -96,9 +97,9 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 type Cancels struct{ Cancelled, Withdrawn, HandedOut uint64 }
 
 // CancelWhere cancels the events of a topic that match a filter, in batches in the order of their
-// due times. It skips events that are published after it started. After each batch, it calls
-// progress with that batch's counts and the mark from which to resume. If dry is set, it only
-// counts the events.
+// due times. It skips events that are published after the operation started. After each batch, it
+// calls the function progress with that batch's counts and a continuation token. If the parameter
+// dry is true, CancelWhere only counts the events.
 func (g *Gateway) CancelWhere(
 	ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, progress func(Cancels, Mark) error,
 ) error {
@@ -108,8 +109,8 @@ func (g *Gateway) CancelWhere(
 	return g.List(ctx, topic, nil, from, timeline.List{Filter: f, Bare: true},
 		func(found []timeline.Listed, next Mark) error {
 			found = slices.DeleteFunc(found, func(e timeline.Listed) bool {
-				// Skip events published after the start. A moved event also has a newer revision,
-				// but it is still cancelled.
+				// Skip events that were published after the operation started. Do not skip moved
+				// events, because a move also gives an older event a new revision.
 				return e.Revision.Millis() >= from.EndMS && e.Handle == e.Position
 			})
 			if dry {
@@ -120,7 +121,7 @@ func (g *Gateway) CancelWhere(
 				// Use the handle, which stays valid if the event is moved concurrently.
 				refs[i].Partition, refs[i].Position = found[i].Partition, found[i].Handle
 			}
-			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // handles are never reused
+			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // needs no request ID: handles are unique
 			if err != nil {
 				return err
 			}
@@ -161,8 +162,9 @@ func (g *Gateway) cancel(
 	return nil
 }
 
-// Move gives a pending event of a topic the due time and, optionally, the payload in m. ref
-// identifies the event; m.Event and m.Partition are ignored. id is as for Cancel.
+// Move reschedules the pending event that ref identifies. m holds the new due time and an optional
+// new payload; m.Event and m.Partition are ignored. id is an optional request ID, which makes
+// retries idempotent.
 func (g *Gateway) Move(
 	ctx context.Context, id base.RequestID, topic string, ref *Ref, m timeline.Move,
 ) (c Changed, err error) {

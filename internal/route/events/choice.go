@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// PartitionOf returns the partition of an event (E4): the FNV-1a 64 hash of its ordering key, or
-// else of its message ID, modulo the number of partitions. An event with neither goes to the
-// partition keyless.
+// PartitionOf returns the partition of an event (E4). This is the FNV-1a 64 hash of the ordering
+// key, modulo the number of partitions. Without an ordering key, the message ID is hashed instead.
+// If the event has no message ID either, PartitionOf returns its last argument.
 func PartitionOf(e *timeline.NewEvent, partitions uint32, keyless base.Partition) base.Partition {
 	switch {
 	case len(e.OrderingKey) > 0:
@@ -46,16 +46,19 @@ type choice struct {
 	bytes     int // bytes left until another partition is chosen
 }
 
-// A choice expires after this time or this many bytes.
+// The sticky partitioner switches to another partition after choiceTTL has passed or choiceBytes
+// have been published.
 const (
 	choiceTTL   = 50 * time.Millisecond
 	choiceBytes = 64 << 10
 )
 
-// keylessPartition returns the partition for a request's events that have neither an ordering key
-// nor a message ID (E4). Every attempt of a request must use the same partition. So it is the one
-// that the client chose, or else one derived from the request ID. Only if the request has neither
-// does this node choose.
+// keylessPartition returns the partition for events that have neither an ordering key nor a message
+// ID (E4). Every attempt of a request must use the same partition. In order of preference, the
+// result is:
+//  1. the partition that the client chose;
+//  2. a partition derived from the request ID;
+//  3. this node's current sticky partition.
 func (g *Gateway) keylessPartition(
 	t *catalogue.Topic, events []timeline.NewEvent, chosen *uint32, by base.RequestID,
 ) base.Partition {
@@ -91,8 +94,9 @@ func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clo
 	return c.partition
 }
 
-// chooseAmong is the number of random partitions that choose samples. That is enough to find a
-// local one if this node leads one in every few partitions.
+// chooseAmong is the number of random partitions that Gateway.choose samples in search of a
+// partition that this node leads. The search usually succeeds unless this node leads only a small
+// fraction of the partitions.
 const chooseAmong = 16
 
 // choose returns a random partition, preferably one whose range this node leads.

@@ -38,12 +38,12 @@ func (g Groups) DeadLetters(
 	})
 }
 
-// boundToPresent returns a copy of s that selects only the dead letters that already exist, so that
-// an operation terminates however fast new ones arrive.
+// boundToPresent returns a copy of s that selects only the dead letters that already exist. This
+// lets an operation terminate however fast new dead letters arrive.
 //
-// A dead letter's time comes from its range clock, which may be ahead of the oracle, so the bound
-// lies slightly in the future. after is how long to wait until every new dead letter is certain to
-// fall outside the bound.
+// The cutoff time lies slightly in the future, because dead letters are timestamped by range
+// clocks, which may be ahead of the oracle. Once the returned duration has passed, every new dead
+// letter is certain to be later than the cutoff.
 func (g Groups) boundToPresent(
 	ctx context.Context, s *DeadLetterSelection,
 ) (_ *DeadLetterSelection, after time.Duration, err error) {
@@ -159,7 +159,7 @@ func (g Groups) changeLetters(
 // Progress combines a group's replicated status in a partition with the leader's delivery status.
 type Progress struct {
 	timeline.GroupStatus
-	Dispatch wire.DeliveryStatus // read slightly later than GroupStatus
+	Dispatch wire.DeliveryStatus // read separately, so it may be slightly newer than GroupStatus
 }
 
 // Describe returns a group and its progress in each partition.
@@ -180,7 +180,8 @@ func (g Groups) Describe(ctx context.Context, topic, name string) (group catalog
 	return group, parts, err
 }
 
-// progress returns the progress of a group in each partition that has its cursor.
+// progress returns the progress of a group in each partition. It omits partitions in which the
+// group has no cursor.
 func (g Groups) progress(ctx context.Context, t *catalogue.Topic, group base.GroupID) (parts []Progress, err error) {
 	var mu sync.Mutex
 	err = g.eachPart(ctx, t, wholeTopic(t), func(p part) error {

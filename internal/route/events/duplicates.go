@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// commitDistinct calls commit without the redundant items, because a range accepts only one item
-// per event. If an item is rejected, the error reports its index in the original items.
+// commitDistinct removes the redundant items of a transaction, and passes the rest to the function
+// commit. This is needed because a range accepts only one item per event. If an item is rejected,
+// the error reports the item's index in the original list.
 func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) error {
 	redundant := g.redundantItems(items)
 	if len(redundant) == 0 {
@@ -32,11 +33,13 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 	return &rejection
 }
 
-// redundantItems returns the indexes of the items that would have no effect. The rules match those
-// of a non-transactional publish: a later event is a duplicate of an earlier one whose message ID
-// is still taken, and replaces an earlier one that is still pending. Where a non-transactional
-// publish would deliver both events, both items are kept, and the transaction is rejected. A second
-// cancel with IfPending is redundant too, because it would find nothing to cancel.
+// redundantItems returns the indexes of the transaction items that would have no effect. For two
+// items with the same message ID, the rules match those outside a transaction:
+//   - A second publish is redundant if it would be deduplicated.
+//   - The first publish is redundant if its event is pending and the second publish replaces it.
+//   - A second cancel with IfPending is redundant, because it would find nothing to cancel.
+//
+// In the remaining cases, both items are kept, and the range rejects the transaction.
 func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Timestamps().OracleTime() }
 	hasWindow := func(id base.TopicID) bool { return g.topics.byID(id).Limits.DedupWindowMS != base.WhilePending }
@@ -66,8 +69,8 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 			redundant[i] = true
 			continue
 		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects:
-			// The replaced item is dropped only if it has no expect_last condition, which would
-			// otherwise go unchecked.
+			// Drop the replaced item. An item with an expect_last condition is kept instead,
+			// because the condition would otherwise go unchecked.
 			redundant[before] = true
 		}
 		latest[n] = i

@@ -20,8 +20,8 @@ type Options struct {
 	Router *router.Router
 	Store  *store.Store
 	Peers  *rpc.Peers
-	// Attempt is the timeout of one attempt to open or refresh a delivery session. The default is 1
-	// s.
+	// Attempt is the timeout of one attempt to open or refresh a delivery session. It defaults to
+	// one second.
 	Attempt time.Duration
 	// Deliveries is the memory budget for events that are buffered for slow subscribers. If it is
 	// nil, the memory is unbounded.

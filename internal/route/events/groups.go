@@ -20,8 +20,8 @@ import (
 )
 
 // A group has one record in the catalogue and one in each partition. A change is written to the
-// catalogue first, and that record is not Ready until the change has reached all partitions. Any
-// gateway that reads a record that is not Ready completes the change.
+// catalogue first. The Ready flag of the catalogue record stays false until the change has reached
+// all partitions. Any gateway that finds the flag false completes the change.
 
 // Groups provides the administrative operations on consumer groups and their dead-letter queues.
 type Groups struct{ *Gateway }
@@ -32,8 +32,9 @@ type NewGroup struct {
 	Policy timeline.Policy // zero fields mean the defaults
 }
 
-// EnsureGroup returns a group of a topic, and creates it if it does not exist. On success, the
-// group has a cursor in every partition. made reports whether the group was created.
+// EnsureGroup returns a group of a topic, and creates the group if it does not exist. On success,
+// the group has a cursor in every partition. The boolean result reports whether the group was
+// created.
 func (g *Gateway) EnsureGroup(
 	ctx context.Context, t *catalogue.Topic, name string, as NewGroup,
 ) (group catalogue.Group, made bool, err error) {
@@ -62,9 +63,10 @@ func (g *Gateway) EnsureGroup(
 	return group, true, err
 }
 
-// checkStart validates a start before the group is written to the catalogue, because a group whose
-// start the partitions reject could never become ready. It also rejects a start position if the
-// topic has several partitions.
+// checkStart validates the start position of a new group. This must happen before the group is
+// written to the catalogue: if the partitions rejected the start later, the group could never
+// become ready. In a topic with several partitions, a group may start at a time, but not at a
+// specific event position.
 func checkStart(ctx context.Context, r *router.Router, t *catalogue.Topic, start *timeline.Start) error {
 	if start.Rule != timeline.StartBehind {
 		return nil
@@ -131,8 +133,8 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 	return *reply.Group, nil
 }
 
-// eachRange proposes a group command to each range that holds partitions of whole. body builds the
-// command for the partitions of one range.
+// eachRange proposes a group command to each range that holds some of the given partitions. The
+// function body builds the command for the partitions of one range.
 //
 // Range clocks may be ahead of the oracle (E2), so eachRange then waits until the oracle has caught
 // up. A group that starts at the latest event therefore receives every event that falls due after
@@ -157,7 +159,8 @@ func (g *Gateway) eachRange(
 	return sleep(ctx, replica.MaxLeadMS*time.Millisecond)
 }
 
-// remedyIncomplete is the remedy for a change of a group that has not reached all partitions.
+// remedyIncomplete is the advice in the error for a group change that has not reached all
+// partitions.
 const remedyIncomplete = "check `almanac cluster status`; the remaining partitions get the change when the group is " +
 	"next used"
 
@@ -225,9 +228,9 @@ func (g Groups) Delete(ctx context.Context, topic, name string) error {
 	})
 }
 
-// Reset moves a group's cursor in the partition only or, if only is nil, in all partitions. It
-// returns the effect on each partition, which is computed just before the reset. If dry is set, it
-// only computes the effects.
+// Reset moves a group's cursor in one partition, or in all partitions if the partition argument is
+// nil. It returns the effect on each partition, as computed just before the reset. If the parameter
+// dry is true, Reset computes the effects but changes nothing.
 func (g Groups) Reset(
 	ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
 ) (effects []timeline.ResetEffect, err error) {
@@ -265,8 +268,8 @@ func (g Groups) Reset(
 		if err != nil || dry {
 			return err
 		}
-		// The clock of an idle range does not advance, so the command carries an oracle time
-		// against which the range validates the new start.
+		// The range rejects a start that is later than its clock, and the clock of an idle range
+		// does not advance. The command therefore carries the current oracle time.
 		h := command.Header{Kind: command.KindChangeGroup, Timed: true}
 		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
 			return h, &timeline.ChangeGroup{Group: group.ID, To: to, Partitions: partitions}

@@ -13,10 +13,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// restoreCursors creates the cursor of a Ready group in each partition that lacks it, and changes
-// nothing in the others. The release with data format 9 lost the cursors in empty partitions when
-// it converted a directory of format 1. Every event in such a partition was published after the
-// group was created, so the cursor starts at the earliest event, whatever the group's start rule.
+// restoreCursors creates a group's cursor in each partition that lacks one. The group's catalogue
+// record must be Ready.
+//
+// This repairs a bug in the release with data format 9. When that release converted a directory of
+// format 1, it lost the cursors in empty partitions. Any event in such a partition is newer than
+// the group. The new cursor therefore starts at the earliest event, regardless of the group's start
+// rule.
 func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
 	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
@@ -28,8 +31,9 @@ func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group 
 	})
 }
 
-// protectFromRetention restores the cursors of all groups of a topic that has a retention.
-// Retention only spares the unacked events of a group that has a cursor in their partition.
+// protectFromRetention recreates any missing group cursors in a topic that has a retention limit.
+// In a partition without a group's cursor, retention would delete events that the group has not
+// acked.
 func (g *Gateway) protectFromRetention(ctx context.Context, t *catalogue.Topic) error {
 	if t.Limits.RetentionMS == 0 && t.Limits.RetentionBytes == 0 {
 		return nil
@@ -43,13 +47,14 @@ func (g *Gateway) protectFromRetention(ctx context.Context, t *catalogue.Topic) 
 	return err
 }
 
-// RestoreLostCursors protects the topics that may come from data format 1 and already have a
-// retention. A node calls it once at startup, and it retries until it succeeds or ctx ends.
+// RestoreLostCursors recreates the group cursors that a conversion from data format 1 may have
+// lost. It repairs only topics with a retention limit, where a missing cursor would let retention
+// delete unacked events. A node calls it once at startup. It retries until it succeeds or ctx ends.
 func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Minute) {
 		topics, err := g.Topics(ctx)
 		for i := range topics {
-			if topics[i].Limits.DedupWindowMS == base.WhilePending { // the format conversion sets this value
+			if topics[i].Limits.DedupWindowMS == base.WhilePending { // identifies topics converted from format 1
 				err = errors.Join(err, g.protectFromRetention(ctx, &topics[i]))
 			}
 		}
@@ -59,9 +64,9 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	}
 }
 
-// hasDeletedID reports whether a new group failed to get a cursor because the partitions have a
-// tombstone with the same group ID. Release 2026-12-25 restored such tombstones from the backups of
-// other clusters.
+// hasDeletedID reports whether a new group has the same ID as a deleted group, whose tombstone then
+// prevents the new group from getting a cursor. IDs can collide because release 2026-12-25 restored
+// group tombstones from the backups of other clusters.
 func (g *Gateway) hasDeletedID(ctx context.Context, t *catalogue.Topic, group catalogue.Group) bool {
 	reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: t.ID, From: 0, To: 1, Status: group.ID})
 	if err != nil || len(reply.Status) > 0 {

@@ -30,13 +30,15 @@ type Batch struct {
 	Events []timeline.NewEvent
 	// Request is the request ID, which makes the client's retries idempotent. It may be zero.
 	Request base.RequestID
-	// Rejected holds, for each event, the error with which the caller has already rejected it, or
-	// nil. The slice may be empty.
+	// Rejected lets the caller exclude events that it has already found invalid. If Rejected[i] is
+	// not nil, Events[i] is not published and gets that error as its result. The slice may be
+	// empty.
 	Rejected []*fault.Error
 	// Atomic publishes all of the events or none. They must all belong to the same partition.
 	Atomic bool
-	// Partition, modulo the number of partitions, receives the events that have neither an ordering
-	// key nor a message ID. If it is nil, this node chooses.
+	// Partition selects the partition for events that have neither an ordering key nor a message
+	// ID. The value is reduced modulo the number of partitions. If Partition is nil, this node
+	// chooses.
 	Partition *uint32
 }
 
@@ -62,9 +64,9 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	return p.results, nil
 }
 
-// BeginPublish is the asynchronous fast path of Publish. It calls done once, within timeout, on a
-// goroutine that also completes other publishes. If it returns false, nothing was started and the
-// caller should use Publish.
+// BeginPublish is the asynchronous fast path of Publish. If it returns false, nothing was started
+// and the caller should use Publish. Otherwise, the callback done is called once, before the
+// timeout expires. The callback runs on a goroutine that also completes other publishes.
 func (g *Gateway) BeginPublish(
 	ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error),
 ) bool {
@@ -92,7 +94,7 @@ func (g *Gateway) BeginPublish(
 			done(p.results, nil)
 			return
 		}
-		go func() { // the topic may be deleted or the range split, and finding out can block
+		go func() { // checking for a deleted topic or a split range can block
 			ctx, cancel := context.WithTimeout(ctx, until.Sub(g.store.Clock().Mono()))
 			defer cancel()
 			ctx, release := g.router.WithTimeout(ctx)
@@ -111,8 +113,9 @@ var errNotKnown = fault.New(fault.Unavailable, "the route to the partition's ran
 type publication struct {
 	*Gateway
 	batch Batch
-	// id is the client's request ID, or else one that this node generated. It is zero if the node
-	// has not seen an oracle time yet, in which case parts are not retried.
+	// id is the client's request ID. If the client sent none, this node generates one, which
+	// requires an oracle time. Until the node has seen an oracle time, id is zero and the publish
+	// is not retried.
 	id      base.RequestID
 	results []Published
 	topic   catalogue.Topic
@@ -138,8 +141,8 @@ func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, boo
 	return p, true
 }
 
-// move points the publication at the topic now, which differs from p.topic if the topic was deleted
-// and recreated under the same name.
+// move sets the topic to which the events are published. If the topic was deleted and recreated
+// under the same name, move is called again with the new topic.
 func (p *publication) move(now *catalogue.Topic) {
 	if now.ID == p.topic.ID {
 		return
@@ -177,8 +180,8 @@ func (p *publication) publish(ctx context.Context, indexes []int) error {
 	return nil
 }
 
-// republish retries the events whose attempt certainly had no effect. It sends them to the new
-// topic if theirs was recreated, and to the new ranges if their range was split.
+// republish retries the events whose last attempt certainly had no effect. If the topic was
+// recreated, the events go to the new topic. If a range was split, its events go to the new ranges.
 func (p *publication) republish(ctx context.Context, indexes []int) {
 	var failed []int
 	for _, i := range p.all(indexes) {
@@ -211,8 +214,8 @@ func (p *publication) republish(ctx context.Context, indexes []int) {
 	}
 }
 
-// all returns indexes or, if that is nil, the indexes of all events that Batch.Rejected does not
-// exclude.
+// all returns its argument if that is not nil. Otherwise, it returns the indexes of all events
+// except those in Batch.Rejected.
 func (p *publication) all(indexes []int) []int {
 	if indexes == nil {
 		indexes = make([]int, 0, len(p.batch.Events))
@@ -226,8 +229,8 @@ func (p *publication) all(indexes []int) []int {
 }
 
 // plan assigns events to partitions and groups them into one publishChain per range. The events of
-// a partition keep their order, because the parts of a chain go into successive commands. find
-// returns the route for a key.
+// a partition keep their order, because a chain sends its commands one after another. The function
+// find returns the route for a key.
 func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, error)) ([]publishChain, error) {
 	indexes = p.all(indexes)
 	for _, i := range indexes {
@@ -268,7 +271,8 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 	return chains, nil
 }
 
-// publishChain holds the parts of a publish that go to one range. They are sent sequentially.
+// publishChain holds the events of a publish request that go to one range. The events are divided
+// into parts, which are sent one after another in separate commands.
 type publishChain struct {
 	gateway *Gateway
 	id      base.RequestID
@@ -278,9 +282,11 @@ type publishChain struct {
 	bytes   int // size so far of the timeline.Part that contains the last event
 }
 
-// add appends an event to the chain. The events of a partition must be added consecutively. The
-// boundaries of each timeline.Part depend only on the sizes of that partition's events, so every
-// attempt of the request produces the same parts, even if ranges were split in between.
+// add appends an event to the chain. The events of a partition must be added consecutively.
+//
+// Deduplication requires every attempt of a request to produce the same timeline.Parts, even if
+// ranges were split in between. The boundaries of a Part therefore depend only on the sizes of its
+// partition's events.
 func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeline.NewEvent) {
 	var last *publishPart
 	if n := len(c.parts); n > 0 {

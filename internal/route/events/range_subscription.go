@@ -48,12 +48,12 @@ type sessionState struct {
 	confirmed       bool             // the leader has responded at least once
 	over            bool             // the session must be closed
 	granted         uint64           // total credits since the session was opened
-	sentCredit      uint64           // the part of granted that has been sent to the leader
+	sentCredit      uint64           // the value of granted that the leader was last sent
 	received        uint64           // number of the next delivery to arrive
 	passed          uint64           // deliveries below this number have been passed to the client
 	taken           uint64           // the application has taken all deliveries below this number
 	returned        []wire.Numbers   // deliveries to return to the group; not sent to the leader yet
-	returnsInFlight []wire.Numbers   // returns that were sent but not confirmed yet
+	returnsInFlight []wire.Numbers   // deliveries returned to the leader, awaiting its confirmation
 	extended        []wire.Extension // deadline extensions that have not been sent yet
 	pause           wire.Pause
 }
@@ -74,8 +74,8 @@ func (l *rangeSubscription) grant(n int) {
 	}
 }
 
-// giveBack returns the deliveries [from, to), which the client did not receive, to the group. It
-// grants their credits again. The caller holds sub.mu.
+// giveBack returns the deliveries numbered [from, to) to the group, because the client did not
+// receive them. It also grants the leader one new credit for each. The caller holds sub.mu.
 func (l *rangeSubscription) giveBack(from, to uint64) {
 	l.returnWithoutCredit(from, to)
 	l.granted += to - from
@@ -92,8 +92,9 @@ func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 	l.poke()
 }
 
-// missed records that the leader has sent all deliveries below next. Any that have not arrived are
-// treated as lost and returned to the group. The caller holds sub.mu.
+// missed detects lost deliveries. The argument is the number of deliveries that the leader has sent
+// in this session. Any of them that have not arrived are returned to the group. The caller holds
+// sub.mu.
 func (l *rangeSubscription) missed(next uint64) {
 	if next > l.received {
 		l.giveBack(l.received, next)
@@ -101,10 +102,12 @@ func (l *rangeSubscription) missed(next uint64) {
 	}
 }
 
-// allowed returns how many of the granted credits may be sent to the leader. It applies
-// backpressure for a slow client: the buffered deliveries must fit into this range's share of the
-// delivery memory, estimated from the average weight of recent deliveries. One delivery is always
-// allowed, unless the last one did not fit into memory. The caller holds sub.mu.
+// allowed returns how many of the granted credits may be sent to the leader. The caller holds
+// sub.mu.
+//
+// Credits are withheld as backpressure for a slow client, so that the buffered deliveries fit into
+// this range's share of the delivery memory. The size of future deliveries is estimated from recent
+// ones. At least one delivery is allowed, except after a delivery did not fit into memory.
 func (l *rangeSubscription) allowed() uint64 {
 	share := l.sub.gateway.opts.Deliveries
 	if share == nil {
@@ -123,8 +126,8 @@ func (l *rangeSubscription) allowed() uint64 {
 	return max(l.sentCredit, min(l.granted, may))
 }
 
-// weigh returns the weight of each delivery and their sum, and updates the average. The caller
-// holds sub.mu.
+// weigh returns the estimated memory size of each delivery, and the sum of those sizes. It also
+// updates the moving average s.average. The caller holds sub.mu.
 func (s *Subscription) weigh(deliveries []wire.Delivery) (each []int, sum int) {
 	each = make([]int, len(deliveries))
 	for i := range deliveries {
@@ -210,7 +213,8 @@ func (l *rangeSubscription) run(ctx context.Context) {
 			l.sub.fail(gone)
 			return
 		} else if fault.KindOf(err) == fault.NotFound && !restored {
-			// A deleted group leaves a tombstone in each partition, so this cannot bring it back.
+			// Recreate cursors that may be missing. If the group was deleted, its tombstones make
+			// this a no-op.
 			restored = l.sub.gateway.restoreCursors(ctx, &l.sub.topic, l.sub.group) == nil
 		} else if fault.KindOf(err) == fault.NotFound {
 			l.sub.fail(groupDeleted(l.sub.group.Name))
@@ -243,8 +247,8 @@ func (l *rangeSubscription) key(i int) []byte {
 	return keys.Partition(base.PartitionID{Topic: l.sub.topic.ID, Partition: l.partitions[i]})
 }
 
-// splitOff handles a range split. It moves the partitions that are no longer in the span own to a
-// new rangeSubscription.
+// splitOff handles a range split. The argument is the range's current span. Partitions outside that
+// span are moved to a new rangeSubscription.
 func (l *rangeSubscription) splitOff(own base.Span) {
 	for i := range l.partitions {
 		if own.ContainsKey(l.key(i)) {
@@ -302,7 +306,7 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 
 // shouldRetryRefresh reports whether to keep the session after a failed refresh. The leader may
 // just be slow or briefly disconnected, so the session is kept for up to refreshTimeout after the
-// last response, unless another node is known to lead the range.
+// last response. If another node is known to lead the range, the session is not kept.
 func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Duration) bool {
 	r := l.sub.gateway.router
 	rt, ok := r.CachedRoute(l.key(0))
@@ -377,9 +381,9 @@ func (l *rangeSubscription) pendingWork() (over, needsRefresh bool) {
 	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0
 }
 
-// sendRefresh opens or refreshes the session. It sends the total credits granted, how many
-// deliveries the application has taken, and the deliveries to return to the group. done receives
-// the result, and must not block.
+// sendRefresh opens or refreshes the session. The message contains the total credits granted, the
+// number of deliveries that the application has taken, and the deliveries to return to the group.
+// The callback done receives the result, and must not block.
 func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error)) {
 	l.sub.mu.Lock()
 	l.sentCredit = l.allowed()

@@ -17,8 +17,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Ref identifies an event of a topic, either by its message ID (with its ordering key, if it has
-// one) or by its partition and position.
+// Ref identifies an event of a topic in one of two ways:
+//   - by message ID, together with the event's ordering key if it has one;
+//   - by partition and position.
 type Ref struct {
 	timeline.Ref
 	OrderingKey []byte
@@ -59,7 +60,7 @@ func (g *Gateway) onTopic(ctx context.Context, name string, f func(*catalogue.To
 type Found struct {
 	timeline.Found
 	Names   map[base.GroupID]string // group names by ID
-	Flights []wire.Flight           // the event's in-flight deliveries, read slightly later
+	Flights []wire.Flight           // in-flight deliveries; may be slightly newer than the other fields
 }
 
 // Find returns the event that ref identifies, or nil if there is none.
@@ -94,7 +95,8 @@ type part struct{ from, to base.Partition }
 
 func wholeTopic(t *catalogue.Topic) part { return part{0, base.Partition(t.Partitions)} }
 
-// partOf returns one partition of a topic or, if only is nil, all.
+// partOf returns the interval that contains just the given partition. If the argument is nil, it
+// returns all partitions of the topic.
 func partOf(t *catalogue.Topic, only *base.Partition) (part, error) {
 	switch {
 	case only == nil:
@@ -105,7 +107,8 @@ func partOf(t *catalogue.Topic, only *base.Partition) (part, error) {
 	return part{*only, *only + 1}, nil
 }
 
-// parts divides the partitions of whole into one part per range.
+// parts splits an interval of partitions at the range boundaries, and returns one interval per
+// range.
 func (g *Gateway) parts(ctx context.Context, t *catalogue.Topic, whole part) (parts []part, err error) {
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
@@ -123,8 +126,8 @@ func (g *Gateway) parts(ctx context.Context, t *catalogue.Topic, whole part) (pa
 	return parts, nil
 }
 
-// eachPart calls read for each range's share of whole, several at a time. If a range turns out to
-// have been split, its part is divided again.
+// eachPart splits an interval of partitions at the range boundaries, and calls the function read
+// concurrently for each piece. If a range turns out to have been split, its piece is divided again.
 func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, read func(part) error) error {
 	parts, err := g.parts(ctx, t, whole)
 	if err != nil {
@@ -144,8 +147,8 @@ func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, 
 	return reads.Wait()
 }
 
-// Count counts the matching events of a topic, and returns the steps in time order. Each range is
-// read from its own consistent snapshot.
+// Count counts the matching events of a topic, and returns a histogram in order of due time. Each
+// range is read from its own consistent snapshot.
 func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (steps []timeline.Step, err error) {
 	if c.Outcomes && g.store.Level() < command.OutcomesLevel {
 		c = new(*c)
@@ -171,16 +174,18 @@ func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (s
 type Mark struct {
 	Topic base.TopicID
 	Place timeline.Place
-	// EndMS is the Unix millisecond just after a replay or a cancel by filter started. A replay
-	// covers only events that are due before EndMS, and the cancel only events published before it.
+	// EndMS is the cutoff that lets a replay or a CancelWhere terminate. It is the Unix millisecond
+	// just after the operation started. A replay covers only events that are due before EndMS.
+	// CancelWhere covers only events that were published before EndMS.
 	EndMS int64
-	// GoneMS is non-zero if retention has deleted events at the start of the listing. It is the due
-	// time of the last deleted event. It is ignored when a listing resumes from the mark.
+	// GoneMS is non-zero if the listing is missing its oldest events because retention has deleted
+	// them. The value is the due time of the last deleted event. GoneMS is ignored when a listing
+	// is resumed.
 	GoneMS int64
 }
 
-// begin sets from.EndMS from a fresh oracle timestamp, unless it is already set because the
-// operation is being resumed.
+// begin sets the operation's cutoff time, from.EndMS, to just after a fresh oracle timestamp. A
+// resumed operation already has a cutoff time, and keeps it.
 func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	if from.EndMS != 0 {
 		return nil
@@ -190,12 +195,13 @@ func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	return err
 }
 
-// List calls found with successive batches of a topic's matching events, in the order of their due
-// times. If only is not nil, it lists just that partition. l.Events limits the total number of
-// events; 0 means no limit.
+// List passes a topic's matching events to the function found, in batches in the order of their due
+// times. If the partition argument is not nil, List reads just that partition. l.Events limits the
+// total number of events; 0 means no limit.
 //
-// next is the mark from which to resume after the batch, and its Place is timeline.EndOfList after
-// the last batch. Within a batch, the events of each range come from one snapshot of that range.
+// With each batch, the callback receives a continuation token. After the last batch, the token's
+// Place is timeline.EndOfList. Within a batch, the events of each range come from one snapshot of
+// that range.
 func (g *Gateway) List(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List,
 	found func(events []timeline.Listed, next Mark) error,
@@ -203,8 +209,9 @@ func (g *Gateway) List(
 	return g.list(ctx, topic, only, from, l, 0, found)
 }
 
-// list implements List. If at is not 0, each range first raises its read watermark to at, so that
-// no event that is due before at can be added to the range after it was read.
+// list implements List. If the timestamp argument is not 0, each range raises its read watermark to
+// that timestamp before it is read. From then on, the range accepts no new event with an earlier
+// due time.
 func (g *Gateway) list(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, at base.Timestamp,
 	found func([]timeline.Listed, Mark) error,
@@ -267,8 +274,8 @@ func (s *listing) plan(ctx context.Context, l *rangeListing) (ranges []*rangeLis
 	return ranges, err
 }
 
-// fill reads the next page of each unfinished rangeListing that has no buffered events, until all
-// of them have some. If a range was split, its rangeListing is split too.
+// fill reads pages until every rangeListing either has buffered events or has reached its end. If a
+// range was split, its rangeListing is split too.
 func (s *listing) fill(ctx context.Context) error {
 	for slices.ContainsFunc(s.ranges, (*rangeListing).empty) {
 		var reads errgroup.Group
@@ -318,8 +325,8 @@ func (s *listing) goneMS() (ms int64) {
 }
 
 // take merges the buffered events of all ranges, until a range needs its next page. It returns at
-// most one page of events, and at most limit events if limit is positive. next is the place from
-// which the listing continues.
+// most one page of events. A positive limit also caps their number. The second result is the place
+// at which the listing continues.
 func (s *listing) take(limit int) (events []timeline.Listed, next timeline.Place) {
 	for bytes := 0; ; {
 		var first *rangeListing

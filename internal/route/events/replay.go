@@ -24,9 +24,9 @@ type Replay struct {
 	bare            bool            // omit ordering keys, headers and payloads
 }
 
-// Replay calls found with successive batches of the selected events, in the order of their due
-// times. Cancelled events are not replayed. next is the mark from which to resume after the batch,
-// and its Place is timeline.EndOfList after the last batch.
+// Replay passes the selected events to the function found, in batches in the order of their due
+// times. Cancelled events are not replayed. With each batch, the callback receives a continuation
+// token. After the last batch, the token's Place is timeline.EndOfList.
 func (g *Gateway) Replay(
 	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
 ) error {
@@ -44,10 +44,10 @@ func (g *Gateway) Replay(
 	return g.List(ctx, topic, r.Partition, from, l, found)
 }
 
-// Replay delivers the selected events to a group again, even if the group has settled them. If rate
-// is positive, it is the limit in events per second. Replay calls progress with the number of
-// events so far and the mark from which to resume. After an error, some events beyond the last mark
-// may also have been replayed.
+// Replay delivers the selected events to a group again, even if the group has settled them. A
+// positive rate limits the events per second. Replay calls the function progress with the number of
+// events so far and a continuation token. After an error, some events beyond the last token may
+// also have been replayed.
 func (g Groups) Replay(
 	ctx context.Context, topic, name string, from Mark, r Replay, rate int, progress func(done uint64, next Mark) error,
 ) error {
@@ -98,7 +98,8 @@ func (o *deadLetterProposer) replay(
 	return nil
 }
 
-// pace forwards events with the intervals between their due times, divided by speed.
+// pace throttles a replay. It reproduces the intervals between the events' due times, divided by
+// the replay speed.
 type pace struct {
 	clock   clock.Clock
 	speed   float64 // see Replay.Speed
@@ -129,7 +130,8 @@ func (p *pace) pass(ctx context.Context, events []timeline.Listed, next Mark) er
 	return p.found(events, next)
 }
 
-// until returns how long an event has to wait; it may be negative.
+// until returns the time left until an event should be replayed. The result is negative if that
+// time has passed.
 func (p *pace) until(e *timeline.Listed) time.Duration {
 	after := float64(e.Position.DueMS-p.firstMS) / p.speed * float64(time.Millisecond)
 	return time.Duration(min(after, float64(maxPause))) - p.clock.Mono().Sub(p.began)

@@ -21,9 +21,9 @@ func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID
 	return rt.Desc.Range, err
 }
 
-// Settle applies acks and failures, and returns the outcome of each, in order. All batches go into
-// one command, unless their range has been split. If there are no failures, the command is shared
-// with the acks of other subscribers.
+// Settle applies acks and failures, and returns the outcome of each, in order. All batches normally
+// go into one command. If their range has been split, each batch gets its own command. A call with
+// only acks shares its command with the acks of other subscribers.
 func (g *Gateway) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	span := base.PointSpan(keys.Partition(batches[0].Partition))
 	for i := range batches[1:] {
@@ -40,7 +40,9 @@ func (g *Gateway) settle(
 	ctx context.Context, span base.Span, batches []timeline.SettleBatch,
 ) ([]timeline.Outcome, error) {
 	body := &timeline.Settle{Batches: batches}
-	if h := command.SettleHeader(body); h.Timed { // failures need an oracle time, which shared acks must not wait for
+	// Failures need an oracle time. They get their own command, so that other callers' acks do not
+	// wait for the oracle.
+	if h := command.SettleHeader(body); h.Timed {
 		res, err := g.router.Propose(ctx, span, h, body)
 		if err == nil {
 			err = locked(res.Outcomes)
@@ -55,7 +57,8 @@ func (g *Gateway) settle(
 	return p.outcomes, err
 }
 
-// ackPart is the share of one Settle call in a command that combines the acks of several calls.
+// ackPart holds the acks of one Settle call. The acks of several calls are combined into one
+// command.
 type ackPart struct {
 	router.Request
 	gateway  *Gateway
@@ -141,9 +144,11 @@ type ackBatchKey struct {
 }
 
 // joinAcks builds a command with one batch per group, partition and generation. The members of a
-// group usually ack adjacent events, so merging their acks lets the cursor pass the events together
-// instead of writing ack markers for out-of-order acks. order[i] is the index of the command's i-th
-// ack in the concatenation of all parts' acks.
+// group usually ack adjacent events. Merging their acks lets the cursor pass those events at once,
+// without storing out-of-order acks.
+//
+// The second result maps the acks back to their callers. order[i] is the index that the command's
+// i-th ack has when the acks of all parts are concatenated.
 func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	body = &timeline.Settle{}
 	var from [][]int

@@ -20,8 +20,9 @@ import (
 // the cost of a command, and small enough not to delay other requests.
 const commandBytes = 512 << 10
 
-// sendNextAfter is the longest time for which a command in flight delays the next one. The limit is
-// needed because the command may be lost with the node that it was sent to.
+// sendNextAfter is how long a range's next command waits at most for the previous command to
+// complete. The limit is needed because the previous command may never complete if its target node
+// fails.
 const sendNextAfter = 100 * time.Millisecond
 
 // publishPart holds the events of one publish that go to one range in one command.
@@ -61,8 +62,9 @@ func (p *publishPart) Send(*router.Request) {
 // Done implements router.Task.
 func (p *publishPart) Done(err error) { p.done(err) }
 
-// storeResults copies the results of the part's events into results. If the part failed, its events
-// without a result of their own get the error failed.
+// storeResults copies the results of this part's events into the results of the whole request. The
+// last argument is the part's error, or nil. That error is reported for each event that has no
+// result of its own.
 func (p *publishPart) storeResults(results []Published, failed error) {
 	for i := range p.events {
 		to := &results[p.events[i].index]
@@ -77,9 +79,9 @@ func (p *publishPart) storeResults(results []Published, failed error) {
 	}
 }
 
-// decided reports whether event i of a failed part has a result of its own. An attempt that ran
-// into a lock in one partition has still published the events of the other partitions, whether or
-// not its retry succeeded.
+// decided reports whether event i has a valid result even though its publishPart failed. This can
+// happen when an attempt runs into a lock in one partition. That attempt still publishes the events
+// of the other partitions, even if the retry then fails.
 func (p *publishPart) decided(i int, failed error) bool {
 	switch kind := fault.KindOf(failed); {
 	case p.results == nil:
@@ -172,9 +174,9 @@ func (g *Gateway) proposePublishes(parts []*publishPart) {
 	}
 }
 
-// locked returns the rejection of an event whose message ID or ordering key a transaction has
-// locked, which makes the router retry the part. It returns nil if there is no such event or the
-// part cannot be retried.
+// locked returns a fault.Locked error if a transaction's lock has blocked one of the part's events.
+// This error makes the router retry the part. A part without a request ID cannot be retried, so its
+// result is always nil.
 func (p *publishPart) locked() error {
 	for i := range p.results {
 		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Idempotent {

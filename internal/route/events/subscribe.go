@@ -24,20 +24,24 @@ type Subscription struct {
 	cancel  context.CancelFunc
 	done    sync.WaitGroup // waits for those goroutines to exit
 
-	mu          sync.Mutex
-	ranges      []*rangeSubscription // one per range; grows when a range is split
-	credit      int                  // deliveries that the client has requested but not received
-	owed        []*rangeSubscription // one entry per used credit: the range that gets it back first
-	starved     int                  // leading entries of owed whose range had an event returned for lack of credit
-	queue       []queued             // received from a leader, not yet passed to the client
-	passed      []run                // passed to the client, not yet taken by its application
-	sending     int                  // memory of the last result of Next, held until the next call
-	average     int                  // moving average of the size of a delivery, in bytes
-	err         error                // set once the subscription has ended
-	pause       wire.Pause           // the pause state that Next last reported
-	assumeTaken bool                 // the client does not report which events its application takes
-	heartbeat   uint64               // increases when the application takes an event or extends a deadline
-	changed     chan struct{}        // wakes up Next; capacity 1
+	mu     sync.Mutex
+	ranges []*rangeSubscription // one per range; grows when a range is split
+	credit int                  // deliveries that the client has requested but not received
+	// owed has one entry for each delivery passed to the client: the range that the delivery came
+	// from. Grant replenishes the credits of these ranges first, in order.
+	owed []*rangeSubscription
+	// starved counts the ranges at the front of owed that have priority for new credits. An event
+	// from each of them was returned to the group because the client had no credit.
+	starved     int
+	queue       []queued      // received from a leader, not yet passed to the client
+	passed      []run         // passed to the client, not yet taken by its application
+	sending     int           // bytes reserved for the deliveries that Next last returned
+	average     int           // moving average of the size of a delivery, in bytes
+	err         error         // set once the subscription has ended
+	pause       wire.Pause    // the pause state that Next last reported
+	assumeTaken bool          // the client does not report which events its application takes
+	heartbeat   uint64        // increases when the application takes an event or extends a deadline
+	changed     chan struct{} // wakes up Next; capacity 1
 }
 
 // queued is a buffered delivery from the current session of its range.
@@ -58,21 +62,23 @@ type run struct {
 
 const (
 	sessionRefresh = time.Second
-	// prefetchHold is how long a delivery is buffered for a client that has no credit. It is then
-	// returned to its group, where another member may be idle.
+	// prefetchHold is how long a delivery is buffered for a client that has no credit. After that
+	// time, the delivery is returned to the group, so that another member can process the event.
 	prefetchHold = 20 * time.Millisecond
 	// refreshTimeout is how long a session is kept while its leader does not respond. It is well
 	// below the timeout after which the leader ends the session.
 	refreshTimeout = 3 * time.Second
-	// firstAverage is the assumed weight of a delivery before the first one.
+	// firstAverage is the initial estimate of a delivery's size in bytes, used until a delivery has
+	// arrived.
 	firstAverage = 4 << 10
 	// queuedOverhead is the approximate memory size of a queued delivery in bytes, excluding its
 	// event.
 	queuedOverhead = 192
 )
 
-// Subscribe joins a consumer group of a topic, and creates the group from as if it does not exist.
-// The policy of an existing group must match the non-zero fields of as.Policy.
+// Subscribe joins a consumer group of a topic. If the group does not exist, Subscribe creates it
+// with the settings in the NewGroup argument. If the group exists, its policy must match the
+// non-zero fields of as.Policy.
 func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGroup) (*Subscription, error) {
 	t, err := g.topic(ctx, topic)
 	if err != nil {
@@ -153,7 +159,7 @@ func (s *Subscription) Grant(n int) {
 	}
 	if !starved {
 		s.offer()
-	} else { // give the starved range a head start, or lower-latency ranges would always win
+	} else { // let the starved ranges deliver first, or lower-latency ranges would always win
 		time.AfterFunc(prefetchHold, func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
@@ -163,9 +169,9 @@ func (s *Subscription) Grant(n int) {
 	s.poke()
 }
 
-// SetDemand sets the number of deliveries that Next may return to n, replacing any earlier credits.
-// If n is 0, deliveries that arrive are returned to the group. Pull-style clients, which state
-// their demand with each request, use it instead of Grant.
+// SetDemand allows Next to return n deliveries, and discards any earlier credits. If n is 0,
+// deliveries that arrive are returned to the group. Pull-style clients, which state their demand
+// with each request, call SetDemand instead of Grant.
 func (s *Subscription) SetDemand(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -199,8 +205,8 @@ func (s *Subscription) poke() {
 	}
 }
 
-// Next waits for at least one delivery, and returns as many as the credits allow. It returns no
-// deliveries if the result of Pause has changed.
+// Next waits for at least one delivery, and returns as many as the credits allow. It also wakes up
+// when the subscription's pause state changes (see Pause), and may then return no deliveries.
 func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	for {
 		out, err := s.take()
@@ -215,8 +221,8 @@ func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	}
 }
 
-// Pause returns the reason why the group receives no new events from at least one partition, or
-// wire.NotPaused.
+// Pause returns the reason why the group receives no new events from at least one partition. It
+// returns wire.NotPaused if no partition is paused.
 func (s *Subscription) Pause() wire.Pause {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -281,8 +287,8 @@ func (s *Subscription) AssumeTaken() {
 	s.assumeTaken = true
 }
 
-// Taken records that the client's application has taken the next n of the deliveries that Next
-// returned, which starts their ack deadlines.
+// Taken records that the client's application has started to process n more of the deliveries that
+// Next returned. This starts the ack deadlines of those deliveries.
 func (s *Subscription) Taken(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -323,8 +329,8 @@ func (s *Subscription) release() {
 	s.sending = 0
 }
 
-// giveBack returns the deliveries that have waited longer than prefetchHold for a credit to the
-// group. Their ranges are the first to get new credits.
+// giveBack returns buffered deliveries to the group if the client has had no credit for them for
+// prefetchHold. The ranges that sent those deliveries are the first to get new credits.
 func (s *Subscription) giveBack() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

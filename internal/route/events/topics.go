@@ -16,9 +16,11 @@ import (
 )
 
 // topicCache caches topics by name for topicCacheTTL. This is safe because a topic's partitions
-// never change. If a cached topic has been deleted, requests to its ranges fail, and renew looks
-// the name up again. Topic IDs increase and are never reused, so of two topics with the same name
-// the one with the higher ID is newer, regardless of the order in which this node learns of them.
+// never change. If a cached topic has been deleted, requests to its ranges fail, and Gateway.renew
+// looks the name up again.
+//
+// Lookup responses may arrive out of order. Topic IDs only increase, so the cache keeps the topic
+// with the highest ID for each name.
 type topicCache struct {
 	mu     sync.Mutex
 	byName map[string]cachedTopic
@@ -90,7 +92,8 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 		return t, catalogue.UnknownTopic(name)
 	}
 	g.topics.put(t, g.store.Clock().Mono())
-	if t.Known == catalogue.LimitsOutdated { // the node that changed the limits may have crashed
+	// the node that changed the limits may have crashed before propagating them
+	if t.Known == catalogue.LimitsOutdated {
 		behind := t
 		go func() {
 			ctx, cancel := g.router.WithTimeout(context.WithoutCancel(ctx))
@@ -102,7 +105,7 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 }
 
 // topic returns the named topic, from the cache if possible. A cached topic may have been deleted.
-// Requests to its ranges then fail, and the caller uses renew to find the current topic.
+// Requests to its ranges then fail, and the caller uses Gateway.renew to find the current topic.
 func (g *Gateway) topic(ctx context.Context, name string) (catalogue.Topic, error) {
 	if t, ok := g.topics.get(name, g.store.Clock().Mono()); ok {
 		return t, nil
@@ -116,9 +119,11 @@ func (g *Gateway) forget(t catalogue.Topic) {
 	g.router.Forget(keys.PartitionSpan(t.ID, 0, base.Partition(t.Partitions)))
 }
 
-// renew checks whether a request to topic t failed with cause because t was deleted. If so, it
-// returns the current topic with the same name, or catalogue.UnknownTopic if there is none. If t
-// still exists, it returns cause as the error.
+// renew checks whether a request failed because its topic t was deleted. cause is the request's
+// error. The result is:
+//   - the new topic, if t was deleted and recreated under the same name;
+//   - the error catalogue.UnknownTopic, if t was deleted and not recreated;
+//   - the original error, if t still exists.
 func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (catalogue.Topic, error) {
 	if !perhapsGone(cause) {
 		return *t, cause
@@ -128,7 +133,7 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (c
 	case fault.KindOf(err) == fault.NotFound:
 		g.forget(*t)
 		return now, catalogue.UnknownTopic(t.Name)
-	case err != nil && fault.KindOf(cause) == fault.NotFound: // t is deleted, and the lookup of a successor failed
+	case err != nil && fault.KindOf(cause) == fault.NotFound: // t is deleted, and looking up its name failed
 		return *t, err
 	case err != nil || now.ID <= t.ID:
 		return *t, cause
@@ -147,7 +152,8 @@ func perhapsGone(err error) bool {
 	return false
 }
 
-// topicGone returns err, or NotFound if the reason for err is that the topic was deleted.
+// topicGone returns a fault.NotFound error if err was caused by the deletion of topic t. Otherwise
+// it returns err.
 func (g *Gateway) topicGone(ctx context.Context, t *catalogue.Topic, err error) error {
 	now, err := g.renew(ctx, t, err)
 	if err != nil {
@@ -167,14 +173,15 @@ func (g *Gateway) Topics(ctx context.Context) ([]catalogue.Topic, error) {
 func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error) {
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateTopic: &req})
 	if err == nil && reply.Pending == "" {
-		if err := g.spreadLimits(ctx, reply.Topic); err != nil { // the first publish retries this
+		if err := g.spreadLimits(ctx, reply.Topic); err != nil { // on failure, the first publish sends the limits again
 			reply.Pending = "its ranges do not know its limits yet"
 		}
 	}
 	return reply, err
 }
 
-// AlterTopic changes the policy of a topic. Placement adjusts the topic's replicas asynchronously.
+// AlterTopic changes the policy of a topic. The placement service adjusts the topic's replicas
+// asynchronously.
 func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogue.Topic, error) {
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{AlterTopic: &req})
 	if err != nil {
@@ -186,9 +193,9 @@ func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogu
 		"check `almanac cluster status`; the remaining ranges get the new limits when they are available again")
 }
 
-// spreadLimits propagates a topic's limits to its ranges, unless the catalogue records that all of
-// them have the limits. Publishes to a new topic wait until this is done. After a change of the
-// limits, publishes continue in the meantime.
+// spreadLimits propagates a topic's limits to its ranges. It does nothing if the catalogue records
+// that all ranges have the current limits. For a new topic, publishes wait until the propagation is
+// complete. When the limits of an existing topic change, publishes do not wait.
 func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 	if t.Known == catalogue.LimitsKnown {
 		return nil

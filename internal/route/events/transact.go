@@ -19,11 +19,11 @@ type Op struct {
 	Publish   []timeline.NewEvent
 	Partition *uint32 // see Batch.Partition
 	Cancel    []Ref
-	IfPending bool // applies to Cancel; see timeline.Item
+	IfPending bool // a Cancel of an event that is not pending is a no-op, not an error
 	Move      *Ref
 	To        timeline.Move // new due time and payload for Move; Event and Partition are ignored
 	Group     string        // name of the group that Ack applies to
-	GroupID   base.GroupID  // the ID that Group must have; 0 accepts any
+	GroupID   base.GroupID  // if not 0, the ack fails unless Group still has this ID
 	Ack       []Acked
 }
 
@@ -42,9 +42,10 @@ type Acked struct {
 	timeline.Ack
 }
 
-// WithTxnItems translates ops into per-partition items, preserving their order, and calls commit
-// with them. If a topic turns out to have been deleted and recreated, it translates ops again and
-// calls commit again. by is the transaction's request ID.
+// WithTxnItems translates ops into per-partition items, preserving their order, and passes the
+// items to the function commit. If a topic turns out to have been deleted and recreated,
+// WithTxnItems translates ops again and repeats the commit. The RequestID argument identifies the
+// transaction's request.
 func (g *Gateway) WithTxnItems(
 	ctx context.Context, by base.RequestID, ops []Op, commit func([]timeline.Item) error,
 ) error {
@@ -126,8 +127,8 @@ func (g *Gateway) items(
 				items = append(items, timeline.Item{Partition: in(ack.Partition), Ack: &ack.Ack})
 			}
 		default:
-			// Older replicas cannot decode the flag. Without the flag, a cancel either has the same
-			// effect or fails.
+			// Omit IfPending until all replicas can decode it. This is safe: without the flag, a
+			// cancel either has the same effect or fails.
 			ifPending := a.IfPending && g.store.Level() >= command.CancelIfPendingLevel
 			for i := range a.Cancel {
 				ref := &a.Cancel[i]
@@ -142,9 +143,9 @@ func (g *Gateway) items(
 	return items, nil
 }
 
-// explainQuota changes the reason of a quota rejection to fault.TooLarge if the transaction
-// publishes more bytes to the partition than its whole share of the quota. Waiting for free space
-// would not help the caller.
+// explainQuota detects a quota rejection that retrying cannot fix, and changes its reason to
+// fault.TooLarge. This is the case if the transaction alone publishes more bytes to a partition
+// than that partition's share of the quota.
 func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	var f *fault.Error
 	if !errors.As(err, &f) || f.Item == nil || f.Item.Reason != fault.QuotaExceeded || int(f.Item.Index) >= len(items) {

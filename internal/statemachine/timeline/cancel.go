@@ -9,8 +9,9 @@ import (
 type Cancel struct {
 	Partition base.PartitionID
 	Events    []Ref
-	First     uint32 // index of the first event in its request; 0 if the command has no request ID
-	// Marked is set if transactions may hold locks in the range. It is not encoded in the command.
+	First     uint32 // index of Events[0] in the client's request; 0 without a request ID
+	// Marked is set if transactions may hold locks in the range, so that the command must check for
+	// locks. The field is not encoded in the command.
 	Marked bool
 }
 
@@ -29,7 +30,8 @@ const (
 	// ResultCancelled means that the event was still pending, so it is never delivered.
 	ResultCancelled ChangeResult = 1
 	// ResultWithdrawn means that the event was due, but has not been delivered and never will be.
-	// Only the leader can return this result, because deliveries are not in the log.
+	// Only the leader can return this result, because only the leader knows which events it has
+	// delivered.
 	ResultWithdrawn ChangeResult = 2
 	// ResultDelivered means that the event was due and may have been delivered to a group member.
 	// Groups that have not settled it yet skip it.
@@ -42,10 +44,12 @@ const (
 
 // ApplyCancel cancels events and returns one result for each, in order. clock is the range clock.
 //
-// A pending event is deleted, but its message ID stays taken. A due event stays in the timeline
-// with FlagCancelled set, and the group cursors that are waiting at it move past it. If a
-// transaction has locked one of the events, the whole command is rejected with fault.Locked. Every
-// other error is fatal.
+// A pending event is deleted, but its message ID is still remembered for deduplication. A due event
+// stays in the timeline with FlagCancelled set, and any group cursor that was waiting for that
+// event moves past it.
+//
+// If a transaction has locked one of the events, the whole command is rejected with fault.Locked.
+// Every other error is fatal.
 func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, c *Cancel) ([]Changed, error) {
 	if c.Marked {
 		items := make([]Item, len(c.Events))
@@ -106,7 +110,7 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	groups, err := e.p.liveGroups(e.v)
 	for i := 0; i < len(groups) && err == nil; i++ {
 		at, found, failed := e.p.copyOf(e.v, &groups[i], pos)
-		if found { // withdraw it at once, so that a second cancel in the same command misses it
+		if found { // withdraw the copy now, so that this command cannot cancel it twice
 			return Changed{ResultDelivered, at}, e.releaseGroups([]base.Position{at})
 		}
 		err = failed
@@ -115,8 +119,10 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 }
 
 // changeable returns the event that ref identifies and the size of its encoded value. If the event
-// does not exist or is already cancelled, size is 0 and c holds the result to report. For an event
-// that retention has deleted, ev.Position is still set if its message ID is still taken.
+// does not exist or is already cancelled, size is 0 and c holds the result to report.
+//
+// Retention may have deleted the event while its message ID is still remembered for deduplication.
+// In that case, ev.Position is the position that the event had.
 func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error) {
 	pos, value, taken, err := e.p.find(e.v, e.clockMS, ref)
 	if err != nil {
@@ -135,8 +141,8 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 }
 
 // releaseGroups stops all groups from waiting for the given due events, which were cancelled or
-// removed. It flags their copies in dead letters, removes their retry entries, and advances each
-// group's cursor as far as possible.
+// removed. For each group, it flags the dead letters of those events as cancelled and removes the
+// events from the retry list. It then advances the group's cursor as far as possible.
 func (e *editor) releaseGroups(cancelled []base.Position) error {
 	groups, err := e.p.liveGroups(e.v)
 	if err != nil {

@@ -46,8 +46,9 @@ func appendEvent(b []byte, e *Event) []byte {
 	return AppendOnlyIf(codec.AppendBytes(b, e.Payload), e)
 }
 
-// AppendHandle appends the handle of the event at position at. If the event has never moved, its
-// handle equals its position and is encoded in one byte.
+// AppendHandle appends an event's handle, which is the position at which the event was first
+// published. The parameter at is the event's current position. If the two are equal, the handle
+// takes only one byte.
 func AppendHandle(b []byte, handle, at base.Position) []byte {
 	if b = codec.AppendBool(b, handle != at); handle == at {
 		return b
@@ -55,7 +56,7 @@ func AppendHandle(b []byte, handle, at base.Position) []byte {
 	return codec.AppendPosition(b, handle)
 }
 
-// ReadHandle decodes the handle of the event at position at. It is the inverse of AppendHandle.
+// ReadHandle is the inverse of AppendHandle. The parameter at is the event's current position.
 func ReadHandle(r *codec.Reader, at base.Position) base.Position {
 	if !r.Bool() {
 		return at
@@ -76,7 +77,8 @@ func readLocated(r *codec.Reader) located {
 	return located{now, ReadHandle(r, now)}
 }
 
-// AppendHeaders appends an event's headers in the encoding that records and messages share.
+// AppendHeaders appends an event's headers. Stored records and network messages both use this
+// encoding.
 func AppendHeaders(b []byte, headers []Header) []byte {
 	b = binary.AppendUvarint(b, uint64(len(headers)))
 	for i := range headers {
@@ -120,8 +122,8 @@ func corruptRecord(err error, format string, args ...any) error {
 	return fault.Wrap(fault.Corrupt, err, format, args...)
 }
 
-// indexed reports, from an event's encoded value, whether a secondary index (the key index or the
-// index of moved events) may have an entry for the event.
+// indexed reports whether an event may have an entry in a secondary index: the index by ordering
+// key or the index of moved events. value is the encoded event.
 func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
 	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
 		return false, corruptRecord(err,
@@ -168,8 +170,8 @@ func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 	return m, nil
 }
 
-// AppendPublished appends the result of publishing one event, in the encoding that request records
-// and command results share.
+// AppendPublished appends the result of publishing one event. Request deduplication records and
+// command results both use this encoding.
 func AppendPublished(b []byte, p *Published) []byte {
 	b = append(b, byte(p.Outcome))
 	if p.Outcome < OutcomeConflict {
@@ -229,8 +231,8 @@ func readPosition(r *codec.Reader) base.Position {
 	return pos
 }
 
-// appendGroup appends a group's record. The group ID is part of the key. The record of a deleted
-// group is a tombstone: its start rule is 0 and no other field follows.
+// appendGroup appends a group's record. The group ID is omitted because it is part of the key. A
+// deleted group is encoded as a tombstone, which ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
 	b = append(b, groupFormat, byte(g.Start))
 	if g.Deleted() {
@@ -257,7 +259,8 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 	return g, nil
 }
 
-// AppendStart appends a group's start position in the encoding that records and messages share.
+// AppendStart appends a group's start position. Stored records and network messages both use this
+// encoding.
 func AppendStart(b []byte, s *Start) []byte {
 	return codec.AppendPosition(append(b, byte(s.Rule)), s.Behind)
 }

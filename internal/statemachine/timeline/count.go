@@ -28,12 +28,12 @@ type Step struct {
 	Events, Bytes uint64
 	Estimated     bool
 	Waiting       uint64 // due events that some group has not settled, excluding cancelled ones
-	Dead          uint64 // events that are not waiting and that some group has dead-lettered
+	Dead          uint64 // events that some group has dead-lettered, except those in Waiting
 }
 
 const (
-	// maxCountScans is the number of events that a count scans, over all its partitions, before it
-	// estimates the rest.
+	// maxCountScans is the number of events that a Count request may scan, summed over its
+	// partitions. The remaining events are estimated.
 	maxCountScans = 200_000
 	// maxSteps is the maximum number of steps in the result of a Count.
 	maxSteps = 50_000
@@ -58,8 +58,8 @@ func ReadCount(
 	return all.steps.sorted(), nil
 }
 
-// Join maps the start time of each step through move, and sums the steps that then start at the
-// same time. The result is in time order.
+// Join merges histogram buckets. It replaces the start time of each Step with move(FromMS), and
+// sums the Steps that then have the same start time. The result is in time order.
 func Join(list []Step, move func(ms int64) int64) []Step {
 	joined := make(steps)
 	for _, s := range list {
@@ -111,8 +111,8 @@ func (c *counter) partition() error {
 		upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64 {
 		return c.scan(&meta, after, upTo, c.add)
 	}
-	// Fast path without a full scan: the partition's meta record has the total number of events,
-	// and the count checkpoints give the number up to any position that is already due.
+	// Fast path without a full scan. The partition's meta record has the total number of events.
+	// The count checkpoints (stored prefix sums) give the number of events up to any past position.
 	total := Step{Events: meta.Events, Bytes: meta.Bytes}
 	if upTo.Compare(now) <= 0 {
 		if total, err = c.upTo(&meta, upTo); err != nil {
@@ -156,10 +156,11 @@ func (c *counter) add(s Step) {
 	c.steps.add(&s)
 }
 
-// scan calls add for the events with after < position ≤ upTo that match the filter. Unless the
-// count is exact, it stops scanning when its budget is spent, and estimates whole steps from
-// SSTable sizes instead. If the filter matches every event, it estimates a step as soon as it sees
-// that the step exceeds the remaining budget.
+// scan calls add for the events with after < position ≤ upTo that match the filter.
+//
+// Unless c.Exact is set, scanning stops when the budget c.left is spent. The remaining histogram
+// buckets are then estimated from SSTable sizes. If the filter matches every event, scan also
+// estimates any bucket that appears to hold more events than the remaining budget.
 func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (err error) {
 	w, err := c.p.events(c.r, after, upTo)
 	if err != nil {
@@ -228,7 +229,8 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 	return nil
 }
 
-// endOfStep returns the last position of the step that contains at, or upTo if that is earlier.
+// endOfStep returns the last position of the histogram bucket that contains the given position. The
+// result is capped at upTo.
 func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	if c.StepMS <= 0 {
 		return upTo
@@ -239,8 +241,9 @@ func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	return upTo
 }
 
-// A span smaller than fewBytes is scanned instead of estimated, because the engine knows sizes only
-// at block granularity. Such a span holds about fewEvents events.
+// A key span smaller than fewBytes is scanned instead of estimated, because the storage engine
+// knows sizes only at block granularity. fewEvents is the approximate number of events in fewBytes
+// bytes.
 const (
 	fewBytes  = 64 << 10
 	fewEvents = 1000

@@ -12,14 +12,16 @@ import (
 )
 
 // A count checkpoint is a stored prefix sum: the number and size of all events at or before a
-// position, including the events that retention has since deleted. Checkpoints lie below the range
-// clock, where the timeline is immutable except that retention deletes the oldest events. Counting
-// the events up to a position therefore only needs to scan from the nearest earlier checkpoint. The
-// retention floor in the partition's meta record serves as the first checkpoint.
+// position. The sum includes the events that retention has since deleted. To count the events up to
+// a position, it is enough to scan from the nearest earlier checkpoint.
+//
+// Checkpoints stay valid because they cover only due events, which never change until retention
+// deletes them. The retention floor (the position up to which events are deleted) serves as the
+// first checkpoint.
 
 // checkpointEvery is the number of new events after which a partition writes a count checkpoint.
-// Each checkpoint may scan twice that many due events, so that the checkpoints can catch up in a
-// partition whose events were published long before they fell due.
+// Writing a checkpoint scans up to 2*checkpointEvery due events. The factor of 2 lets the
+// checkpoints catch up when many events fall due long after they were published.
 var checkpointEvery uint64 = 4096 // a variable so that tests can lower it
 
 func (p *partition) checkpointKey(pos base.Position) []byte {
@@ -63,9 +65,9 @@ func (e *editor) writeNextCheckpoint() error {
 	return e.setCheckpoint(last, total)
 }
 
-// nextCheckpointTime returns when a sweep should write a count checkpoint, in Unix milliseconds, or
-// 0 if none is needed. Publishes normally write the checkpoints; a sweep does it for events that
-// fall due long after the last publish.
+// nextCheckpointTime returns when a Sweep command should write a count checkpoint, in Unix
+// milliseconds, or 0 if no checkpoint is needed. Checkpoints are normally written during publishes.
+// A Sweep is needed only for events that fall due long after the last publish.
 func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS int64) (atMS int64, err error) {
 	if meta.Events < 2*checkpointEvery {
 		return 0, nil
@@ -84,8 +86,8 @@ func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS in
 	return atMS, w.Close()
 }
 
-// cumulative returns the sum of the partition's current events and of those that retention has
-// deleted. Events that a cancel, move or replacement removed are not included.
+// cumulative returns the totals of the partition's current events plus the events that retention
+// has deleted. Events that a cancel, move or replacement removed are not included.
 func (s *Stats) cumulative() Sum {
 	total := s.Gone
 	total.add(s.Sum)
@@ -110,8 +112,8 @@ func (e *editor) setCheckpoint(at base.Position, total Sum) error {
 	return e.v.Set(e.p.checkpointKey(at), e.value)
 }
 
-// checkpointBefore returns the last count checkpoint at or before pos, or the retention floor if
-// there is none.
+// checkpointBefore returns the last count checkpoint at or before pos. If there is none, it returns
+// the position and totals of the events that retention has deleted (meta.Floor and meta.Gone).
 func (p *partition) checkpointBefore(
 	r storage.Reader, meta *Stats, pos base.Position,
 ) (at base.Position, total Sum, err error) {

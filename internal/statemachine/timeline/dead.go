@@ -33,8 +33,9 @@ type DeadLetter struct {
 	Event      Event
 }
 
-// deadLetter writes a dead letter for an event and, if listed is set, removes the event from the
-// retry list. value is the event's encoded value, as stored in the timeline.
+// deadLetter writes a dead letter for an event. If the parameter listed is true, the event is in
+// the retry list, and deadLetter removes it from there. value is the encoded event, as stored in
+// the timeline.
 func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []byte, listed bool) error {
 	d := DeadLetter{
 		Number:     s.g.NextDead,
@@ -104,8 +105,8 @@ func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint6
 	return d, err == nil, err
 }
 
-// ScanDead calls fn for a group's dead letters in order, starting at number from, until fn returns
-// false. fn may retain its argument.
+// ScanDead calls fn for each of a group's dead letters in order, until fn returns false. The
+// parameter from is the number of the first dead letter to visit. fn may retain its argument.
 func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64, fn func(DeadLetter) bool) (err error) {
 	return newPartition(p).scanDeadLetters(r, g, from, func(number uint64, value []byte) (bool, error) {
 		d, err := decodeDead(p, number, bytes.Clone(value))
@@ -113,8 +114,8 @@ func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64,
 	})
 }
 
-// scanDeadLetters calls fn with the encoded records of a group's dead letters in order, starting at
-// number from, until fn returns false or an error.
+// scanDeadLetters is like ScanDead, but passes the encoded record of each dead letter to fn. It
+// stops when fn returns false or an error.
 func (p *partition) scanDeadLetters(
 	r storage.Reader, g base.GroupID, from uint64, fn func(number uint64, value []byte) (bool, error),
 ) (err error) {
@@ -147,8 +148,9 @@ type DeadLetterOp struct {
 	Partition base.PartitionID
 	Group     base.GroupID
 	Numbers   []uint64
-	// Redrive puts the events of the dead letters in Numbers into the group's retry list, with
-	// their failure counts reset. If it is false, the dead letters are purged.
+	// Redrive selects what happens to the dead letters in Numbers. If it is true, their events go
+	// into the group's retry list, with their failure counts reset. If it is false, the dead
+	// letters are purged.
 	Redrive bool
 	Replay  []base.Position // events to put into the retry list, even if the group has settled them
 }
@@ -230,9 +232,9 @@ func (s *settler) replay(pos base.Position) (Outcome, error) {
 	return s.redrive(&e)
 }
 
-// redrive puts an event into the retry list. No entry is needed if the group will receive the event
-// anyway, because its cursor was reset to before it. A cancelled event is never delivered again, so
-// its outcome is Done.
+// redrive puts an event into the retry list. It adds no entry if the group will receive the event
+// anyway, for example after a reset of the group's cursor. A cancelled event is never delivered
+// again, so its outcome is Done.
 func (s *settler) redrive(e *Event) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Done, nil

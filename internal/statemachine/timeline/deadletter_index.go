@@ -14,13 +14,14 @@ import (
 // flag the copy as well: after retention has deleted the original, nothing else would record that
 // the event was cancelled.
 //
-// To find the copies without a scan, each group has an index from events to dead letter numbers,
-// stored in the same key family as the dead letters. The index is keyed by the event's sequence
-// number. An event that has moved is also indexed by its original sequence number, which is the one
-// in its handle.
+// To find the copies without a scan, each group has an index from an event's sequence number to the
+// numbers of its dead letters. The index is stored under the same key prefix as the dead letters.
+// Rescheduling an event gives it a new sequence number, so a rescheduled event is indexed under
+// both its current and its original number.
 
-// byEvent follows the group ID in the keys of the index. It cannot collide with the key of a dead
-// letter, which has the length of its number in that byte.
+// byEvent is the byte that distinguishes the keys of the dead letter index from the keys of the
+// dead letters. It follows the group ID. In a dead letter's key, this byte is the length of the
+// encoded dead letter number, which is never 0xff.
 const byEvent = 0xff
 
 func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
@@ -48,8 +49,8 @@ func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 	return numbers, nil
 }
 
-// indexCopy adds a dead letter to the index entries of its event or, if there is false, removes it
-// from them.
+// indexCopy adds a dead letter to the index that maps events to their dead letters. If the last
+// argument is false, it removes the dead letter from that index instead.
 func (p *partition) indexCopy(v storage.View, g base.GroupID, number uint64, e *Event, there bool) error {
 	for _, seq := range e.sequences() {
 		numbers, err := p.copies(v, g, seq)
@@ -76,8 +77,8 @@ func appendCopies(b []byte, numbers []uint64) []byte {
 	return codec.AppendNumbers(codec.AppendNumbers(append(b, copiesFormat), uint64(len(numbers))), numbers...)
 }
 
-// sequences returns the sequence numbers that identify the event: that of its position and, if it
-// has moved, that of its handle.
+// sequences returns the sequence numbers that identify the event: its current number and, if the
+// event has been rescheduled, its original number.
 func (e *Event) sequences() []uint64 {
 	if e.Handle == e.Position {
 		return []uint64{e.Position.Seq}
@@ -98,8 +99,8 @@ func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at ba
 	return at, ok, err
 }
 
-// eachCopy calls fn for each dead letter of the group that contains the event with position or
-// handle pos. It skips copies that are already cancelled.
+// eachCopy calls fn for each of the group's dead letters that contains a given event. pos is the
+// event's current or original position. Dead letters whose event is already cancelled are skipped.
 func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn func(*DeadLetter) error) error {
 	if g.Dead == 0 {
 		return nil

@@ -43,9 +43,9 @@ func (e *editor) close() error {
 	return e.v.Set(e.p.metaKey(), e.value)
 }
 
-// add writes ev with the next sequence number and sets its position. dueMS must not be below
-// e.clockMS. An event without a handle is new, and gets its position as its handle. The caller must
-// record the message ID as taken.
+// add writes ev with the next sequence number and sets ev.Position. For a new event, which has no
+// handle yet, it also sets ev.Handle to that position. dueMS must not be below e.clockMS. The
+// caller must record the event's message ID for deduplication.
 func (e *editor) add(dueMS int64, ev *Event) error {
 	ev.Position = base.Position{DueMS: dueMS, Seq: e.meta.NextSeq}
 	if ev.Handle == (base.Position{}) {
@@ -75,8 +75,8 @@ func (e *editor) add(dueMS int64, ev *Event) error {
 	return nil
 }
 
-// remove deletes an event and its index entries, but its message ID stays taken. size is the length
-// of the event's encoded value.
+// remove deletes an event and its index entries. The deduplication entry of its message ID remains.
+// size is the length of the encoded event.
 func (e *editor) remove(ev *Event, size int) error {
 	if err := e.v.Delete(e.p.eventKey(ev.Position)); err != nil {
 		return err
@@ -99,8 +99,8 @@ func (e *editor) sum(ev *Event, size int) Sum {
 	return s
 }
 
-// unindex deletes an event's entries in the index of moved events and in the key index. The entry
-// of its message ID remains.
+// unindex deletes an event's entries in the index of moved events and in the index by ordering key.
+// The deduplication entry of its message ID remains.
 func (e *editor) unindex(ev *Event) error {
 	if ev.Handle != ev.Position {
 		if err := e.v.Delete(e.p.movedKey(ev.Handle.Seq)); err != nil {

@@ -11,7 +11,7 @@ import (
 )
 
 // Ref identifies an event in a partition. MessageID is used if it is set. Otherwise, Position is
-// either the event's current position or its handle.
+// used, which may be the event's current position or the position at which it was first published.
 type Ref struct {
 	MessageID string
 	Position  base.Position
@@ -98,8 +98,8 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 }
 
 // find returns the position and encoded value of the event that ref identifies. value is nil if
-// there is no such event. taken reports whether ref's message ID is taken, which is possible even
-// if the event no longer exists.
+// there is no such event. The result taken reports whether ref.MessageID has a deduplication entry,
+// which can outlive the event.
 func (p *partition) find(
 	r storage.Reader, clockMS int64, ref *Ref,
 ) (pos base.Position, value []byte, taken bool, err error) {
@@ -129,8 +129,8 @@ func (p *partition) find(
 	return pos, value, false, err
 }
 
-// movedTo returns the current position of the moved event whose original sequence number is first.
-// ok is false if no such event has moved.
+// movedTo looks up a rescheduled event by its original sequence number, and returns its current
+// position. ok is false if no event with that number has been rescheduled.
 func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, ok bool, err error) {
 	value, ok, err := r.Get(p.movedKey(first))
 	if !ok || err != nil {

@@ -33,7 +33,9 @@ type CreateGroup struct {
 	Start      Start
 	Policy     Policy // zero fields mean the defaults
 	Partitions []base.PartitionID
-	Old        bool // the range's feature level is below Level; not encoded
+	// Old is set if the range's feature level is below the constant Level, which selects the older
+	// behaviour. The field is not encoded in the command.
+	Old bool
 }
 
 // ChangeGroup is the command that resets or deletes a group in partitions of one range.
@@ -42,16 +44,18 @@ type ChangeGroup struct {
 	Partitions []base.PartitionID
 	Delete     bool
 	To         Start // the new cursor; ignored if Delete is set
-	Old        bool  // the range's feature level is below Level; not encoded
+	// Old is set if the range's feature level is below the constant Level, which selects the older
+	// behaviour. The field is not encoded in the command.
+	Old bool
 }
 
 // Group is a group's record in one partition.
 type Group struct {
 	Group      base.GroupID
 	Start      StartRule     // 0 if the group was deleted
-	Generation uint64        // acks and nacks that carry another generation are Expired
+	Generation uint64        // fences old deliveries: their acks and nacks get the outcome Expired
 	Cursor     base.Position // every event up to here is settled or in the retry list
-	Acked      uint32        // number of ack markers above the cursor (the ack window)
+	Acked      uint32        // number of out-of-order acks stored above the cursor (the ack window)
 	Retrying   uint32        // number of entries in the retry list
 	Dead       uint64        // number of stored dead letters
 	NextDead   uint64        // number to assign to the next dead letter
@@ -68,12 +72,13 @@ func (g *Group) Deleted() bool { return g.Start == 0 }
 // ApplyCreateGroup creates the group's cursor in the partitions of c. clock is the range clock
 // after this command has advanced it.
 //
-// Where the group already exists, only its policy is replaced, and only by a newer version. The
-// command is therefore idempotent, and a deleted group stays deleted. A change of the mode also
-// increments the generation, so that all unsettled events are delivered again.
+// If the group already exists in a partition, the command only updates the policy there, provided
+// that c.Policy has a higher version. The command is therefore idempotent. A deleted group stays
+// deleted. Changing the policy's Mode also increments the group's generation, so that all unsettled
+// events are delivered again.
 //
-// An invalid start, an invalid policy or group ID 0 rejects the command with fault.Invalid. Every
-// other error is fatal.
+// The command is rejected with fault.Invalid if its start or policy is invalid, or if the group ID
+// is 0. Every other error is fatal.
 func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) error {
 	if c.Group == 0 {
 		return fault.New(fault.Invalid, "the group ID must not be 0")
@@ -128,8 +133,9 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
-// skipWithdrawn advances a group's cursor over cancelled and skipped events, which are never acked,
-// and returns the updated record. It skips at most maxSkipped events.
+// skipWithdrawn advances a group's cursor over events that are cancelled or whose guard was false,
+// because those events are never acked. It passes at most maxSkipped events, and returns the
+// group's updated record.
 func (p *partition) skipWithdrawn(v storage.View, clockMS int64, g Group) (Group, error) {
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
 	err := s.walk()
@@ -143,10 +149,12 @@ func higher(a, b base.Position) base.Position {
 	return a
 }
 
-// start returns the initial cursor for s, which is never below the retention floor.
+// start returns the initial cursor for s. The cursor is never before the last event that retention
+// has deleted.
 //
-// In a partition that has never held an event, StartLatest yields the zero position. The cursor
-// (clock, 0) would skip the partition's first event if that were published in the same millisecond.
+// In a partition that has never held an event, StartLatest yields the zero position. A cursor at
+// the current time would skip the partition's first event if that event were published in the same
+// millisecond.
 func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Position, error) {
 	meta, _, err := p.readMeta(r)
 	if err != nil || meta.NextSeq == 0 && s.Rule == StartLatest {

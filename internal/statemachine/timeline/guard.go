@@ -15,9 +15,9 @@ import (
 // due. This package stores the guard as opaque bytes.
 //
 // Until that transaction commits its Decision, the event is undecided. An undecided event is not
-// delivered, and no cursor, count checkpoint or retention floor moves past it. It can still be
-// cancelled, moved or replaced as if it were pending. An index of undecided events lets the leader
-// find them.
+// delivered, and group cursors, count checkpoints and retention all stop before it. The event can
+// still be cancelled, moved or replaced as if it were pending. The leader finds undecided events
+// through an index.
 
 // MaxGuard is the maximum size of an encoded guard in bytes.
 const MaxGuard = 16 << 10
@@ -34,8 +34,9 @@ func (e *Event) Undecided() bool { return len(e.OnlyIf) > 0 && e.Decided == 0 }
 // mutable reports whether the event can still be cancelled, moved or replaced.
 func (e *Event) mutable(clockMS int64) bool { return e.Position.DueMS > clockMS || e.Undecided() }
 
-// AppendOnlyIf appends an event's guard and the timestamp of its evaluation, if FlagGuarded is set.
-// The caller must have encoded the flags earlier.
+// AppendOnlyIf appends an event's guard and the timestamp of its evaluation. It appends nothing
+// unless the event has FlagGuarded. The caller must encode the flags first, because ReadOnlyIf
+// needs them.
 func AppendOnlyIf(b []byte, e *Event) []byte {
 	if e.Flags&FlagGuarded == 0 {
 		return b
@@ -66,7 +67,8 @@ func (p *partition) guardKey(pos base.Position) []byte {
 	return p.buf
 }
 
-// guards iterates over the undecided events with after < position ≤ upTo.
+// guards iterates over the events with after < position ≤ upTo whose guard has not been evaluated
+// yet.
 func (p *partition) guards(r storage.Reader, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.prefix(keys.FamilyGuard), after, upTo)
 }
@@ -92,8 +94,8 @@ func UndecidedEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn fu
 	return nil
 }
 
-// NextGuard returns the earliest due time after clockMS of an event with a guard; ok is false if
-// there is no such event.
+// NextGuard returns the due time of the first guarded event that is not yet due at clockMS. ok is
+// false if there is no such event.
 func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int64, ok bool, err error) {
 	w, err := newPartition(id).guards(r, endOf(max(clockMS, 0)), endOf(math.MaxInt64))
 	if err != nil {
@@ -103,8 +105,9 @@ func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int6
 	return w.at.DueMS, w.ok, nil
 }
 
-// validateDecision returns the rejection of a Decision whose event does not exist, is not due or is
-// already decided, and nil otherwise. This ensures that each guard is decided only once.
+// validateDecision checks a transaction item that records the result of an event's guard. It
+// returns a rejection if the event does not exist, is not due or already has a result. This ensures
+// that each guard is decided only once.
 func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	ev, _, ok, err := a.read(it.Decide.Position)
 	switch {
@@ -118,8 +121,8 @@ func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	return nil, nil
 }
 
-// decide records the evaluation of an event's guard. The event becomes deliverable or, if skip is
-// set, is flagged as skipped.
+// decide records the result of an event's guard. If skip is set, the guard was false and the event
+// gets FlagSkipped. Otherwise the event becomes deliverable.
 func (a *publisher) decide(ev *Event, size int, skip bool) error {
 	if err := a.v.Delete(a.p.guardKey(ev.Position)); err != nil {
 		return err

@@ -11,15 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Publishes are deduplicated by message ID. An ID is taken until an expiry time on the range clock.
-// IDs are stored in buckets by expiry time, as in a hierarchical timing wheel, so that one range
-// delete removes a whole bucket of expired IDs.
+// Publishes are deduplicated by message ID. Publishing an event stores a deduplication entry for
+// its ID, and the ID counts as "taken" until that entry expires on the range clock. Entries are
+// stored in buckets by expiry time, as in a hierarchical timing wheel, so that one range delete
+// removes a whole bucket of expired IDs.
 //
 // The buckets of each level cover twice as much time as those of the level below. An ID goes into
-// the lowest level whose buckets are at least as long as its remaining lifetime. At any time, the
+// the lowest level whose bucket duration is at least the ID's remaining lifetime. At any time, the
 // unexpired IDs of a level are therefore in only two buckets: the current one and the next.
 
-// shortestBucketMS is the time that a bucket of level 0 covers. A bucket of level 7 covers 7 days.
+// shortestBucketMS is the duration of a message ID bucket at level 0. The duration doubles with
+// each level, and reaches 7 days at level 7.
 const shortestBucketMS = base.DefaultDedupWindowMS >> 7
 
 // bucket holds the message IDs of one level that expire within one time interval.
@@ -35,7 +37,7 @@ func bucketAt(level uint8, ms int64) bucket {
 
 func (b bucket) next() bucket { return bucket{b.level, b.number + 1} }
 
-// bucketFor returns the bucket for a message ID that is taken at nowMS and expires at freeMS.
+// bucketFor returns the bucket for a message ID that is recorded at nowMS and expires at freeMS.
 func bucketFor(nowMS, freeMS int64) bucket {
 	return bucketAt(uint8(bits.Len64(uint64(freeMS-nowMS-1)/shortestBucketMS)), freeMS)
 }
@@ -65,9 +67,9 @@ type takenID struct {
 	in      bucket
 	freeMS  int64 // when the ID expires, in Unix milliseconds
 	located       // position and handle of the event, which may no longer exist
-	fresh   bool  // this command took the ID and has yet to write the entry
+	fresh   bool  // this command created the entry and has not written it yet
 
-	replaced bool // an item that was validated but is not written yet will replace the event
+	replaced bool // an earlier, validated but unwritten publish will replace the event
 }
 
 // located is an event's current position and its handle, which is the position at which it was
@@ -85,7 +87,8 @@ func (p *partition) bucketKey(in bucket) []byte {
 	return p.buf
 }
 
-// findID returns the entry of a message ID; ok is false if the ID is not taken.
+// findID returns the deduplication entry of a message ID; ok is false if there is no unexpired
+// entry.
 func (p *partition) findID(
 	r storage.Reader, used buckets, clockMS int64, id string,
 ) (taken takenID, ok bool, err error) {
@@ -94,9 +97,12 @@ func (p *partition) findID(
 	return taken, ok, err
 }
 
-// findIDs returns the entries of those ids that are taken. It reads only the buckets in use. It
-// sorts ids in place, because the engine serves lookups faster in key order. It uses point lookups,
-// because nearly all IDs are absent and Get can detect that without searching the memtable.
+// findIDs returns the unexpired deduplication entries of the given message IDs. It reads only the
+// buckets in use.
+//
+// It sorts ids in place, because the storage engine serves lookups faster in key order. It uses
+// point lookups instead of an iterator: nearly all IDs are absent, and Get can detect an absent key
+// without searching the memtable.
 func (p *partition) findIDs(
 	r storage.Reader, used buckets, clockMS int64, ids []string,
 ) (found map[string]takenID, err error) {
@@ -149,8 +155,8 @@ func (a *publisher) findTaken(events []NewEvent) (err error) {
 	return err
 }
 
-// take records that an ID is taken until freeMS. The ID must have been passed to findTaken, and
-// writeTaken writes the entry.
+// take creates a deduplication entry for a message ID, which expires at freeMS. The entry is only
+// buffered until writeTaken is called. The ID must have been passed to findTaken.
 func (a *publisher) take(id string, freeMS int64, at located) {
 	if freeMS <= a.clockMS {
 		return
@@ -161,7 +167,8 @@ func (a *publisher) take(id string, freeMS int64, at located) {
 	a.taken[id] = takenID{in: bucketFor(a.clockMS, freeMS), freeMS: freeMS, located: at, fresh: true}
 }
 
-// free deletes the entry of an ID, if it is taken. The ID must have been passed to findTaken.
+// free deletes the deduplication entry of a message ID, if there is one. The ID must have been
+// passed to findTaken.
 func (a *publisher) free(id string) error {
 	taken, ok := a.taken[id]
 	if !ok {
@@ -171,8 +178,8 @@ func (a *publisher) free(id string) error {
 	return a.v.Delete(a.p.idKey(taken.in, id))
 }
 
-// writeTaken writes the entries of the IDs that this command took. The engine inserts them faster
-// together and sorted than interleaved with the events.
+// writeTaken writes the message ID entries that this command has created. They are written together
+// and in key order, which is faster than interleaving them with the events.
 func (a *publisher) writeTaken() error {
 	for i, id := range a.ids {
 		t := a.taken[id]
@@ -199,7 +206,7 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		if err := e.v.DeleteRange(lower, e.p.bucketKey(now)); err != nil {
 			return err
 		}
-		for _, in := range [...]bucket{now, now.next()} { // a deleted bucket may have set their bits
+		for _, in := range [...]bucket{now, now.next()} { // each may share its bit with a deleted bucket
 			left, err := firstUnder(e.v, e.p.bucketKey(in))
 			if err != nil {
 				return err

@@ -2,8 +2,8 @@ package timeline
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Import writes a partition during the conversion of a data directory from an earlier format. None
-// of the partition's events has ever been moved, cancelled or deleted.
+// Import writes a partition during the conversion of a data directory from an earlier format. It
+// assumes that none of the partition's events has ever been moved, cancelled or deleted.
 type Import struct {
 	p       *partition
 	clockMS int64
@@ -11,13 +11,16 @@ type Import struct {
 	set     func(key, value []byte) error
 }
 
-// NewImport starts the import of a partition. next is the sequence number for the partition's next
-// event, clock is the range clock, and set writes one record.
+// NewImport starts the import of a partition.
+//   - next is the sequence number for the partition's next event.
+//   - clock is the range clock.
+//   - set is the function that writes one record.
 func NewImport(id base.PartitionID, next uint64, clock base.Timestamp, set func(key, value []byte) error) *Import {
 	return &Import{p: newPartition(id), clockMS: clock.Millis(), meta: Stats{NextSeq: next}, set: set}
 }
 
-// Event writes an event at its position. Its message ID stays taken until the event is due.
+// Event writes an event at its position. Publishes with the same message ID are treated as
+// duplicates until the event is due.
 func (i *Import) Event(e *Event) error {
 	value := appendEvent(nil, e)
 	i.meta.add(Sum{Events: 1, Bytes: uint64(len(value))})

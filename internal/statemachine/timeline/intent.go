@@ -11,25 +11,27 @@ import (
 )
 
 // In two-phase commit, the prewrite leaves an intent in each partition that the transaction
-// touches. The intent lists the transaction's items in that partition and the locks that it holds
-// there. A transaction locks the events that it cancels, moves or replaces, the deliveries that it
-// acks, its ordering keys and message IDs, and its request ID. No other command may change anything
-// that is locked.
+// touches. The intent lists the transaction's items and locks in that partition. No other command
+// may change anything that is locked. A transaction locks:
+//   - the events that it cancels, moves or replaces;
+//   - the deliveries that it acks;
+//   - its ordering keys and message IDs;
+//   - its request ID.
 //
-// A locked event is not delivered, and no cursor, count checkpoint or retention floor moves past
-// it. An event that was pending when it was locked can therefore be removed at commit as if it were
-// still pending, even if it has fallen due in the meantime.
+// A locked event is not delivered, and group cursors, count checkpoints and retention all stop
+// before it. The commit can therefore treat a locked event as pending, even if the event has fallen
+// due since the prewrite.
 
-// Kinds of key in keys.FamilyIntent, each with the rest of its key. All kinds except kindIntent are
-// locks, whose value identifies the attempt that holds the lock. The values are stored on disk;
-// never renumber them.
+// Kinds of record in keys.FamilyIntent. Every kind except kindIntent is a lock, whose value
+// identifies the transaction attempt that holds it. The constants are stored on disk; never
+// renumber them.
 const (
-	kindIntent    = 1 // attempt → intent
-	kindEvent     = 2 // position
-	kindAck       = 3 // group, position
-	kindKey       = 4 // ordering key
-	kindMessageID = 5 // message ID
-	kindRequest   = 6 // request ID
+	kindIntent    = 1 // the intent of a transaction attempt, keyed by that attempt
+	kindEvent     = 2 // a lock on an event, keyed by position
+	kindAck       = 3 // a lock on a group's ack of an event, keyed by group and position
+	kindKey       = 4 // a lock on an ordering key
+	kindMessageID = 5 // a lock on a message ID
+	kindRequest   = 6 // a lock on a request ID
 )
 
 // intent records the changes that one attempt of a transaction will make in a partition if it
@@ -84,8 +86,9 @@ func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	return [][]byte{codec.AppendRequest(bytes.Clone(p.intentPrefix(kindRequest)), id)}
 }
 
-// appendLock appends the value of a lock: the format version, whether the lock is void, and the
-// attempt that holds it. Resetting or deleting a group voids the locks of its acks.
+// appendLock appends the value of a lock: the format version, the flag void, and the transaction
+// attempt that holds the lock. A void lock has no effect. A lock on an ack becomes void when the
+// ack's group is reset or deleted.
 func appendLock(b []byte, of base.Attempt, void bool) []byte {
 	return codec.AppendAttempt(codec.AppendBool(append(b, lockFormat), void), of)
 }
@@ -100,8 +103,8 @@ func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 	return of, void, nil
 }
 
-// readLock returns the attempt that holds a lock; ok is false if the lock does not exist or is
-// void.
+// readLock returns the transaction attempt that holds a lock. ok is false if the lock does not
+// exist, or if a reset or deletion of its group has voided it.
 func (p *partition) readLock(r storage.Reader, key []byte) (of base.Attempt, ok bool, err error) {
 	value, ok, err := r.Get(key)
 	if !ok || err != nil {
@@ -230,8 +233,8 @@ func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
 	return n, err
 }
 
-// Intended returns a fault.Locked error if a partition in spans has an intent of a transaction that
-// may commit at or below the timestamp at.
+// Intended returns a fault.Locked error if a partition in spans has an intent whose transaction may
+// commit at or below the given timestamp.
 func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var locked error
@@ -248,8 +251,8 @@ func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	return nil
 }
 
-// Held reports whether a transaction has locked the event at pos, or group g's ack of it. Such an
-// event must not be delivered to the group.
+// Held reports whether a transaction has locked the event at pos, or is acking that event for group
+// g. In both cases, the event must not be delivered to the group.
 func Held(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Position) (bool, error) {
 	return newPartition(p).held(r, g, pos)
 }
@@ -262,8 +265,9 @@ func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (b
 	return marked, err
 }
 
-// immutableUpTo returns the highest position, at most upTo, up to which no event is locked or has
-// an undecided guard. Due events up to that position can no longer be removed by a cancel or move.
+// immutableUpTo returns the position up to which due events can no longer be cancelled or moved out
+// of the timeline. That position is just before the first event that is locked or has an undecided
+// guard. The result is capped at upTo.
 func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Position, error) {
 	w, err := p.guards(r, base.Position{}, upTo)
 	if err != nil {

@@ -12,14 +12,14 @@ import (
 type Item struct {
 	Index     uint32 // index in the transaction's list of items; set by the transaction
 	Partition base.PartitionID
-	Publish   *NewEvent // succeeds without effect if the message ID is already taken
+	Publish   *NewEvent // does nothing if the message ID is a duplicate
 	Cancel    *Ref      // the event must be pending
 	Move      *Move     // the event must be pending; Move.Partition is ignored
 	Ack       *Ack
 	Decide    *Decision
-	// IfPending makes a Cancel do nothing, instead of rejecting the transaction, if its event is
-	// not pending. The message ID is still locked, so the event cannot be published before the
-	// commit.
+	// IfPending turns a Cancel into a no-op if its event is not pending. Without IfPending, the
+	// transaction would be rejected. Even as a no-op, the Cancel locks the message ID, so that no
+	// other request can publish the event before the commit.
 	IfPending bool
 }
 
@@ -97,8 +97,7 @@ const (
 	itemCancelIfPending = 6
 )
 
-// AppendItem appends an item, without its partition, in the encoding that intents and commands
-// share.
+// AppendItem appends an item without its partition. Intents and commands both use this encoding.
 func AppendItem(b []byte, it *Item) []byte {
 	b = binary.AppendUvarint(b, uint64(it.Index))
 	switch {
@@ -118,7 +117,7 @@ func AppendItem(b []byte, it *Item) []byte {
 	}
 }
 
-// ReadItem decodes an item into it, and sets its partition to p.
+// ReadItem decodes a transaction item, and sets the item's partition to p.
 func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	it.Partition, it.Index = p, r.Uint32()
 	switch kind := r.Byte(); kind {

@@ -16,7 +16,7 @@ type partition struct {
 	id      base.PartitionID
 	logical []byte
 	buf     []byte
-	// first is the inline backing array of logical, and of buf until buf outgrows it.
+	// first is inline storage for the slices logical and buf, which saves allocations.
 	first [keys.PartitionSize + 48]byte
 }
 
@@ -48,8 +48,8 @@ func (p *partition) requestKey(part *Part) []byte {
 	return p.buf
 }
 
-// minuteKey returns the lower bound of the deduplication records of the requests whose first
-// attempt was in the given minute since the Unix epoch.
+// minuteKey returns the lower key bound of one minute's request deduplication records. Requests are
+// grouped by the minute of their first attempt, counted from the Unix epoch.
 func (p *partition) minuteKey(minute uint64) []byte {
 	p.buf = keys.AppendOrdered(p.prefix(keys.FamilyRequest), minute)
 	return p.buf
@@ -60,7 +60,7 @@ func (p *partition) groupKey(g base.GroupID) []byte {
 	return p.buf
 }
 
-// groupPrefix returns the common prefix of a group's keys in family f.
+// groupPrefix returns the common prefix of a group's keys in the key family (record type) f.
 func (p *partition) groupPrefix(f keys.Family, g base.GroupID) []byte {
 	p.buf = keys.AppendOrdered(p.prefix(f), uint64(g))
 	return p.buf
@@ -86,7 +86,7 @@ func (p *partition) events(r storage.Reader, after, upTo base.Position) (*positi
 	return newPositions(r, p.id, p.prefix(keys.FamilyTimeline), after, upTo)
 }
 
-// acked iterates over a group's ack markers with after < position ≤ upTo.
+// acked iterates over a group's out-of-order acks with after < position ≤ upTo.
 func (p *partition) acked(r storage.Reader, g base.GroupID, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.groupPrefix(keys.FamilyAcked, g), after, upTo)
 }
@@ -99,8 +99,9 @@ func (p *partition) retries(r storage.Reader, g base.GroupID) (*positions, error
 // endOf returns the highest possible position with the due time ms.
 func endOf(ms int64) base.Position { return base.Position{DueMS: ms, Seq: math.MaxUint64} }
 
-// positions is an iterator over keys of the form (prefix, position). While ok is true, at is the
-// current position. A storage error or a malformed key ends the iteration and is kept in err.
+// positions is an iterator over keys of the form (prefix, position). The field at holds the current
+// position, and is valid while ok is true. A storage error or a malformed key ends the iteration
+// and is kept in err.
 type positions struct {
 	partition base.PartitionID
 	it        storage.Iterator
@@ -139,7 +140,7 @@ func newPositions(
 	return w, nil
 }
 
-// decodeCurrent updates at, ok and err after the underlying iterator has moved.
+// decodeCurrent updates w.at, w.ok and w.err after the underlying iterator has moved.
 func (w *positions) decodeCurrent(valid bool) {
 	if w.ok = valid; !valid {
 		w.err = w.it.Error()

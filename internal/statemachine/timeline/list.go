@@ -18,22 +18,22 @@ type States uint8
 const (
 	Pending   States = 1 << iota // not due yet
 	Due                          // the range clock has reached the due time
-	Cancelled                    // in a Filter with Due, also match due events that are cancelled
+	Cancelled                    // combined with Due, makes a Filter match cancelled due events too
 )
 
 // Filter selects events of partitions.
 type Filter struct {
 	States States
-	// FromMS and ToMS select the due times in [FromMS, ToMS), in Unix milliseconds. A bound of 0 is
-	// open.
+	// FromMS and ToMS select the due times in [FromMS, ToMS), in Unix milliseconds. 0 means no
+	// bound.
 	FromMS, ToMS int64
 	IDPrefix     string   // required prefix of the message ID
 	OrderingKey  []byte   // empty matches any ordering key
 	Headers      []Header // the event must have all of these headers
 }
 
-// All reports whether the filter matches every event within its bounds, so that events need not be
-// decoded to apply it.
+// All reports whether the filter selects events by due time alone, so that it can be applied
+// without decoding them.
 func (f *Filter) All() bool {
 	return f.States&(Due|Cancelled) != Due && f.IDPrefix == "" && len(f.OrderingKey) == 0 && len(f.Headers) == 0
 }
@@ -142,13 +142,13 @@ const (
 type Page struct {
 	Events []Listed
 	Next   Place // start of the next page; EndOfList if this is the last page
-	// GoneMS is non-zero if retention has deleted events at the start of the page. It is the due
-	// time of the last deleted event.
+	// GoneMS is non-zero if the page is missing its oldest events because retention has deleted
+	// them. The value is the due time of the last deleted event.
 	GoneMS int64
 }
 
-// maxListScans is the number of events that one page may scan, over all its partitions. If the
-// filter matches few of them, the page ends before it is full.
+// maxListScans is the number of events that one page may scan, summed over its partitions. If the
+// filter matches few events, the page can reach this limit before it is full.
 const maxListScans = 100_000
 
 // ReadPage returns one page of the events in the partitions [from, to) of a topic. clockMS is the
@@ -157,9 +157,9 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	page, clamped := Page{Next: EndOfList}, *l
 	l = &clamped
 	l.Events, l.Bytes = min(max(l.Events, 1), MaxPageEvents), min(max(l.Bytes, 1), MaxPageBytes)
-	// Start with the partition in which the previous page ended, because it probably has the most
-	// events here. It brings the end of the page closest, and the other partitions are only read up
-	// to that end.
+	// Start with the partition in which the previous page ended, because that partition probably
+	// has the most events in this time span. Reading it first gives an early end for the page, and
+	// the other partitions need to be read only up to that end.
 	n, first := to-from, base.Partition(0)
 	if from <= l.From.Partition && l.From.Partition < to {
 		first = l.From.Partition - from
@@ -177,8 +177,8 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	return page, nil
 }
 
-// run returns the matching events of one partition that sort before the current page.Next. If it
-// reaches a limit first, it lowers page.Next to the place where it stopped.
+// run returns one partition's matching events that sort before page.Next. If it stops early because
+// of a scan or size limit, it lowers page.Next to where it stopped.
 func (page *Page) run(
 	r storage.Reader, id base.PartitionID, clockMS int64, l *List, scans int,
 ) (run []Listed, err error) {

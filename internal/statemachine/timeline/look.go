@@ -46,10 +46,11 @@ type sweepProbe struct {
 	groups  []Group
 }
 
-// requests returns when the oldest request deduplication records expire.
+// requests returns the time at which the oldest request deduplication records expire.
 func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 
-// ids returns when the oldest bucket of message IDs expires, rounded up to a whole minute.
+// ids returns the time at which the oldest bucket of message IDs expires, rounded up to a whole
+// minute.
 func (l *sweepProbe) ids() (atMS int64, err error) {
 	err = l.meta.Buckets.each(func(level uint8) error {
 		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
@@ -66,7 +67,7 @@ func (l *sweepProbe) ids() (atMS int64, err error) {
 	return atMS, err
 }
 
-// deadLetters returns when the first dead letter of any group expires.
+// deadLetters returns the earliest expiry time of any group's dead letters.
 func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	for i := range l.groups {
 		g := &l.groups[i]
@@ -87,8 +88,8 @@ func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	return atMS, nil
 }
 
-// cancelled returns the current time if the next event of some group is cancelled or skipped, so
-// that a sweep can advance that group's cursor.
+// cancelled returns the current time if a Sweep can advance some group's cursor right now. That is
+// the case if the group's next event is cancelled or its guard was false.
 func (l *sweepProbe) cancelled() (atMS int64, err error) {
 	for i := 0; i < len(l.groups) && !l.old; i++ {
 		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
@@ -113,9 +114,9 @@ func (l *sweepProbe) cancelled() (atMS int64, err error) {
 // to batch it with later ones.
 const maxSweepDelayMS = 10_000
 
-// events returns when retention can delete the oldest event, because of its age or the size of the
-// partition. It returns 0 if a group still needs that event, because the time then depends on the
-// group's progress. Deletion by age is delayed a little, so that one sweep deletes several events.
+// events returns the time at which retention can delete the partition's oldest event. Deletion by
+// age is delayed a little, so that one Sweep deletes several events. The result is 0 if a group
+// still needs the event, because the time then depends on the group's progress.
 func (l *sweepProbe) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
 	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplusBytes == 0 {
@@ -140,7 +141,7 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 	return pos.DueMS + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS), nil
 }
 
-// checkpoint returns when a missing count checkpoint should be written.
+// checkpoint returns the time at which a missing count checkpoint should be written.
 func (l *sweepProbe) checkpoint() (int64, error) {
 	return l.p.nextCheckpointTime(l.r, &l.meta, l.clockMS)
 }

@@ -15,15 +15,17 @@ type Move struct {
 	DelayMS   int64  // delay relative to the range clock; used if DueMS is 0
 	Payload   []byte // the new payload, if Replace is set
 	Replace   bool
-	Marked    bool // transactions may hold locks in the range; not encoded
+	// Marked is set if transactions may hold locks in the range, so that the command must check for
+	// locks. The field is not encoded in the command.
+	Marked bool
 }
 
 // ApplyMove reschedules an event and returns its new position. clock is the range clock after this
 // command has advanced it, and revision becomes the event's revision.
 //
-// The command is rejected with fault.Invalid or fault.TooLarge if the new due time or payload
-// violates the topic's limits, and with fault.Locked if a transaction has locked the event. Every
-// other error is fatal.
+// If the new due time or payload violates the topic's limits, the command is rejected with
+// fault.Invalid or fault.TooLarge. If a transaction has locked the event, the command is rejected
+// with fault.Locked. Every other error is fatal.
 func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
 	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, revision: revision}
 	if m.Marked {
@@ -52,7 +54,7 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	if err := p.move(&ev, size, &moved); err != nil {
 		return Changed{}, fatal(err)
 	}
-	if was.DueMS <= p.clockMS { // the event was due but undecided, so cursors may be waiting at it
+	if was.DueMS <= p.clockMS { // it was due but its guard was undecided, so it may be blocking cursors
 		if err := p.releaseGroups([]base.Position{was}); err != nil {
 			return Changed{}, fatal(err)
 		}
@@ -85,7 +87,8 @@ func (m *Move) alreadyApplied(ev *Event) bool {
 }
 
 // move deletes a pending event and writes it again with a new due time and payload. The event keeps
-// its handle, and the entry of its message ID is updated.
+// its handle (its original position). The deduplication entry of its message ID is updated to the
+// new position.
 func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	if err := a.remove(ev, size); err != nil {
 		return err

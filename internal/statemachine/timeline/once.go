@@ -6,14 +6,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// changesSuffix ends the key of the deduplication record of a cancel or a move. Without it, a
-// client that reuses a request ID could make a publish find a record that it cannot decode.
+// changesSuffix is the last key byte in the deduplication record of a cancel or a move. It keeps
+// these records apart from those of publishes, which have another format. The keys would otherwise
+// collide if a client reused a request ID.
 const changesSuffix = 1
 
-// ChangeOnce calls change for a part of a request that cancels or moves events, and records the
-// results. If an earlier attempt has left a record, it returns those results instead. A result that
-// changed nothing is recorded too, because a delayed attempt may find an event that was published
-// since.
+// ChangeOnce makes a cancel or a move idempotent. It calls the function change, and records the
+// results under the request ID. If an earlier attempt has left such a record, ChangeOnce returns
+// the recorded results instead.
+//
+// Results are recorded even if nothing changed. Otherwise, a delayed attempt could cancel or move
+// an event that was published after the first attempt.
 func ChangeOnce(v storage.View, id base.PartitionID, part Part, change func() ([]Changed, error)) ([]Changed, error) {
 	if part.Request == (base.RequestID{}) {
 		return change()

@@ -38,9 +38,9 @@ func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 	return nil
 }
 
-// outdated reports whether an ack must be rejected because the group is ordered and the ack is not
-// for the event's latest delivery. recorded is the number of earlier deliveries in the event's
-// retry entry.
+// outdated reports whether an ack must be rejected as stale. This happens only in ordered mode,
+// when the ack is not for the event's latest delivery. The parameter recorded is the number of
+// earlier deliveries, from the event's retry entry.
 func (s *settler) outdated(w *settlement, recorded uint32) bool {
 	return s.g.Policy.Mode == Ordered && w.attempt != recorded+1 && !s.prevalidated
 }

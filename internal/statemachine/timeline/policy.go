@@ -16,7 +16,7 @@ type Mode uint8
 
 // Modes.
 const (
-	Shared  Mode = 1 // any events, in any order
+	Shared  Mode = 1 // any number of events, in any order
 	Ordered Mode = 2 // one event per ordering key, in order; events without a key are unrestricted
 )
 
@@ -36,12 +36,12 @@ func (m Mode) String() string {
 type Policy struct {
 	Version       uint64 // incremented by each change; 0 for a group's first policy
 	Mode          Mode   // default Shared
-	AckDeadlineMS int64  // time to ack an event after the application took it; default 30 s
+	AckDeadlineMS int64  // time to ack an event once the application has it; default 30 s
 	MaxAttempts   uint32 // nacks and missed deadlines before dead-lettering; default 5
-	MaxDeliveries uint32 // deliveries, however they ended, before dead-lettering; default 20
-	BackoffMS     int64  // delay after the first failure, doubled by each further one; default 1 s
+	MaxDeliveries uint32 // deliveries of any outcome before dead-lettering; default 20
+	BackoffMS     int64  // first retry delay, which doubles with each failure; default 1 s
 	BackoffMaxMS  int64  // maximum backoff delay; default 5 min
-	Window        uint32 // maximum number of acked events above the cursor; default 10,000
+	Window        uint32 // maximum number of out-of-order acks; default 10,000
 	RetryLimit    uint32 // maximum length of the retry list per partition; default 10,000
 	Paused        bool   // no events are delivered while this is set
 
@@ -108,8 +108,8 @@ type limit struct {
 	value, low, up int64
 }
 
-// CheckMatches compares the requested policy p with an existing group's policy, has. It returns a
-// fault.Invalid error if a non-zero field of p has a different value.
+// CheckMatches compares the requested policy p with the policy of an existing group. It returns a
+// fault.Invalid error if a non-zero field of p differs from the group's setting.
 func (p Policy) CheckMatches(has *Policy) error {
 	if p.Mode != 0 && p.Mode != has.Mode {
 		return fault.New(fault.Invalid, "the existing group has the mode %v, but the request specifies %v",
@@ -144,7 +144,7 @@ func (p *Policy) backoff(pos base.Position, n uint32) int64 {
 	return max(1, pause*(800+int64(h%401))/1000)
 }
 
-// AppendPolicy appends a policy in the encoding that records and messages share.
+// AppendPolicy appends a policy. Stored records and network messages both use this encoding.
 func AppendPolicy(b []byte, p *Policy) []byte {
 	b = binary.AppendVarint(append(binary.AppendUvarint(b, p.Version), byte(p.Mode)), p.AckDeadlineMS)
 	b = codec.AppendNumbers(b, uint64(p.MaxAttempts), uint64(p.MaxDeliveries))

@@ -80,8 +80,8 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 	return at, err
 }
 
-// Locked returns a fault.Locked error if another transaction has locked the target of an item, or
-// if another attempt of the same request is in progress.
+// Locked returns a fault.Locked error if another transaction holds a lock that one of the items
+// needs. It returns the same error if another attempt of this request is in progress.
 func (t *Preparation) Locked(id base.RequestID) error {
 	return t.each(func(p *partition, _ []Item, targets []target) error {
 		if err := p.locked(t.view, p.requestLockKeys(id)...); err != nil {
@@ -197,8 +197,9 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 	return nil
 }
 
-// validatePartition returns the rejection of the first item in a partition that cannot be applied,
-// or nil. It runs the validation of the non-transactional commands on a view that discards writes.
+// validatePartition validates a transaction's items in one partition, and returns the first
+// rejection or nil. It reuses the validation of the non-transactional commands, on a storage view
+// that discards writes.
 func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
 	if err := a.open(p.id); err != nil {
@@ -280,8 +281,8 @@ func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
 	return nil, nil
 }
 
-// validateAcks validates the acks among items in one batch per group, as a Settle command would. It
-// returns the first rejection, or nil. v must discard writes.
+// validateAcks validates a transaction's acks in one batch per group, as a Settle command would. It
+// returns the first rejection, or nil. The storage view v must discard writes.
 func validateAcks(v storage.View, id base.PartitionID, clockMS int64, items []Item) (*fault.Error, error) {
 	for _, batch := range acksOf(id, items) {
 		out := make([]Outcome, batch.Len())
@@ -356,7 +357,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
 			if !targets[i].mutable {
-				continue // no event to lock: a replacement publishes a new one, and a cancel is a no-op
+				continue // no pending event to lock: the item only adds an event, acks one or does nothing
 			}
 			in.items[i].at = at
 			marks = append(marks, p.eventLockKey(at))

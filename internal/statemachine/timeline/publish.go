@@ -7,9 +7,11 @@ import (
 )
 
 // ApplyPublish publishes the events of p and returns one result for each, in order. An invalid
-// event is rejected on its own, or together with its Part if that is atomic. clock is the range
-// clock after this command has advanced it, and revision becomes the revision of the events. Every
-// error is fatal.
+// event is rejected without affecting the others, except that an atomic Part is rejected as a
+// whole.
+//
+// clock is the range clock after this command has advanced it, and revision becomes the revision of
+// the events. Every error is fatal.
 func ApplyPublish(
 	v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, p *Publish,
 ) ([]Published, error) {
@@ -40,9 +42,9 @@ type publisher struct {
 	revision     base.Timestamp
 	results      []Published
 	ids          []string           // sorted message IDs of the events
-	taken        map[string]takenID // those IDs that are taken, by earlier commands or by this one
+	taken        map[string]takenID // deduplication entries of ids, including those from this command
 	quota        quota
-	freed        []base.Position // positions of replaced events that were due but undecided
+	freed        []base.Position // replaced events that were due, and may be blocking cursors
 }
 
 func (a *publisher) batch(b *Batch) error {
@@ -81,8 +83,9 @@ func (a *publisher) batch(b *Batch) error {
 	return a.close()
 }
 
-// publishOnce publishes the events of a part and stores their results under the request ID. If an
-// earlier attempt has stored results, it returns those instead.
+// publishOnce publishes the events of one Part of a request, and stores their results under the
+// request ID. If an earlier attempt has stored results, publishOnce reports the stored results and
+// publishes nothing.
 func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	if part.Request == (base.RequestID{}) {
 		_, err := a.unlessLocked(part.Atomic, events)
@@ -106,9 +109,9 @@ func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	return a.v.Set(a.p.requestKey(part), a.value)
 }
 
-// unlessLocked publishes the events of one part, unless a transaction has locked the message ID or
-// ordering key of any of them. In that case it rejects them all and done is false, because a part
-// has a single deduplication record and cannot be retried in pieces.
+// unlessLocked publishes the events of one Part of a request. If a transaction has locked the
+// message ID or ordering key of any event, unlessLocked rejects all the events and returns false. A
+// Part cannot be retried in pieces, because it has a single deduplication record.
 func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err error) {
 	if a.mayHaveLocks {
 		items := make([]Item, len(events))
@@ -127,8 +130,9 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 	return true, a.part(atomic, events)
 }
 
-// part publishes the events of one part. If atomic is set, it publishes all of them or none, and
-// checks every expect_last condition against the state before the first event.
+// part publishes the events of one Part of a request. If atomic is set, it publishes all of the
+// events or none. In that case, all expect_last conditions are checked before the first event is
+// written.
 func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
 		for i := range events {
@@ -152,8 +156,8 @@ func (a *publisher) part(atomic bool, events []NewEvent) error {
 	return nil
 }
 
-// rejectAll appends the results for an atomic part of n events, of which the one at index bad was
-// rejected with cause.
+// rejectAll appends n rejections, one for each event of an atomic Part. The parameter bad is the
+// index of the event that failed validation, and cause is that event's result.
 func (a *publisher) rejectAll(n, bad int, cause Published) {
 	for i := range n {
 		result := cause
@@ -169,7 +173,7 @@ func (a *publisher) rejectAll(n, bad int, cause Published) {
 type evaluation struct {
 	result Published // the final result of a rejected or duplicate event; Outcome is 0 otherwise
 	dueMS  int64
-	taken  takenID // the entry of the event's message ID; zero if the ID is not taken
+	taken  takenID // deduplication entry of the event's message ID; zero if none
 	growth int64   // bytes that the event adds to the partition; set only if there is a quota
 }
 
@@ -254,8 +258,9 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 	return nil
 }
 
-// removeReplaced frees a taken message ID for a replacement. If the event with that ID is still
-// mutable, it also removes the event and returns its handle. Otherwise the handle is zero.
+// removeReplaced deletes the deduplication entry of a message ID, so that a replacement event can
+// use the ID. If the old event can still be replaced, removeReplaced also removes it and returns
+// its handle (its original position). Otherwise the returned handle is zero.
 func (a *publisher) removeReplaced(id string, taken *takenID) (handle base.Position, err error) {
 	if err := a.free(id); err != nil {
 		return handle, err

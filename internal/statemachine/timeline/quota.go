@@ -12,7 +12,7 @@ import (
 type quota struct {
 	share    uint64 // the limit in bytes; 0 means no quota
 	dead     uint64 // bytes used by the dead letters of all groups
-	reserved int64  // bytes that events which are validated but not written yet will add
+	reserved int64  // bytes reserved for events that are validated but not written yet
 }
 
 func (a *publisher) openQuota() error {
@@ -25,8 +25,9 @@ func (a *publisher) openQuota() error {
 	return err
 }
 
-// growth returns the number of bytes that an event adds to the partition. taken is the entry of its
-// message ID. If the event replaces a pending one, the size of that one is subtracted.
+// growth returns the number of bytes that an event adds to the partition. If the event replaces a
+// pending event, the old event's size is subtracted. The parameter taken is the deduplication entry
+// of the event's message ID.
 func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	n := int64(e.Contents())
 	if a.old || taken.replaced || taken.now.DueMS <= a.clockMS {
@@ -46,8 +47,8 @@ func (a *publisher) reserve(e *NewEvent, j *evaluation) {
 	}
 }
 
-// overQuota returns a fault.QuotaExceeded error if adding growth bytes would exceed the partition's
-// share of the quota, and nil otherwise.
+// overQuota returns a fault.QuotaExceeded error if the partition would exceed its share of the
+// topic's quota after growing by the given number of bytes. Otherwise it returns nil.
 func (a *publisher) overQuota(growth int64) *fault.Error {
 	q := &a.quota
 	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
@@ -60,9 +61,9 @@ func (a *publisher) overQuota(growth int64) *fault.Error {
 		WithRemedy("raise quota_bytes, set a retention, purge dead letters, or cancel events")
 }
 
-// Forecast is a dry run of a publish, which the leader makes before it proposes the command. The
-// leader uses it to charge the topic's rate limit only for events that will be accepted, and not
-// for duplicates or invalid events. It sees only the state that is already applied.
+// Forecast is a dry run of a publish, which the leader makes before it proposes the command. Its
+// purpose is that duplicates and invalid events do not count against the topic's rate limit. A
+// Forecast does not see commands that have not been applied yet.
 type Forecast struct{ a publisher }
 
 // readOnly is a storage view for dry runs. It discards all writes.
@@ -87,7 +88,7 @@ func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolic
 	return f, err
 }
 
-// Known reports whether an earlier attempt of the part has been applied.
+// Known reports whether an earlier attempt of the request has already published this Part.
 func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	if part.Request != (base.RequestID{}) {
 		_, ok, err = f.a.v.Get(f.a.p.requestKey(part))
@@ -95,9 +96,11 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	return ok, err
 }
 
-// Accepts returns the number and total size of the events that the partition will accept. events is
-// either a single event or an atomic part. An event whose expect_last does not match is counted
-// too, because the expected event may be in flight.
+// Accepts predicts the number and total size of the events that the partition will accept. The
+// argument is either a single event or the events of an atomic Part.
+//
+// An event counts as accepted even if its expect_last condition fails. The condition may refer to
+// an event whose publish is still in flight.
 func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
 		j, err := f.a.evaluate(&events[i], true)

@@ -12,7 +12,7 @@ import (
 type Sum struct {
 	Events  uint64
 	Bytes   uint64 // total size of their encoded values
-	Indexed uint64 // how many may have an entry in the key index or the index of moved events
+	Indexed uint64 // events that may be indexed by ordering key or as moved events
 }
 
 func (s *Sum) add(t Sum) {
@@ -73,13 +73,15 @@ func (p *partition) readGroup(r storage.Reader, g base.GroupID) (Group, bool, er
 	return rec, err == nil, err
 }
 
-// ScanDue calls fn, in order, for the events of a partition that follow after and are due at
-// clockMS. It stops when fn returns false, after limit events, or when the next event would bring
-// the total weight above maxBytes. The first event is exempt from maxBytes, and a limit of 0 means
-// no limit.
+// ScanDue calls fn, in order, for a partition's due events, starting after the given position.
+// clockMS is the range clock. The scan stops when:
+//   - fn returns false;
+//   - the number of events reaches limit; or
+//   - the next event would bring the total Event.Weight above maxBytes. The first event is exempt
+//     from this rule.
 //
-// more reports whether further due events remain. fn may retain the event, whose byte slices share
-// one buffer.
+// A limit or maxBytes of 0 means no limit. The result reports whether more due events remain. fn
+// may retain the event, whose byte slices share one buffer.
 func ScanDue(
 	r storage.Reader, p base.PartitionID, after base.Position, clockMS int64,
 	limit, maxBytes int, fn func(Event) bool,
@@ -136,8 +138,8 @@ func NextDue(r storage.Reader, p base.PartitionID, clockMS int64) (dueMS int64, 
 	return w.at.DueMS, w.ok, nil
 }
 
-// AckedAbove calls fn, in order, for a group's ack markers with from < position ≤ to, until fn
-// returns false. Ack markers exist only above the group's cursor.
+// AckedAbove calls fn, in order, for each out-of-order ack of a group with from < position ≤ to. It
+// stops when fn returns false. Out-of-order acks are stored only above the group's cursor.
 func AckedAbove(
 	r storage.Reader, p base.PartitionID, g base.GroupID, from, to base.Position,
 	fn func(base.Position) bool,

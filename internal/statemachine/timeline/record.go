@@ -10,7 +10,8 @@ import (
 )
 
 // CheckRecord returns an error unless a key and value form a well-formed record of partition p. The
-// key is given as its family f and the suffix that follows the partition.
+// key is given in two pieces: f is its key family (the record type), and suffix is the bytes after
+// the partition ID.
 func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error {
 	bad := fault.New(fault.Corrupt,
 		"a record of partition %v has the key suffix %x, which is not valid for its record type (key family %x)",
@@ -130,7 +131,7 @@ func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // each result needs more than one byte
 		return bad
 	}
-	if events == 0 && len(value) > 1 { // a transaction's record; that of an empty publish has one byte
+	if events == 0 && len(value) > 1 { // a transaction's record; an empty publish stores only one byte
 		_, _, err = decodeEnded(p, value)
 	} else {
 		_, err = decodePublishResults(p, nil, int(events), value)

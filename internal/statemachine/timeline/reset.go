@@ -16,8 +16,8 @@ type ResetEffect struct {
 	Skipped   uint64        // unsettled events that will no longer be delivered
 }
 
-// GoneMS returns the due time of the last event that retention has deleted, if the requested start
-// lies among the deleted events. Otherwise it returns 0.
+// GoneMS reports whether the reset asked to start at events that retention has already deleted. If
+// so, it returns the due time of the last deleted event. Otherwise it returns 0.
 func (e *ResetEffect) GoneMS(to *Start) int64 {
 	if to.Rule == StartLatest || to.Behind.Compare(e.Cursor) >= 0 {
 		return 0
@@ -39,9 +39,9 @@ func ReadReset(
 	if e.Cursor, err = p.start(r, clockMS, to); err != nil {
 		return e, false, err
 	}
-	// Count the events between the old and the new cursor. Then correct for the two exceptions:
-	// events with an ack marker are settled although they are above the old cursor, and events in
-	// the retry list are unsettled although the cursor or a marker covers them.
+	// Count the events between the old and the new cursor. Then correct the count for two
+	// exceptions. Events that were acked out of order are settled, although they are above the old
+	// cursor. Events in the retry list are unsettled, even if the old cursor has passed them.
 	low, high := g.Cursor, e.Cursor
 	if high.Compare(low) < 0 {
 		low, high = high, low

@@ -11,8 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ending resolves the intents of one transaction attempt in a range, by committing or aborting
-// them.
+// Ending commits or aborts the intents that one transaction attempt has left in a range.
 type Ending struct {
 	View      storage.View
 	Clock     base.Timestamp // the range clock
@@ -21,7 +20,8 @@ type Ending struct {
 	Committed base.Timestamp // the commit timestamp; 0 if the attempt was aborted
 }
 
-// Ended describes the effects of resolving one intent, for the range's leader.
+// Ended describes the effects of committing or aborting one intent. The range's leader uses it to
+// update its in-memory state.
 type Ended struct {
 	Partition base.PartitionID
 	Placed    []base.Position // positions of the events that were published or moved
@@ -31,10 +31,11 @@ type Ended struct {
 	Guarded   bool            // some of the events in Placed may have guards
 }
 
-// In resolves the attempt's intents in span, and returns their effects and the number of intent and
-// lock records that it deleted. Applying a committed intent cannot be rejected: the prewrite
-// validated its items, and the locks have prevented changes to their targets since. Every error is
-// fatal.
+// In commits or aborts the attempt's intents in span. It returns their effects, and the number of
+// intent and lock records that it deleted.
+//
+// A commit cannot be rejected here. The prewrite has validated the intent's items, and the locks
+// have prevented conflicting changes since then. Every error is fatal.
 func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 	var found []*partition
 	var intents []intent
@@ -80,9 +81,11 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
 }
 
-// unlock deletes an intent and its locks. It returns the intent's acks, except those whose group
-// has been reset or deleted since the prewrite. After a reset, another transaction may have locked
-// the ack of the same event; unlock leaves such a lock in place.
+// unlock deletes an intent and its locks, and returns the intent's acks. It omits the acks of
+// groups that have been reset or deleted since the prewrite.
+//
+// After a group reset, another transaction may have taken over the lock on one of those acks.
+// unlock does not delete the other transaction's lock.
 func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	var acks []Item
 	var others map[string]bool // keys of the locks that other attempts have taken over
@@ -118,8 +121,8 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	return acksOf(p.id, acks), e.View.Delete(p.intentKey(in.by.Attempt))
 }
 
-// changes applies the publishes, cancels, moves and guard decisions of a committed intent, and
-// records the published and moved events in done.
+// changes applies all items of a committed intent except its acks. It records the published and
+// moved events in *done.
 func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	old, sizes := make([]Event, len(items)), make([]int, len(items)) // the existing events, by item
 	var named []NewEvent
@@ -203,8 +206,8 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	return a.releaseGroups(due) // cursors may be waiting at the removed or decided events
 }
 
-// place writes an event that a transaction publishes or moves. A delay is relative to the commit
-// timestamp.
+// place writes an event that a transaction publishes or moves. If the due time is given as a delay,
+// the delay starts at the commit timestamp.
 func (a *publisher) place(ev *Event, to *NewEvent) error {
 	if to.DueMS == 0 && to.DelayMS > 0 {
 		to.DueMS = min(a.revision.Millis()+min(to.DelayMS, MaxDueMS), MaxDueMS)

@@ -5,8 +5,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// The functions in this file find the IDs inside the records of a backup. Their arguments are the
-// family, key suffix and value of a record that CheckRecord accepts.
+// The functions in this file give a restore access to the IDs inside the records of a backup. Each
+// takes a record as CheckRecord does: its key family, the rest of its key, and its value. The
+// record must have passed CheckRecord.
 
 // GroupOf returns the group that a record belongs to, or 0 if it belongs to none. tombstone is set
 // if the record only marks the group as deleted.
@@ -22,8 +23,9 @@ func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bo
 	return base.GroupID(n), tombstone
 }
 
-// EditGuard calls edit with the guard of the event in a record, if there is one. Dead letters and
-// retry entries contain copies of events. edit may change the guard in place, which changes value.
+// EditGuard calls the function edit if a record contains an event with a guard. The record may be
+// an event, a dead letter or a retry entry. The callback may modify the guard's bytes in place, and
+// the modification is then visible in the argument value.
 func EditGuard(f keys.Family, suffix, value []byte, edit func(guard []byte, decided bool)) error {
 	visit := func(e Event, err error) error {
 		if err == nil && len(e.OnlyIf) > 0 {

@@ -8,12 +8,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Retention deletes the oldest events of a partition with one range delete, and raises the
-// retention floor, the position up to which all events are deleted. It stops before the first event
-// that a group still needs, unless the topic has hard retention.
+// Retention deletes the oldest events of a partition with one range delete. It then raises the
+// retention floor, which is the position up to which all events are deleted. Normally, retention
+// stops before the first event that a group still needs. Hard retention (TopicPolicy.RetentionHard)
+// deletes such events too.
 //
-// The partition's totals stay exact without a scan of all deleted events: count checkpoints supply
-// the totals up to the last checkpoint, and only the few events after it are read.
+// The partition's totals stay exact without a scan of all deleted events. Count checkpoints supply
+// the totals up to the last checkpoint, and only the few events after that checkpoint are read.
 
 // expiry describes which events of a partition exceed the topic's retention by age or by size.
 type expiry struct {
@@ -44,8 +45,8 @@ func deadBytes(groups []Group) (n uint64) {
 	return n
 }
 
-// covers reports whether the event at pos exceeds the retention by age or by size. before is the
-// cumulative Sum of all earlier events, including deleted ones.
+// covers reports whether the event at pos exceeds the retention by age or by size. The second
+// argument holds the totals of all earlier events, including deleted events.
 func (x *expiry) covers(pos base.Position, before Sum) bool {
 	return pos.DueMS <= x.beforeMS || before.Bytes-x.gone.Bytes < x.surplusBytes
 }
@@ -87,9 +88,9 @@ func (s *sweeper) retain(groups []Group) error {
 	return s.raiseFloor(at, total)
 }
 
-// skipByCheckpoints returns the last count checkpoint, at or before limit, up to which all events
-// can be deleted without reading them. It stops before events that have index entries, because
-// those entries must be deleted one by one.
+// skipByCheckpoints finds how far retention can delete events without reading them. It returns a
+// count checkpoint (a position and the totals up to it) at or before limit. It stops before events
+// that have index entries, because those entries must be deleted one by one.
 func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
 	at, total = s.meta.Floor, s.meta.Gone
 	if limit.Compare(at) <= 0 {
@@ -116,8 +117,9 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 	return at, total, it.Error()
 }
 
-// skipByEvents extends the span to delete event by event, starting after from, and deletes the
-// index entries of those events. It returns the new end of the span and the cumulative Sum there.
+// skipByEvents finds further expired events by reading them one by one, starting after the given
+// position. It deletes their index entries, but not the events. It returns the position of the last
+// expired event, and the totals of all events up to that position.
 func (s *sweeper) skipByEvents(
 	x *expiry, from base.Position, total Sum, limit base.Position,
 ) (base.Position, Sum, error) {
@@ -144,8 +146,9 @@ func (s *sweeper) skipByEvents(
 	return from, total, w.Close()
 }
 
-// raiseFloor deletes all events and count checkpoints up to the position to, and makes that the
-// retention floor. total is the cumulative Sum at that position.
+// raiseFloor deletes all events and count checkpoints up to the given position, and records that
+// position in meta.Floor. total holds the totals of all events up to that position, including
+// events deleted earlier.
 func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	for _, key := range []func(base.Position) []byte{s.p.eventKey, s.p.checkpointKey} {
 		lower := append(bytes.Clone(key(s.meta.Floor)), 0)
@@ -160,9 +163,9 @@ func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	return nil
 }
 
-// overtake applies hard retention to a group by advancing its cursor to at least the position to.
-// The group loses its unsettled events up to there, except those whose retry entries contain a
-// copy.
+// overtake applies hard retention, which deletes events even if a group still needs them. It
+// advances the group's cursor to at least the given position, so the group loses its unsettled
+// events up to there. An event survives only if its retry entry contains a copy of it.
 func (s *sweeper) overtake(g *Group, to base.Position) error {
 	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
 	if g.Retrying > 0 {
@@ -204,8 +207,8 @@ func (s *settler) dropRetries(after, upTo base.Position) error {
 	return w.Close()
 }
 
-// skip forces the cursor to the position to, and counts the unsettled events that it passes as
-// dropped.
+// skip forces the cursor to the given position. Each unsettled event that the cursor passes is
+// counted in Group.Dropped.
 func (s *settler) skip(to base.Position) (err error) {
 	if s.events, err = s.p.events(s.v, s.g.Cursor, to); err != nil {
 		return err
@@ -233,7 +236,8 @@ func (s *settler) skip(to base.Position) (err error) {
 	return s.events.err
 }
 
-// unneeded returns the highest position up to which no group needs any event of the timeline.
+// unneeded returns the position up to which all groups are finished with the partition's events, so
+// that retention may delete them.
 func (p *partition) unneeded(
 	r storage.Reader, meta *Stats, groups []Group, clockMS int64,
 ) (last base.Position, err error) {
@@ -246,8 +250,8 @@ func (p *partition) unneeded(
 		if g.Retrying == 0 {
 			continue
 		}
-		// Retry entries at or below the floor contain a copy of their event, so they do not hold
-		// back retention.
+		// Start after meta.Floor. Retention has already deleted the events up to there, and any
+		// retry entries for those events contain their own copy.
 		w, err := newPositions(r, p.id, p.groupPrefix(keys.FamilyRetry, g.Group), meta.Floor, last)
 		if err != nil {
 			return last, err

@@ -16,7 +16,7 @@ import (
 type Retry struct {
 	Position    base.Position
 	Deliveries  uint32 // deliveries recorded in the log; also the last attempt number
-	Untaken     uint32 // how many of those deliveries no application took
+	Untaken     uint32 // deliveries that ended before an application took the event
 	Failures    uint32 // nacks and missed deadlines
 	NotBeforeMS int64  // oracle time before which the event is not redelivered
 	KeyHash     uint64 // hash of the event's ordering key; 0 if it has none
@@ -40,9 +40,11 @@ func RetriedEvent(
 	return e, err == nil, err
 }
 
-// fail records the failure in s.pending[0]. listed reports whether the event is already in the
-// retry list, and entry is its existing or new entry. An event that has used up its attempts is
-// moved to the dead-letter queue.
+// fail records the failed delivery that is first in s.pending. If the event has used up its
+// attempts, fail moves it to the dead-letter queue.
+//
+// entry is the event's retry entry. The parameter listed is true if that entry is already in the
+// retry list, and false if it is new.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	f := s.pending[0].failure
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
@@ -122,8 +124,8 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 	return 0
 }
 
-// Taken returns the number of deliveries that an application took. Only these count against
-// Policy.MaxDeliveries.
+// Taken returns the number of deliveries that reached an application, and did not end in a prefetch
+// buffer. Only these deliveries count against Policy.MaxDeliveries.
 func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
 
 // KeyHash returns a non-zero hash of an ordering key, or 0 if the key is empty.
@@ -170,8 +172,9 @@ func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(R
 	return nil
 }
 
-// appendRetry appends an entry of the retry list. It uses the newer format only for an entry with
-// untaken deliveries. Those are recorded only after the range's feature level allows that format.
+// appendRetry appends an entry of the retry list. It uses the newer format only if e.Untaken is
+// non-zero. This is safe for older nodes, because e.Untaken stays 0 until the range's feature level
+// allows the newer format.
 func appendRetry(b []byte, e *Retry) []byte {
 	format := byte(retryFormat)
 	if e.Untaken > 0 {

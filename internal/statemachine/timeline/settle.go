@@ -11,8 +11,12 @@ import (
 // Settle is the command that records acks and failed deliveries in partitions of one range (E7).
 type Settle struct {
 	Batches []SettleBatch
-	Old     bool // the range's feature level is below Level; not encoded
-	Marked  bool // transactions may hold locks in the range; not encoded
+	// Old is set if the range's feature level is below the constant Level, which selects the older
+	// behaviour. The field is not encoded in the command.
+	Old bool
+	// Marked is set if transactions may hold locks in the range, so that the command must check for
+	// locks. The field is not encoded in the command.
+	Marked bool
 }
 
 // SettleBatch holds the acks and failures of one group in one partition.
@@ -21,8 +25,8 @@ type SettleBatch struct {
 	Group      base.GroupID
 	Generation uint64          // the group's generation, copied from the deliveries
 	Acks       []base.Position // positions of the acked events
-	// Attempts holds the attempt number of each acked delivery, or a single number for all of them.
-	// It is required only in ordered mode.
+	// Attempts holds the attempt number of each delivery in Acks. If all deliveries have the same
+	// number, one element is enough. Attempts is required only in ordered mode.
 	Attempts []uint32
 	Failures []Failure
 }
@@ -80,11 +84,11 @@ const (
 	FailureNack    FailureKind = 1 // the application cannot process the event now
 	FailureGiveUp  FailureKind = 2 // the application asks to dead-letter the event
 	FailureOverdue FailureKind = 3 // the ack deadline expired
-	// FailureLost means that the member disconnected. This counts as a delivery, but not as a
-	// failed attempt.
+	// FailureLost means that the group member disconnected. This counts against
+	// Policy.MaxDeliveries, but not against Policy.MaxAttempts.
 	FailureLost FailureKind = 4
-	// FailureAside is not a real failure. The event is still being processed, but it was holding
-	// back the cursor, so it is set aside in the retry list.
+	// FailureAside is not a real failure. It puts an event that is still being processed into the
+	// retry list, so that the event no longer holds back the group's cursor.
 	FailureAside FailureKind = 5
 	// FailureUntaken means that the delivery ended before the member's application took the event.
 	// It uses up an attempt number, but does not count against any limit.
@@ -100,8 +104,9 @@ const (
 	Already  Outcome = 2 // the event was already settled, or the failure already recorded
 	NotFound Outcome = 3 // the event does not exist or is not due, or the group does not exist
 	Full     Outcome = 4 // the ack window or the retry list is full; nothing was changed
-	// Expired means that the delivery belongs to another generation of the group or, in ordered
-	// mode, that a later delivery has superseded it.
+	// Expired means that the ack or failure is for a stale delivery. Either the group's generation
+	// has changed since the delivery, or the group is in ordered mode and the event has been
+	// redelivered.
 	Expired  Outcome = 5
 	Retrying Outcome = 6 // the event is in the retry list
 	Dead     Outcome = 7 // the event is in the dead-letter queue
@@ -109,9 +114,10 @@ const (
 )
 
 // ApplySettle applies acks and failures, and returns an outcome for each, in the order of the
-// batches. clock is the range clock after this command has advanced it. Only events that are due at
-// clock can be settled, and retry delays start at clock. The command is never rejected as a whole,
-// and every error is fatal.
+// batches. The command is never rejected as a whole, and every error is fatal.
+//
+// The parameter clock is the range clock after this command has advanced it. Only events that are
+// due by that time can be settled, and retry delays start at that time.
 func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, error) {
 	n := 0
 	for i := range s.Batches {
@@ -184,9 +190,12 @@ type settlement struct {
 }
 
 // settler applies the acks and failures of one group in one partition. It works like a merge join
-// over three sequences in position order: the pending settlements, the events above the cursor, and
-// the ack markers that existed when the command started. Each settlement is removed from the front
-// of pending when it gets its outcome.
+// over three sequences in position order:
+//   - the acks and failures to apply (s.pending);
+//   - the events above the cursor (s.events);
+//   - the stored out-of-order acks, called ack markers, as of the start of the command (s.marks).
+//
+// Each element is removed from the front of s.pending when it gets its outcome.
 type settler struct {
 	v            storage.View
 	p            *partition
@@ -197,11 +206,11 @@ type settler struct {
 	prevalidated bool // a transaction's prewrite has already validated the acks
 	pending      []settlement
 	events       *positions
-	marks        *positions // the group's ack markers; an empty iterator if it has none
+	marks        *positions // the group's stored out-of-order acks; never nil
 }
 
-// enqueue adds w to s.pending. If the event is not due yet or is locked by a transaction, it sets
-// the outcome at once instead.
+// enqueue adds an ack or failure to s.pending. If the event is not due yet, enqueue sets the
+// outcome NotFound instead. If a transaction has locked the event, it sets the outcome Locked.
 func (s *settler) enqueue(w settlement) error {
 	if w.pos.DueMS > s.clockMS {
 		*w.out = NotFound
@@ -264,9 +273,9 @@ func (s *settler) walk() (err error) {
 	return s.markRest()
 }
 
-// advance moves the cursor over settled events, up to the first unsettled one. An event may have
-// been settled by this command or by an earlier one. Ack markers are deleted as the cursor passes
-// them, and no marker is written for an event that the cursor passes immediately.
+// advance moves the cursor over settled events, up to the first unsettled event. It deletes the ack
+// markers (stored out-of-order acks) that the cursor passes. It also applies this command's acks
+// and failures along the way, which saves writing markers for them.
 func (s *settler) advance() error {
 	for cancelled := 0; s.events.ok && cancelled < maxSkipped; s.events.next() {
 		pos := s.events.at
@@ -290,8 +299,8 @@ func (s *settler) advance() error {
 	return s.events.err
 }
 
-// unmark deletes the ack markers up to and including pos. It reports whether pos had a marker, in
-// which case the cursor can pass that event.
+// unmark deletes the ack markers (stored out-of-order acks) up to and including pos. It reports
+// whether the event at pos had a marker, in which case the cursor can pass that event.
 func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	for ; s.marks.ok && s.marks.at.Compare(pos) <= 0; s.marks.next() {
 		if s.g.Acked == 0 {
@@ -308,8 +317,9 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	return found, s.marks.err
 }
 
-// markRest applies the settlements that the cursor could not reach, lowest position first. It
-// writes an ack marker for each event that becomes settled, until the ack window is full.
+// markRest applies the acks and failures of the events that the cursor could not reach, lowest
+// position first. It stores an out-of-order ack for each event that becomes settled, until the
+// group has Policy.Window such acks.
 func (s *settler) markRest() error {
 	for len(s.pending) > 0 {
 		pos := s.pending[0].pos
@@ -350,9 +360,9 @@ func (s *settler) finishFirst(o Outcome) {
 	s.pending = s.pending[1:]
 }
 
-// settleAt applies the settlements of the event at pos, which are at the front of s.pending. The
-// parameter settled reports whether the cursor could pass the event before, and the result reports
-// whether it can afterwards.
+// settleAt applies the acks and failures of the event at pos, which are at the front of s.pending.
+// It reports whether the event is now settled, so that the cursor can pass it. The second argument
+// is true if the event was already settled before the call.
 func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	for len(s.pending) > 0 && s.pending[0].pos == pos {
 		switch {
@@ -377,8 +387,8 @@ func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	return settled, nil
 }
 
-// settlePassed applies the first pending settlement to an event that no longer blocks the cursor,
-// because it is already settled or is in the retry list.
+// settlePassed applies the first ack or failure in s.pending. Its event must no longer block the
+// cursor: the event is either already settled or in the retry list.
 func (s *settler) settlePassed() error {
 	w := s.pending[0]
 	if s.g.Retrying == 0 {
@@ -415,19 +425,18 @@ func (s *settler) finishMissing(pos base.Position) {
 	}
 }
 
-// marked reports whether pos had an ack marker when the command started.
+// marked reports whether an out-of-order ack was stored for pos when the command started.
 func (s *settler) marked(pos base.Position) (bool, error) {
 	s.marks.seek(pos)
 	return s.marks.ok && s.marks.at == pos, s.marks.err
 }
 
-// maxSkipped is the maximum number of cancelled events that one command moves a cursor over. Other
-// events need no such limit, because they are bounded by the size of the command plus the ack
-// window.
+// maxSkipped limits how many cancelled events a cursor passes in one command. Acked events need no
+// such limit, because their number is bounded by the size of the command plus Policy.Window.
 const maxSkipped = 10_000
 
-// withdrawn reports whether the iterator's current event is cancelled or skipped. Such an event is
-// not delivered, and cursors pass it without an ack.
+// withdrawn reports whether the iterator's current event is cancelled or its guard was false. Such
+// an event is not delivered, and cursors pass it without an ack.
 func (w *positions) withdrawn() (bool, error) {
 	value, err := w.value()
 	if err != nil {

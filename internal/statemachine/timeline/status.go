@@ -49,8 +49,8 @@ type DeadLetterPage struct {
 	Next        uint64 // number of the first dead letter of the next page; 0 if this is the last page
 }
 
-// ReadDeadLetters returns one page of a group's dead letters, starting at number from. If limit is
-// positive, the page has at most limit entries.
+// ReadDeadLetters returns one page of a group's dead letters. The parameter from is the dead letter
+// number at which the page starts. If limit is positive, it caps the number of entries.
 func ReadDeadLetters(
 	r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int,
 ) (page DeadLetterPage, err error) {

@@ -13,7 +13,9 @@ import (
 // so a large cleanup takes several commands.
 type Sweep struct {
 	Partitions []base.PartitionID
-	Old        bool // the range's feature level is below Level; not encoded
+	// Old is set if the range's feature level is below the constant Level, which selects the older
+	// behaviour. The field is not encoded in the command.
+	Old bool
 }
 
 // Swept is the result of a Sweep for one partition.
@@ -22,7 +24,7 @@ type Swept struct {
 	Freed       Sum            // totals of the events that retention deleted
 	DeadLetters uint64         // number of expired dead letters that were deleted
 	Dropped     uint64         // unsettled events that hard retention deleted, summed over groups
-	Overtaken   []base.GroupID // groups whose state hard retention changed
+	Overtaken   []base.GroupID // groups that hard retention moved past events that they still needed
 	Floor       base.Position  // retention has deleted all events up to here
 	More        bool           // the budget ran out, so another Sweep may find more work
 }
@@ -131,8 +133,8 @@ func (s *sweeper) expireDeadLetters(g *Group) error {
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// skipWithdrawn advances a group's cursor over cancelled events that earlier commands left behind,
-// for example because they had reached maxSkipped.
+// skipWithdrawn advances a group's cursor over cancelled events. An earlier command may have
+// stopped before passing them all, for example because of the limit maxSkipped.
 func (s *sweeper) skipWithdrawn(g *Group) error {
 	if s.old || s.budgetSpent() {
 		return nil
@@ -172,8 +174,8 @@ func (e *editor) expireDedupRecords() error {
 	return e.dropBuckets(int64(last)*minuteMS, int64(minute)*minuteMS)
 }
 
-// oldRequests returns when the oldest request records expire, in Unix milliseconds, or 0 if there
-// are none.
+// oldRequests returns the time at which the oldest request deduplication records expire, in Unix
+// milliseconds. It returns 0 if there are no such records.
 func (p *partition) oldRequests(r storage.Reader) (atMS int64, err error) {
 	suffix, err := firstUnder(r, p.prefix(keys.FamilyRequest))
 	if suffix == nil || err != nil {

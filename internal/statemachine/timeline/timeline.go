@@ -11,9 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Level is the lowest feature level (K12) at which commands behave as this package documents. Below
-// it, a cancel does not reach the copies in dead letters, a new group's cursor stops at cancelled
-// events, and a replacement needs quota for both the old and the new event.
+// Level is the lowest feature level (K12) at which commands behave as this package documents. A
+// range at a lower level differs in three ways:
+//   - Cancelling an event does not cancel its copies in dead letters.
+//   - A new group's cursor does not skip cancelled events.
+//   - Replacing an event needs quota for both the old and the new event.
 const Level = 3
 
 // Header is a name-value pair attached to an event.
@@ -31,7 +33,7 @@ type NewEvent struct {
 	DueMS       int64 // requested due time in Unix milliseconds; 0 to use DelayMS
 	DelayMS     int64 // delay relative to the range clock at apply time; used if DueMS is 0
 	// Replace makes this event replace the pending event with the same message ID, instead of being
-	// dropped as a duplicate. The replacement keeps the old event's handle.
+	// dropped as a duplicate. The replacement keeps the old event's Event.Handle.
 	Replace bool
 	// Expects makes the publish conditional (expect_last): the last event with this ordering key
 	// must have the sequence number LastSeq. If LastSeq is -1, the key must have no event.
@@ -70,18 +72,26 @@ type Part struct {
 // Publish is the command that adds events to partitions of one range.
 type Publish struct {
 	Batches []Batch
-	Old     bool // the range's feature level is below Level; not encoded
-	Marked  bool // transactions may hold locks in the range; not encoded
+	// Old is set if the range's feature level is below the constant Level, which selects the older
+	// behaviour. The field is not encoded in the command.
+	Old bool
+	// Marked is set if transactions may hold locks in the range, so that the command must check for
+	// locks. The field is not encoded in the command.
+	Marked bool
 }
 
 // Published is the result of publishing one NewEvent. A command's results are in the order of its
 // batches and their events.
 type Published struct {
-	Outcome   PublishOutcome
-	Position  base.Position // position of the event, or of the original of a duplicate; zero if rejected
-	Handle    base.Position // position at which that event was first published
-	LastSeq   int64         // for OutcomeConflict, the key's actual last sequence number, or -1
-	Rejection *fault.Error  // the reason for OutcomeConflict or OutcomeRejected
+	Outcome PublishOutcome
+	// Position is the event's position, or zero if the event was rejected. For a duplicate, it is
+	// the position of the earlier event with the same message ID.
+	Position base.Position
+	Handle   base.Position // position at which that event was first published
+	// LastSeq is set for OutcomeConflict. It is the sequence number of the ordering key's last
+	// event, or -1 if the key has no event.
+	LastSeq   int64
+	Rejection *fault.Error // the reason for OutcomeConflict or OutcomeRejected
 }
 
 // PublishOutcome is the outcome of publishing a NewEvent. The values are stored on disk; never
@@ -91,7 +101,7 @@ type PublishOutcome uint8
 // Outcomes of a NewEvent.
 const (
 	OutcomePublished PublishOutcome = 1 // the event was added
-	OutcomeDuplicate PublishOutcome = 2 // the message ID is already taken; nothing was changed
+	OutcomeDuplicate PublishOutcome = 2 // an earlier event has the same message ID; nothing was changed
 	OutcomeReplaced  PublishOutcome = 3 // the event replaced the pending event with the same message ID
 	OutcomeConflict  PublishOutcome = 4 // the ordering key's last event does not match LastSeq
 	OutcomeRejected  PublishOutcome = 5 // the event was rejected; see Published.Rejection
@@ -121,5 +131,6 @@ const (
 	FlagGuarded         // the event has a guard
 )
 
-// Withdrawn reports whether the event is cancelled or skipped, and so must not be delivered.
+// Withdrawn reports whether the event must not be delivered, because it is cancelled or its guard
+// was false.
 func (f Flags) Withdrawn() bool { return f&(FlagCancelled|FlagSkipped) != 0 }

@@ -1,7 +1,8 @@
 package timeline
 
-// overhead is the approximate number of bytes that an event, and each of its headers, needs in
-// memory in addition to its contents. The overhead in a command or message is no larger.
+// overhead is the approximate memory in bytes that an event needs in addition to its contents. Each
+// header needs the same amount again. The value is also an upper bound for the encoding overhead in
+// a command or message.
 const overhead = 64
 
 // Weight estimates the memory size in bytes of an event with the given number of headers. contents
