@@ -18,16 +18,18 @@ func NewAttempt(expires Timestamp, coordinator NodeID, random uint64) Attempt {
 // node ID, so the result may be wrong once node IDs exceed 65,535.
 func (a Attempt) Coordinator() NodeID { return NodeID(a.Random & 0xffff) }
 
-// Holder identifies the transaction that holds the lock on a key. A part is the subset of the
-// transaction's writes that one range prewrites.
+// Holder identifies the transaction that holds the lock on a key. The lock belongs to one part of
+// the transaction: the writes that the transaction prewrites in one range.
 type Holder struct {
 	Attempt Attempt
-	Primary []byte    // the transaction's lowest written key; the range of this key records the outcome
+	Primary []byte    // the transaction's lowest written key, whose range records whether it committed
 	Request RequestID // the client request that the attempt executes
-	At      Timestamp // prewrite timestamp of the part that holds the lock; the commit is not earlier
-	First   []byte    // the lowest key of that part, which is called its anchor
-	Last    []byte    // the highest key of that part
-	Key     []byte    // the locked key
+	// At is the timestamp at which the range prewrote the part. The transaction's commit timestamp
+	// is at least At.
+	At    Timestamp
+	First []byte // the lowest key that the part writes; also called the part's anchor
+	Last  []byte // the highest key that the part writes
+	Key   []byte // the locked key
 }
 
 // Clone returns a Holder that shares no memory with h.

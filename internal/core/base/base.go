@@ -32,8 +32,8 @@ type GroupID uint64
 // Partition is the number of a partition in its topic, starting at 0.
 type Partition uint32
 
-// ClusterID identifies a cluster. A node keeps the first cluster ID that it accepts, and rejects
-// all others (R7).
+// ClusterID identifies a cluster. Once a node has a cluster ID, the ID never changes, and the node
+// rejects peers from any other cluster (R7).
 type ClusterID [16]byte
 
 // String returns the ID in hexadecimal.
@@ -43,7 +43,7 @@ func (c ClusterID) String() string { return hex.EncodeToString(c[:]) }
 func (c ClusterID) IsZero() bool { return c == ClusterID{} }
 
 // InstanceID is a random number that identifies the stored state of a node. A data directory gets
-// one when it is created, and a new one if its stores are lost. 0 means unknown.
+// an ID when it is created. If the directory's stores are lost, it gets a new ID. 0 means unknown.
 type InstanceID uint64
 
 // These identifiers are stored on disk and must never change.
@@ -63,10 +63,10 @@ type PartitionID struct {
 // String returns "topic/partition".
 func (p PartitionID) String() string { return fmt.Sprintf("%d/%d", p.Topic, p.Partition) }
 
-// Position is the place of an event in its partition. Events are ordered by due time, then by
-// sequence. The zero Position is before every event.
+// Position is the place of an event in its partition, like an offset in Kafka. Events are ordered
+// by due time, then by sequence number. The zero Position is before every event.
 type Position struct {
-	DueMS int64 // milliseconds since 1970, in oracle time
+	DueMS int64 // due time in milliseconds since 1970, by the timestamp oracle's clock
 	Seq   uint64
 }
 
@@ -153,8 +153,8 @@ func Union(spans []Span) []Span {
 	return slices.Clip(merged)
 }
 
-// PrefixEnd returns the first key after all keys with this prefix. It returns an empty key if
-// there is none.
+// PrefixEnd returns the lowest key that sorts after all keys with this prefix. If the prefix is
+// empty or consists only of 0xff bytes, no such key exists, and the result is empty.
 func PrefixEnd(prefix []byte) []byte {
 	for i := len(prefix) - 1; i >= 0; i-- {
 		if prefix[i] != 0xff {

@@ -7,9 +7,9 @@ type Protocol uint8
 const (
 	ProtocolRaft  Protocol = 1
 	ProtocolChain Protocol = 2
-	// NoProtocol is the successor protocol of a range whose log has ended permanently because its
-	// topic or keyspace is being deleted. It has the highest value that fits into the one byte that
-	// state records use for the protocol.
+	// NoProtocol means that no protocol follows the current one: the range's log has ended
+	// permanently, because the range's topic or keyspace is being deleted. The value is the highest
+	// that a range's state record can store in one byte.
 	NoProtocol Protocol = 127
 )
 
@@ -24,8 +24,8 @@ func (p Protocol) String() string {
 	return "unknown"
 }
 
-// Has reports whether a replica can have role r under the protocol. It accepts any role for an
-// unknown protocol, which a later version of Almanac may have introduced.
+// Has reports whether a replica can have role r under protocol p. If p is unknown, Has returns true
+// for every role, because a later version of Almanac may have introduced p.
 func (p Protocol) Has(r Role) bool {
 	switch p {
 	case ProtocolRaft:
@@ -52,10 +52,11 @@ const (
 	// These are the roles in a chain. The descriptor lists a chain's replicas in chain order.
 	RoleServing Role = 6 // in the write path, and holds every committed entry
 	RoleJoining Role = 7 // in the write path, but may lack committed entries
-	RoleSyncing Role = 8 // catches up from the tail, and is not in the write path yet
+	RoleSyncing Role = 8 // copies missing data from the chain's tail; not in the write path yet
 	RoleOut     Role = 9 // has stale data and does not participate in the chain
-	// RoleOrphan marks a replica whose data the chain has abandoned on a user's command. The
-	// replica keeps the data but serves nothing, until a user decides whether to use or discard it.
+	// RoleOrphan marks a replica that a chain has left behind, because a user forced the chain to
+	// continue without that replica's data. The replica serves no requests. It keeps its data until
+	// a user decides whether to use or discard the data.
 	RoleOrphan Role = 10
 )
 
@@ -83,8 +84,9 @@ func (r Role) Newest() bool { return r == RoleServing }
 // Joint reports whether the role exists only in a joint Raft configuration.
 func (r Role) Joint() bool { return r == RoleIncoming || r == RoleOutgoing || r == RoleDemoting }
 
-// Settled reports whether the role is a steady state. A range is fully replicated and not being
-// reconfigured if all its replicas have such a role.
+// Settled reports whether the role is a steady state: a Raft voter or a serving chain replica. If
+// all replicas of a range have settled roles, the range is fully replicated and is not being
+// reconfigured.
 func (r Role) Settled() bool { return r == RoleVoter || r == RoleServing }
 
 // IsOldVoter reports whether the replica is a voter in the old configuration, that is, before any
@@ -96,8 +98,8 @@ func (r Role) IsOldVoter() bool { return r == RoleVoter || r == RoleOutgoing || 
 func (r Role) IsNewVoter() bool { return r == RoleVoter || r == RoleIncoming }
 
 // ReplicaDescriptor describes where a replica is located. A replica belongs to one instance of a
-// node. If the node loses its stores, it may get another replica of the range, but this replica
-// never returns.
+// node (see InstanceID). If the node loses its stores, the replica is lost permanently. The node
+// may later get a new replica of the same range.
 type ReplicaDescriptor struct {
 	Node     NodeID
 	Instance InstanceID
@@ -105,31 +107,38 @@ type ReplicaDescriptor struct {
 	Role     Role
 }
 
-// RangeDescriptor describes a range and its replicas. In a new range, the first replica becomes the
-// leader if it can.
+// RangeDescriptor describes a range and its replicas. When a range is created, the first entry of
+// Replicas is the preferred leader.
 type RangeDescriptor struct {
-	Range       RangeID
-	Span        Span
-	SpanEpoch   uint64 // increases when the span changes; fences commands that were meant for the old span
-	ConfigEpoch uint64 // increases when the membership changes; fences messages between replicas
+	Range RangeID
+	Span  Span
+	// SpanEpoch is the version of Span, and increases whenever Span changes. The range uses it to
+	// reject commands that were meant for an earlier span.
+	SpanEpoch uint64
+	// ConfigEpoch is the version of the membership, and increases whenever the membership changes.
+	// Replicas use it to recognize messages from an outdated membership.
+	ConfigEpoch uint64
 	Protocol    Protocol
 	Keyspace    KeyspaceID // 0 if the range belongs to a topic
 	Topic       TopicID    // 0 if the range belongs to a keyspace
 	Replicas    []ReplicaDescriptor
-	NextReplica ReplicaID // the ID of the next new replica; all lower IDs have been used
-	Term        uint64    // the term of a chain's head; 0 under Raft, which keeps its own terms
-	Target      uint8     // number of replicas that a user has set for this chain; 0 means the policy's number
+	NextReplica ReplicaID // the ID that the next replica will get; all lower IDs have been used
+	Term        uint64    // leadership term of a chain's head; 0 under Raft, which tracks terms itself
+	// Target is the number of replicas that a user has requested for this chain. With 0, the
+	// replication factor of the keyspace or topic applies.
+	Target uint8
 }
 
 // MaxChain is the maximum number of replicas in a chain.
 const MaxChain = 9
 
-// FirstEpoch is the first configuration epoch of a chain, and the first term of its head. It is
-// higher than the initial term of every log.
+// FirstEpoch is the initial value of both ConfigEpoch and Term in a chain's descriptor. It is
+// higher than the term with which any range's log starts.
 const FirstEpoch = 6
 
-// Shares holds the percentage of a chain's writes that arrived through the node of each replica in
-// the last full minute, in chain order. All values are zero if there were too few writes.
+// Shares shows where a chain's writes come from. It has one value per replica, in chain order. The
+// value is the percentage of the last full minute's writes that arrived through that replica's
+// node. All values are zero if the minute had too few writes.
 type Shares [MaxChain]uint8
 
 // ReplicaOn returns the replica on a node.
@@ -142,8 +151,9 @@ func (d *RangeDescriptor) ReplicaOn(n NodeID) (ReplicaDescriptor, bool) {
 	return ReplicaDescriptor{}, false
 }
 
-// Voters returns the number of voting replicas, or of serving replicas in a chain. In a joint
-// configuration, it returns the size of the smaller of the old and the new set of voters.
+// Voters returns the number of voters of a Raft group, or the number of serving replicas of a
+// chain. During a joint consensus change, it counts the old and the new voters separately, and
+// returns the smaller count.
 func (d *RangeDescriptor) Voters() int {
 	old, next := 0, 0
 	for i := range d.Replicas {
@@ -202,16 +212,16 @@ type NodeDescriptor struct {
 	Incarnation Incarnation // zero until the node has joined a cluster
 }
 
-// Incarnation distinguishes the processes of a node, so that other nodes notice an old or
-// copied data directory.
+// Incarnation identifies one run of a node's process. Other nodes compare incarnations to detect a
+// node that was started from an outdated or copied data directory.
 type Incarnation struct {
-	Directory uint64 // ordinal number of the node's instance, starting at 1
-	Starts    uint64 // number of times that a process has started as this instance
+	Directory uint64 // 1 for the node's first data directory; increases with each new InstanceID
+	Starts    uint64 // number of times that the node has started with this data directory
 	Process   uint64 // random number that identifies the process
 }
 
-// After reports whether i certainly started after j, either as a later instance or as a later start
-// of the same instance.
+// After reports whether i certainly started after j. That is the case if i has a newer data
+// directory, or is a later start with the same directory.
 func (i Incarnation) After(j Incarnation) bool {
 	if i.Directory != j.Directory {
 		return i.Directory > j.Directory

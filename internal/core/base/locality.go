@@ -2,11 +2,11 @@ package base
 
 import "strings"
 
-// Locality describes where a node is, as labels such as region=eu,zone=a, from the outermost to the
-// innermost. It is empty if no locality was configured.
+// Locality describes where a node is, as a list of labels such as region=eu,zone=a. The largest
+// failure domain comes first. A Locality is empty if none was configured.
 type Locality string
 
-// Labels returns the labels, the outermost first.
+// Labels returns the labels, starting with the largest failure domain.
 func (l Locality) Labels() []string {
 	if l == "" {
 		return nil
@@ -27,9 +27,10 @@ func (l Locality) In(label string) bool {
 	return false
 }
 
-// Shared compares two localities. If they conflict, it returns the number of leading labels that
-// they have in common. The result same is true if they do not conflict, that is, if one is a prefix
-// of the other: a node that lacks labels could be anywhere.
+// Shared compares two localities. The result same is true if one locality is a prefix of the other.
+// The two nodes may then be in the same place, because a node that lacks labels could be anywhere.
+// If same is false, the result labels is the number of leading labels that the localities have in
+// common.
 func (l Locality) Shared(o Locality) (labels int, same bool) {
 	if len(l) > len(o) {
 		l, o = o, l
@@ -48,8 +49,8 @@ func (l Locality) Shared(o Locality) (labels int, same bool) {
 	return labels, false
 }
 
-// Enclosing returns the locality followed by the localities that enclose it, each with one label
-// fewer. The last one is empty and means anywhere.
+// Enclosing returns l followed by each larger locality that contains l. For example,
+// "region=eu,zone=a" yields itself, "region=eu" and "". The empty locality means anywhere.
 func (l Locality) Enclosing() []Locality {
 	list := []Locality{l}
 	for l != "" {

@@ -4,8 +4,9 @@ package base
 // effect only once (K10). The zero value means that the write has no ID.
 type RequestID struct {
 	Client uint64 // random ID of the client that generated Number
-	// Number holds a time in its upper bits: a lower bound of the oracle's time at the first
-	// attempt, in ms since 1970. The lower RequestBits bits are a counter.
+	// Number combines a time and a counter. The lower RequestBits bits are the counter. The upper
+	// bits are a time in ms since 1970, which the timestamp oracle had already reached when the
+	// client first sent the request.
 	Number uint64
 }
 
@@ -22,5 +23,6 @@ const RequestBits = 20
 // RequestNumberAt returns the first request number of a millisecond.
 func RequestNumberAt(ms int64) uint64 { return uint64(ms) << RequestBits }
 
-// Since returns a lower bound of the commit timestamp of any attempt of the request.
+// Since returns a lower bound for the request's commit timestamp. The bound holds for the first
+// attempt and for every retry.
 func (r RequestID) Since() Timestamp { return TimestampAt(int64(r.Number >> RequestBits)) }

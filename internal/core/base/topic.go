@@ -6,20 +6,22 @@ type TopicPolicy struct {
 	Version       uint64 // increases with each change
 	MaxEventBytes uint64 // maximum size of an event's payload, headers, ID and key; 0 means no limit
 	MaxHorizonMS  int64  // how far in the future an event may be due; 0 means no limit
-	// DedupWindowMS is how long a message ID stays reserved after its event was published. The ID
-	// always stays reserved until the event is due. 0 means DefaultDedupWindowMS, and WhilePending
-	// releases the ID as soon as the event is due.
+	// DedupWindowMS is how long after a publish the topic treats the event's message ID as a
+	// duplicate. If the event is due later than that, the ID stays reserved until the due time. 0
+	// means DefaultDedupWindowMS. The value WhilePending releases the ID as soon as the event is
+	// due.
 	DedupWindowMS int64
-	KeyIndex      bool // events are indexed by ordering key; cannot be changed after creation
+	KeyIndex      bool // whether events are indexed by ordering key; fixed when the topic is created
 
 	RetentionMS    int64  // how long events are kept after their due time; 0 means forever
 	RetentionBytes uint64 // above this size, the topic's oldest events are deleted; 0 means no limit
-	RetentionHard  bool   // retention also deletes events that a consumer group has not settled
+	RetentionHard  bool   // if set, retention deletes even events that a consumer group still needs
 	QuotaBytes     uint64 // above this size, the topic rejects publishes; 0 means no limit
 	RateEvents     uint64 // maximum number of events published per second; 0 means no limit
 	RateBytes      uint64 // maximum number of bytes published per second; 0 means no limit
 	// Partitions is the number of partitions of the topic. Each partition gets an equal share of
-	// the topic-wide limits. The field is set only in the copies of the policy that ranges hold.
+	// the topic-wide limits. Only the topic's ranges store this field; it is 0 in the catalogue's
+	// copy of the policy.
 	Partitions uint32
 }
 

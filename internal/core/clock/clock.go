@@ -1,5 +1,5 @@
-// Package clock provides the time. All packages below the gateways get a Clock from their
-// caller, so that a whole cluster can run with a Manual clock.
+// Package clock provides the time. Packages in the layers below the API gateways get a Clock from
+// their caller, so that tests can run a whole cluster with a Manual clock.
 package clock
 
 import (
@@ -17,12 +17,13 @@ func (m Mono) Add(d time.Duration) Mono { return m + Mono(d) }
 // Sub returns m − n.
 func (m Mono) Sub(n Mono) time.Duration { return time.Duration(m - n) }
 
-// Clock provides monotonic time and wall time. Only the timestamp oracle uses wall time, as the
-// starting point from which it extrapolates with monotonic time.
+// Clock provides monotonic time and wall time. Only the timestamp oracle uses wall time. The oracle
+// takes a wall time as its starting point, and advances from there with monotonic time.
 type Clock interface {
 	Mono() Mono
-	// Coarse is cheaper than Mono and accurate enough for request deadlines. It may omit time that
-	// the machine has spent suspended since the last call of Mono. Do not use it for leases.
+	// Coarse returns monotonic time more cheaply than Mono, and is accurate enough for request
+	// deadlines. If the machine was suspended after the last call of Mono, the result may not
+	// include the suspended time. Do not use Coarse for leases.
 	Coarse() Mono
 	WallMS() int64 // milliseconds since 1970; may jump in either direction
 }
@@ -49,14 +50,15 @@ func (c *System) Mono() Mono {
 // Coarse implements Clock.
 func (c *System) Coarse() Mono { return Mono(time.Since(c.start)) }
 
-// Both returns monotonic time, and how far wall time is ahead of it.
+// Both returns the monotonic time, and the offset of wall time from monotonic time.
 func (c *System) Both() (now Mono, ahead time.Duration) {
 	t := time.Now()
 	now = Mono(t.Sub(c.start))
 	return now, time.Duration(t.UnixNano()) - time.Duration(now)
 }
 
-// Ahead returns how far wall time is ahead of monotonic time, for Compare.
+// Ahead returns wall time minus monotonic time. Pass the result to Compare to detect a pause of the
+// machine.
 func (c *System) Ahead() time.Duration {
 	_, ahead := c.Both()
 	if was := time.Duration(c.ahead.Load()); (ahead - was).Abs() > leapTolerance {

@@ -8,7 +8,7 @@ import (
 const (
 	wheelBits   = 6
 	wheelSlots  = 1 << wheelBits
-	wheelLevels = 11 // with 6 bits each, they cover every tick of a Mono
+	wheelLevels = 11 // 11 levels of 6 bits cover the whole range of Mono
 )
 
 // Handle identifies an item in a Wheel until the item fires or is cancelled. 0 is not a valid
@@ -16,13 +16,13 @@ const (
 type Handle uint64
 
 // Wheel is a hierarchical timing wheel, which holds items until their deadlines. Add and Cancel
-// take constant time. An item moves at most once per level, which is ten times in the worst case.
+// take constant time. As its deadline approaches, an item moves to lower levels, at most ten times.
 // The Wheel reuses its memory but never shrinks. It is not safe for concurrent use.
 //
-// A tick is treated as a base-64 number, with one level of the wheel for each digit. An item is
-// stored at the level of the highest digit in which its tick differs from the current tick, in the
-// slot given by that digit. So all items of a lower level are due before those of a higher level,
-// and within a level the lowest slot is due first.
+// A tick is treated as a base-64 number, with one level of the wheel for each digit. To place an
+// item, the Wheel finds the highest digit in which the item's tick differs from the current tick.
+// That digit selects the level, and its value selects the slot. So all items of a lower level are
+// due before those of a higher level, and within a level the lowest slot is due first.
 type Wheel[T any] struct {
 	tick   time.Duration
 	now    uint64 // the current tick; no item is due earlier
@@ -61,8 +61,9 @@ func NewWheel[T any](tick time.Duration, now Mono) *Wheel[T] {
 // Len returns the number of items.
 func (w *Wheel[T]) Len() int { return w.count }
 
-// Add adds an item. It rounds the deadline up to a whole tick. If the deadline has passed, the
-// next Advance fires the item; if Advance itself caused the Add, the item fires a tick later.
+// Add adds an item, and rounds its deadline up to a whole tick. If the deadline has already passed,
+// the next Advance fires the item. When Add is called from a callback of Advance, the item fires no
+// earlier than the next tick.
 func (w *Wheel[T]) Add(deadline Mono, item T) Handle {
 	due := max(w.ticksUp(deadline), w.now)
 	if w.firing && due == w.now {
@@ -94,9 +95,9 @@ func (w *Wheel[T]) Cancel(h Handle) bool {
 	return true
 }
 
-// Advance moves the wheel to now and calls fire for every item whose deadline has passed, and
-// for no other. The order is that of their ticks, and within a tick that of Add. fire may call
-// Add and Cancel, but not Advance.
+// Advance moves the wheel to the time now, and calls fire for exactly the items whose deadlines
+// have passed. Items fire in tick order. Items of the same tick fire in the order in which they
+// were added. The callback may call Add and Cancel, but not Advance.
 func (w *Wheel[T]) Advance(now Mono, fire func(item T)) {
 	target := uint64(max(0, now)) / uint64(w.tick)
 	for {
@@ -169,8 +170,8 @@ func (w *Wheel[T]) cascade(level, slot int) {
 	}
 }
 
-// fire fires all items in a slot of the lowest level. Each item stays in the list until it fires,
-// so that the callback can still cancel a later one.
+// fire fires all items in a slot of the lowest level. Each item stays in the slot's list until it
+// fires, so that the callback can still cancel the items that have not fired yet.
 func (w *Wheel[T]) fire(slot int, fire func(item T)) {
 	w.firing = true
 	defer func() { w.firing = false }()

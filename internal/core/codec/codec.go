@@ -1,7 +1,7 @@
 // Package codec encodes and decodes the building blocks of on-disk records and of messages between
-// nodes: numbers, byte strings, lists, and the types of packages base and fault. It does not
-// interpret records or messages, and it does not version them: each record begins with its own
-// format version.
+// nodes: numbers, byte strings, lists, and the types of packages base and fault. The package does
+// not interpret or version whole records. Each record begins with a format version that its own
+// package defines.
 //
 // The encoding is canonical: every value has exactly one encoding, and a Reader rejects any other.
 // A number must be in its shortest form, and no bytes may be left over.
@@ -74,9 +74,9 @@ func (r *Reader) Failed() bool { return r.err != nil }
 // Len returns how many bytes are left.
 func (r *Reader) Len() int { return len(r.b) }
 
-// End returns nil if the whole input was decoded without a failure. Otherwise the error has the
-// kind Corrupt, or Unimplemented if Format failed. The argument describes the input in the error
-// message, for example "a command".
+// End returns nil if the whole input was decoded without a failure. Otherwise it returns a Corrupt
+// error, or an Unimplemented error if Format found an unknown format version. The argument
+// describes the input in the error message, for example "a command".
 func (r *Reader) End(what string) error {
 	if r.err == nil && len(r.b) != 0 {
 		r.Fail("%d unexpected bytes follow the last field", len(r.b))
@@ -91,8 +91,8 @@ func (r *Reader) End(what string) error {
 	return &f
 }
 
-// Format reads the format version of a record, and fails unless it equals known. The second
-// argument describes the record in the error message, for example "a command".
+// Format reads the format version of a record, and fails unless the version equals the first
+// argument. The second argument describes the record in the error message, for example "a command".
 func (r *Reader) Format(known byte, what string) {
 	if f := r.Byte(); r.err == nil && f != known {
 		r.b, r.err = nil, UnknownFormat(f, known, what)
@@ -185,8 +185,9 @@ func (r *Reader) Bytes() []byte {
 // Text reads a length-prefixed string.
 func (r *Reader) Text() string { return string(r.Bytes()) }
 
-// Count reads the length of a list whose elements take at least size bytes each. It fails if the
-// remaining input cannot hold that many, so a corrupt length cannot cause a huge allocation.
+// Count reads the number of elements of a list. The argument size is the minimum encoded size of an
+// element, in bytes. Count fails if the remaining input is too short for the list, so a corrupt
+// number cannot cause a huge allocation.
 func (r *Reader) Count(size int) int {
 	n := r.Uvarint()
 	if n > uint64(len(r.b)/size) {
@@ -196,9 +197,10 @@ func (r *Reader) Count(size int) int {
 	return int(n)
 }
 
-// Make reads the length of a list whose elements take at least size bytes each, and returns a slice
-// of that length for the caller to fill, or nil if the list is empty. Use it only for elements that
-// are not much larger in memory than in the input.
+// Make reads the length of a list, and returns a slice of that length for the caller to fill. It
+// returns nil for an empty list. The argument size is the minimum encoded size of an element, in
+// bytes. Make allocates the whole slice at once, so do not use it for elements that are much larger
+// in memory than in the input.
 func Make[T any](r *Reader, size int) []T {
 	n := r.Count(size)
 	if n == 0 {
@@ -211,8 +213,8 @@ func Make[T any](r *Reader, size int) []T {
 // decoded them. A longer list grows during decoding.
 const maxPreallocated = 1024
 
-// List reads a list whose elements take at least size bytes each, and calls one to decode each
-// element. It returns nil for an empty list.
+// List reads a list, and decodes each element with the given function. The argument size is the
+// minimum encoded size of an element, in bytes. List returns nil for an empty list.
 func List[T any](r *Reader, size int, one func(*Reader, *T)) []T {
 	n := r.Count(size)
 	if n == 0 {

@@ -17,10 +17,10 @@ func (r *Reader) Spans() []base.Span {
 	return List(r, 2, func(r *Reader, s *base.Span) { *s = r.Span() })
 }
 
-// AppendSpan appends a span. The encoding begins with twice the length of the start key, plus one
-// if the span is a single key (a point), followed by the start key. For a point, a zero byte
-// follows, so that a Reader can return Start and End as slices of the same input bytes. For any
-// other span, the length-prefixed end key follows.
+// AppendSpan appends a span in one of two forms, where n is the length of the start key:
+//   - A span of a single key: the varint 2n+1, the start key, and a zero byte. The zero byte lets a
+//     Reader return Start and End as slices of the same input bytes.
+//   - Any other span: the varint 2n, the start key, and the length-prefixed end key.
 func AppendSpan(b []byte, s base.Span) []byte {
 	n := uint64(len(s.Start)) << 1
 	if s.IsPoint() {
@@ -57,12 +57,12 @@ func (r *Reader) Span() base.Span {
 	return base.Span{Start: end[:l:l], End: end}
 }
 
-// AppendPosition appends a position.
+// AppendPosition appends an event's position: its due time and sequence number.
 func AppendPosition(b []byte, p base.Position) []byte {
 	return binary.AppendUvarint(binary.AppendVarint(b, p.DueMS), p.Seq)
 }
 
-// Position reads a position.
+// Position reads an event's position.
 func (r *Reader) Position() base.Position { return base.Position{DueMS: r.Varint(), Seq: r.Uvarint()} }
 
 // AppendRequest appends a request ID as 16 bytes that sort by client, then by request number.
@@ -78,12 +78,12 @@ func (r *Reader) Request() (id base.RequestID) {
 	return id
 }
 
-// AppendMark appends a log mark.
+// AppendMark appends the index and term of a log entry.
 func AppendMark(b []byte, m base.LogMark) []byte {
 	return AppendNumbers(b, m.Index, m.Term)
 }
 
-// Mark reads a log mark.
+// Mark reads the index and term of a log entry.
 func (r *Reader) Mark() base.LogMark { return base.LogMark{Index: r.Uvarint(), Term: r.Uvarint()} }
 
 // AppendRange appends a range descriptor. Term and Target are encoded only for chains.
@@ -99,8 +99,8 @@ func AppendRange(b []byte, d *base.RangeDescriptor) []byte {
 	return b
 }
 
-// Range reads a range descriptor, which takes at least MinRange bytes. It fails if a replica has a
-// role that the range's protocol does not have.
+// Range reads a range descriptor, which takes at least MinRange bytes. It fails if a replica's role
+// is not valid under the range's replication protocol.
 func (r *Reader) Range(d *base.RangeDescriptor) {
 	d.Range = base.RangeID(r.Uvarint())
 	d.Span = r.Span()
@@ -227,14 +227,14 @@ func (r *Reader) Attempt() (a base.Attempt) {
 	return a
 }
 
-// AppendHolder appends the holder of a lock.
+// AppendHolder appends the description of the transaction that holds a lock.
 func AppendHolder(b []byte, h *base.Holder) []byte {
 	b = AppendRequest(AppendBytes(AppendAttempt(b, h.Attempt), h.Primary), h.Request)
 	b = AppendBytes(binary.AppendUvarint(b, uint64(h.At)), h.First)
 	return AppendBytes(AppendBytes(b, h.Last), h.Key)
 }
 
-// Holder reads the holder of a lock.
+// Holder reads the description of the transaction that holds a lock.
 func (r *Reader) Holder(h *base.Holder) {
 	h.Attempt, h.Primary, h.Request = r.Attempt(), r.Bytes(), r.Request()
 	h.At, h.First, h.Last, h.Key = base.Timestamp(r.Uvarint()), r.Bytes(), r.Bytes(), r.Bytes()

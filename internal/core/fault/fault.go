@@ -1,7 +1,7 @@
 // Package fault defines the error type that all of Almanac uses. An error has a kind for programs
-// to inspect, a sentence that describes the failure, a remedy that suggests an action, and
-// optionally the node to which the caller should redirect. The package does not depend on the error
-// codes of any API: the gateways translate kinds into those.
+// to inspect, a sentence that describes the failure, and a remedy that suggests an action. It may
+// also name the node to which the caller should redirect. The package does not depend on the error
+// codes of any API: the gateways translate each kind into their API's code.
 package fault
 
 import (
@@ -23,8 +23,8 @@ const (
 	TooLarge                       // the request exceeds a documented limit
 	NotLeader                      // this replica is not the range's leader; see Error.Leader
 	RangeNotFound                  // this node has no replica of the range
-	WrongRange                     // the range does not own the key, or its span epoch has changed
-	Restamp                        // the command's timestamp is not above the range's last one, so it needs a new one
+	WrongRange                     // the range does not own the key, or its span has changed
+	Restamp                        // the command needs a new timestamp, above that of the range's last write
 	Locked                         // another transaction holds a lock
 	UnknownOutcome                 // the write may or may not have taken effect
 	Unavailable                    // there is no quorum, no oracle or no connection; retry later
@@ -39,15 +39,15 @@ const (
 	Stopped                        // the node is shutting down
 	DiskFull                       // the disk has no space for writes
 	Cancelled                      // the caller cancelled the request
-	// CrossRange means that a transaction touches keys in several ranges, but some nodes do not
-	// support such transactions yet.
+	// CrossRange means that a transaction touches keys in several ranges, but some nodes run a
+	// version that does not support multi-range transactions.
 	CrossRange
 	Conflict         // the data has changed since the caller read it
 	QuotaExceeded    // a topic has reached its storage quota
 	RateLimited      // a topic's rate limit was exceeded; see Error.RetryAfterMS
 	Unauthenticated  // the caller's credentials are missing or invalid
 	PermissionDenied // the caller lacks a grant that the call requires
-	ItemRefused      // a publish, cancel, move or ack in a transaction was rejected; see Error.Item
+	ItemRefused      // an event operation in a transaction was rejected; see Error.Item
 )
 
 var reasons = [...]string{
@@ -92,16 +92,18 @@ type Error struct {
 	Cause  error // may be nil; it is not sent to other nodes
 }
 
-// Item identifies the item of a transaction that was rejected, and holds the result that the same
-// operation would have returned outside a transaction.
+// Item identifies the event operation (publish, cancel, move or ack) that made a transaction fail.
+// It also holds the result that the operation would have returned outside a transaction.
 type Item struct {
 	Index uint32 // index in the transaction's list of items
-	// Result is a timeline.PublishOutcome for a publish, a timeline.ChangeResult for a cancel or a
-	// move, and a timeline.Outcome for an ack.
+	// Result is the operation's result. Its type depends on the operation:
+	//   - publish: timeline.PublishOutcome
+	//   - cancel or move: timeline.ChangeResult
+	//   - ack: timeline.Outcome
 	Result uint8
 	Reason Kind // why the topic rejected a publish or a move; otherwise 0
-	// LastSeq is the last sequence number of the ordering key, if a publish expected a different
-	// one. It is -1 if the key has no event.
+	// LastSeq is set if a conditional publish expected the wrong sequence number. It is the
+	// sequence number of the last event with the same ordering key, or -1 if that key has no event.
 	LastSeq int64
 }
 
@@ -120,7 +122,7 @@ func (e *Error) Error() string {
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Cause }
 
-// Is makes errors.Is compare kinds, so New(k, "") works as a pattern.
+// Is lets errors.Is match by kind: errors.Is(err, New(k, "")) is true for any error of kind k.
 func (e *Error) Is(target error) bool {
 	var t *Error
 	return errors.As(target, &t) && t.Kind == e.Kind && t.Text == ""
@@ -169,7 +171,7 @@ func KindOf(err error) Kind {
 	return Internal
 }
 
-// As returns err as an *Error. If it is not one, As wraps it as Internal.
+// As returns err as an *Error. It wraps an error of any other type in an *Error of kind Internal.
 func As(err error) *Error {
 	if err == nil {
 		return nil

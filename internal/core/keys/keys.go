@@ -1,8 +1,11 @@
-// Package keys encodes every key on disk. A logical key identifies an object: a system record, a
-// user's key, or a partition of a topic. A physical key is the tuple (family, logical key, suffix),
-// where the family is a one-byte prefix similar to a column family. Physical keys sort bytewise, so
-// a range owns the same logical span in every family. The encoding is stored on disk and must never
-// change.
+// Package keys encodes every key on disk. There are two kinds of keys:
+//   - A logical key identifies an object: a system record, a user's key, or a partition of a topic.
+//   - A physical key is what the storage engine stores: the tuple (family, logical key, suffix).
+//     The family is a one-byte prefix, similar to a column family. The suffix distinguishes the
+//     records of one object.
+//
+// Physical keys sort bytewise, so a range owns the same logical span in every family. The encoding
+// is stored on disk and must never change.
 package keys
 
 import (
@@ -18,43 +21,51 @@ import (
 // the key.
 type Family byte
 
-// These are the families. The keys of FamilyRangeState contain a range ID, and all others contain a
-// logical key. Families marked † are reserved for features in docs/reference/roadmap.md.
+// These are the key families. The keys of FamilyRangeState contain a range ID. The keys of all
+// other families contain a logical key, followed by the suffix that is described here. Families
+// marked † are reserved for features in docs/reference/roadmap.md.
 const (
 	FamilyRangeState Family = 0x01 // state record of a range
-	FamilyVersion    Family = 0x10 // versions of keys; the suffix is the inverted timestamp
+	FamilyVersion    Family = 0x10 // MVCC versions of keys; the key suffix is the inverted timestamp
 	FamilyLock       Family = 0x11 // locks of transactions over several ranges
-	FamilyTxn        Family = 0x12 // records of those transactions; the suffix is the attempt ID
+	FamilyTxn        Family = 0x12 // records of multi-range transactions; the key suffix is the attempt ID
 	FamilyPartition  Family = 0x20 // metadata record of a partition
-	FamilyTimeline   Family = 0x21 // events; the suffix is the position
-	FamilyMessageID  Family = 0x22 // reserved message IDs; the suffix is level, bucket and message ID
-	FamilyMoved      Family = 0x23 // maps the original sequence of a rescheduled event to its position
-	FamilyGroup      Family = 0x24 // consumer groups with their cursors; the suffix is the group ID
-	FamilyAcked      Family = 0x25 // acked positions above a cursor; the suffix is group ID and position
-	FamilyRetry      Family = 0x26 // retry lists of groups; the suffix is group ID and position
-	FamilyDead       Family = 0x27 // dead-letter queues; the suffix is group ID and entry number
-	FamilyIntent     Family = 0x29 // prewritten event operations of transactions, and their lock keys
-	FamilyTimer      Family = 0x2a // † timers
-	// FamilyRequest records publish requests, to deduplicate their retries. The suffix is the
-	// minute, the request ID, the first event and the number of events.
+	FamilyTimeline   Family = 0x21 // events; the key suffix is the event's position (due time and sequence)
+	// FamilyMessageID holds the message IDs that are reserved for deduplication. IDs are grouped
+	// into buckets by expiry time, as in a timing wheel. The key suffix is the bucket's level, the
+	// bucket's number and the message ID.
+	FamilyMessageID Family = 0x22
+	FamilyMoved     Family = 0x23 // maps a rescheduled event's original sequence number to its new position
+	FamilyGroup     Family = 0x24 // consumer groups and their cursors; the key suffix is the group ID
+	// FamilyAcked records the events that a consumer group has acked ahead of its cursor. The key
+	// suffix is the group ID and the event's position.
+	FamilyAcked  Family = 0x25
+	FamilyRetry  Family = 0x26 // events awaiting redelivery; the key suffix is group ID and event position
+	FamilyDead   Family = 0x27 // dead-letter queues; the key suffix is group ID and entry number
+	FamilyIntent Family = 0x29 // event operations that transactions have prewritten, and their locks
+	FamilyTimer  Family = 0x2a // † timers
+	// FamilyRequest records publish requests, to deduplicate their retries. The key suffix consists
+	// of the request's time in minutes, the request ID, the request's first event and its number of
+	// events.
 	FamilyRequest Family = 0x2b
-	// FamilyCountCheckpoint holds count checkpoints: the number of events up to a position below
-	// the range clock. The suffix is that position.
+	// FamilyCountCheckpoint holds count checkpoints. Each stores the number of a partition's events
+	// up to some position, and the key suffix is that position. Only positions that are already due
+	// by the range clock get a checkpoint.
 	FamilyCountCheckpoint Family = 0x2c
 	FamilyKeyIndex        Family = 0x2d // index of events by ordering key and sequence, if the topic enables it
-	FamilyGuard           Family = 0x2e // events whose guard is not evaluated yet; the suffix is the position
+	FamilyGuard           Family = 0x2e // events with a guard that is not evaluated yet; the key suffix is the position
 )
 
-// SpanFamilies are the families that belong to the logical span of a range, in the order of
-// their keys.
+// SpanFamilies lists, in key order, the key families whose keys contain a logical key. A range owns
+// its span of logical keys in each of these families.
 var SpanFamilies = []Family{
 	FamilyVersion, FamilyLock, FamilyTxn, FamilyPartition, FamilyTimeline, FamilyMessageID,
 	FamilyMoved, FamilyGroup, FamilyAcked, FamilyRetry, FamilyDead,
 	FamilyIntent, FamilyTimer, FamilyRequest, FamilyCountCheckpoint, FamilyKeyIndex, FamilyGuard,
 }
 
-// PersistentFamilies are the SpanFamilies except those that hold only the state of transactions in
-// progress.
+// PersistentFamilies is SpanFamilies without the three key families that hold only the state of
+// transactions in progress.
 var PersistentFamilies = slices.DeleteFunc(slices.Clone(SpanFamilies), func(f Family) bool {
 	return f == FamilyLock || f == FamilyTxn || f == FamilyIntent
 })
@@ -100,8 +111,8 @@ func User(ks base.KeyspaceID, key []byte) []byte {
 	return append(b, key...)
 }
 
-// DecodeUser splits a logical key that User returned into its keyspace and the user's key. key
-// aliases logical.
+// DecodeUser is the inverse of User: it splits a logical key into the keyspace ID and the user's
+// key. The returned key shares memory with the argument.
 func DecodeUser(logical []byte) (ks base.KeyspaceID, key []byte, err error) {
 	if len(logical) == 0 || logical[0] != tagKeyspace {
 		return 0, nil, fmt.Errorf("logical key %x is not in a keyspace", logical)
@@ -110,8 +121,9 @@ func DecodeUser(logical []byte) (ks base.KeyspaceID, key []byte, err error) {
 	return base.KeyspaceID(n), rest, err
 }
 
-// UserKey returns the user's key within a logical key that User returned. The result aliases
-// logical. UserKey does not validate its input: for any other key it returns some suffix of it.
+// UserKey extracts the user's key from a logical key that User returned. The result shares memory
+// with the argument. UserKey does not validate the argument, so the result is meaningless for any
+// other kind of logical key.
 func UserKey(logical []byte) []byte {
 	if len(logical) < 2 {
 		return nil
@@ -192,8 +204,8 @@ func appendEscaped(b, s []byte) []byte {
 // new key.
 const spareCapacity = 20
 
-// AppendPrefix appends the part of a physical key before its suffix: family, logical key and
-// terminator.
+// AppendPrefix appends the beginning of a physical key: the family byte, the escaped logical key
+// and the terminator. The caller may then append a suffix.
 func AppendPrefix(b []byte, f Family, logical []byte) []byte {
 	b = slices.Grow(b, 1+len(logical)+2+spareCapacity) // usually avoids any further allocation
 	b = appendEscaped(append(b, byte(f)), logical)
@@ -216,8 +228,9 @@ func prefixLen(k []byte) int {
 	return -1
 }
 
-// Split returns the length of the key prefix that the storage engine's Bloom filters use. For a
-// version, this is the physical key without its suffix. For other records, it is the whole key.
+// Split returns the length of the key prefix that the storage engine's Bloom filters use. For an
+// MVCC version, the prefix is the physical key without its timestamp. For other records, it is the
+// whole key.
 func Split(k []byte) int {
 	if len(k) > 0 && Family(k[0]) == FamilyVersion {
 		if n := prefixLen(k); n >= 0 {
@@ -236,9 +249,9 @@ func OfOneKey(lower, upper []byte) bool {
 	return n > 0 && len(upper) == n && bytes.Equal(lower[:n-1], upper[:n-1]) && upper[n-1] == lower[n-1]+1
 }
 
-// Sequence returns the length of the prefix that a physical key shares with the other keys of its
-// sequence, or 0 if it belongs to none. A sequence is a group of keys that are mostly written in
-// ascending order. The events of a partition form one.
+// Sequence identifies groups of keys that are mostly written in ascending order. The events of one
+// partition are such a group. Sequence returns the length of the prefix that k shares with the rest
+// of its group, or 0 if k is in no group.
 func Sequence(k []byte) int {
 	if len(k) == 0 || Family(k[0]) != FamilyTimeline {
 		return 0
@@ -246,8 +259,9 @@ func Sequence(k []byte) int {
 	return max(prefixLen(k), 0)
 }
 
-// Decode splits a physical key of a family in SpanFamilies. suffix aliases k. logical aliases k
-// too, unless it contains escaped bytes.
+// Decode splits a physical key into its family, logical key and suffix. The key's family must be
+// one of SpanFamilies. The returned suffix shares memory with k. So does the logical key, unless it
+// had to be unescaped.
 func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
 	n := prefixLen(k)
 	if n < 0 {
@@ -270,7 +284,8 @@ func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
 	return Family(k[0]), logical, k[n:], nil
 }
 
-// FamilySpan returns the physical keys [lower, upper) of a logical span in a family.
+// FamilySpan returns the bounds [lower, upper) of the physical keys that key family f has for the
+// logical span s.
 func FamilySpan(f Family, s base.Span) (lower, upper []byte) {
 	b := make([]byte, 0, 2+len(s.Start)+len(s.End)+spareCapacity)
 	b = appendEscaped(append(b, byte(f)), s.Start)
@@ -283,17 +298,17 @@ func FamilySpan(f Family, s base.Span) (lower, upper []byte) {
 	return b[:n:n], b[n:]
 }
 
-// AppendVersion appends the physical key of a version. Newer versions come first.
+// AppendVersion appends the physical key of an MVCC version. Newer versions of a key sort first.
 func AppendVersion(b, logical []byte, ts base.Timestamp) []byte {
 	return AppendVersionSuffix(AppendPrefix(b, FamilyVersion, logical), ts)
 }
 
-// AppendVersionSuffix appends the suffix of a version to a physical prefix.
+// AppendVersionSuffix appends the inverted timestamp that ends the physical key of an MVCC version.
 func AppendVersionSuffix(b []byte, ts base.Timestamp) []byte {
 	return binary.BigEndian.AppendUint64(b, ^uint64(ts))
 }
 
-// VersionTimestamp decodes the timestamp in the suffix of a version.
+// VersionTimestamp decodes the timestamp at the end of the physical key of an MVCC version.
 func VersionTimestamp(suffix []byte) (base.Timestamp, error) {
 	if len(suffix) != 8 {
 		return 0, fmt.Errorf("the timestamp at the end of an MVCC key must be 8 bytes long, got %x", suffix)
@@ -301,7 +316,8 @@ func VersionTimestamp(suffix []byte) (base.Timestamp, error) {
 	return base.Timestamp(^binary.BigEndian.Uint64(suffix)), nil
 }
 
-// AppendPosition appends a position. The order of these encodings is the order of positions.
+// AppendPosition appends an event's position. The encodings sort in the same order as the
+// positions.
 func AppendPosition(b []byte, p base.Position) []byte {
 	b = binary.BigEndian.AppendUint64(b, uint64(p.DueMS))
 	return binary.BigEndian.AppendUint64(b, p.Seq)

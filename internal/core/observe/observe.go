@@ -1,6 +1,6 @@
 // Package observe defines the notable events in a node and reports them to listeners: the log, the
-// metrics, and tests. The behaviour of a node must not depend on a listener. If one component must
-// react to another, the other calls it directly.
+// metrics, and tests. The behaviour of a node must not depend on a listener. Components that must
+// react to each other use direct calls instead.
 package observe
 
 import (
@@ -9,10 +9,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Listener has a callback for each kind of event in a node. Workers invoke the callbacks
-// concurrently, in the middle of an iteration, so a callback must neither block nor take long. A
-// listener sets only the callbacks that it needs. Join builds the Listener that the node's
-// components call.
+// Listener has a callback for each kind of event in a node. The node's workers invoke the callbacks
+// concurrently while they process ranges, so a callback must be fast and must not block. A listener
+// sets only the callbacks that it needs. Join combines all listeners into the one Listener that the
+// node's components call.
 type Listener struct {
 	LeadershipWon  func(Leadership) // a local replica became the leader of its range
 	LeadershipLost func(Leadership) // a local replica is no longer the leader
@@ -23,8 +23,8 @@ type Listener struct {
 	SnapshotInstalled func(Snapshot)
 	Repaired          func(Repair)
 
-	ChainChanged      func(Cause) // placement wrote a new configuration record for a chain
-	ChainsUnavailable func(int)   // number of chains that wait for a node that is known to have all data
+	ChainChanged      func(Cause) // the placement service reconfigured a chain
+	ChainsUnavailable func(int)   // number of chains that have no reachable serving replica
 
 	DiskScarce  func(Space)         // the node stopped or resumed accepting data because of disk space
 	DiskFull    func(store string)  // a disk operation failed for lack of space
@@ -35,20 +35,20 @@ type Listener struct {
 	Corrupted   func(StoreError)    // a store found a corrupt file
 
 	Busy               func(Share)       // a request was rejected because a resource is exhausted
-	ConnectionRejected func(Connections) // a port was at its connection limit, or a connection sent nothing
+	ConnectionRejected func(Connections) // a port closed a new connection: the port was full, or no data came
 	ConnectionCut      func(Cut)         // the node closed the connection of a stalled or misbehaving client
 	PeerRejected       func(PeerConnection)
 	PeerBroken         func(PeerConnection) // a peer sent data that cannot be decoded
 
 	Oracle func(OracleEvent)
 
-	Swept          func(Swept)    // a local leader ran a retention pass on a partition
+	Swept          func(Swept)    // a leader on this node applied the retention policy to a partition
 	EventsRejected func(Rejected) // events were rejected by a topic's quota or rate limit
-	Settled        func(Settled)  // a local leader applied acks and delivery failures
+	Settled        func(Settled)  // a leader on this node applied acks and delivery failures
 	Collected      func(int64)    // bytes of old versions that MVCC GC deleted from a local replica
 
-	Transacted func(Transaction)   // a transaction with a read set finished for a client of this node
-	Recovered  func(Recovery)      // this node tried to resolve a transaction of an unresponsive coordinator
+	Transacted func(Transaction)   // a client of this node finished a transaction that read keys
+	Recovered  func(Recovery)      // this node tried to resolve a transaction whose coordinator stalled
 	Unlocked   func(time.Duration) // how long a request on this node waited for transaction locks
 }
 
@@ -66,9 +66,9 @@ type End uint8
 // These are the outcomes of transactions.
 const (
 	Committed End = iota
-	Conflict      // another transaction wrote a key in its read set
-	Unknown       // its deadline expired before the outcome was known
-	Failed        // it failed for any other reason
+	Conflict      // another transaction wrote a key that this transaction had read
+	Unknown       // the deadline expired before the outcome was known
+	Failed        // the transaction failed for any other reason
 	Ends          // number of values
 )
 
@@ -93,10 +93,12 @@ func (r Recovery) String() string {
 	return [Recoveries]string{"committed", "aborted", "unanswered", "alive"}[r]
 }
 
-// Swept describes what one retention pass deleted from a partition.
+// Swept describes the events that one run of the retention policy deleted from a partition.
 type Swept struct {
-	Bytes   uint64 // total size of the deleted events
-	Dropped uint64 // events deleted before a consumer group had settled them, counted once per group
+	Bytes uint64 // total size of the deleted events
+	// Dropped counts the events that were deleted while a consumer group still needed them. An
+	// event counts once for each such group.
+	Dropped uint64
 }
 
 // Settled counts events by their outcome in consumer groups.
@@ -148,7 +150,7 @@ type Snapshot struct {
 	Err   error // the reason why sending failed; nil on success
 }
 
-// Repair describes missing data that a local replica received in order to catch up.
+// Repair describes the data that a lagging replica on this node received in order to catch up.
 type Repair struct {
 	By    Means
 	Bytes int
@@ -167,7 +169,7 @@ const (
 // String returns the mechanism's label value in metrics.
 func (m Means) String() string { return [AllMeans]string{"snapshot", "log"}[m] }
 
-// Cause is the reason why placement reconfigures a chain.
+// Cause is the reason why the placement service reconfigures a chain.
 type Cause uint8
 
 // These are the reasons for reconfiguring a chain.
@@ -178,7 +180,7 @@ const (
 	Failing                   // a replica is delaying the others, or its node is shutting down
 	Restarted                 // a replica has restarted
 	Repaired                  // a replica has returned or has caught up
-	Replaced                  // a missing replica is added, or one that has a replacement is removed
+	Replaced                  // a replica is added to fill a vacancy, or removed after being replaced
 	Unfed                     // the tail cannot reach a replica that needs to catch up
 	Balance                   // the head moves to a better-suited node
 	Protocol                  // the range switches to or from chain replication
@@ -230,9 +232,12 @@ const (
 // String returns the resource's label value in metrics.
 func (s Share) String() string { return [Shares]string{"memory", "range"}[s] }
 
-// Connections holds the connection counters of a port. Idle and Rejected count the connections that
-// were closed since the node started, because they sent nothing or because the port was at its
-// limit. Open is the current number of connections.
+// Connections holds the connection counters of a port:
+//   - Idle counts the connections that were closed because they sent nothing.
+//   - Rejected counts the connections that were closed because the port was at its limit.
+//   - Open is the current number of connections, and Limit is the maximum.
+//
+// Idle and Rejected are totals since the node started.
 type Connections struct {
 	Port           string
 	Idle, Rejected int64
@@ -243,7 +248,7 @@ type Connections struct {
 type Cut struct {
 	Port, Address string
 	Reason        string
-	Closed        int64 // number of connections that the port has closed this way since the node started
+	Closed        int64 // number of connections that this port has cut off since the node started
 }
 
 // PeerConnection describes a connection from another node that this node closed. Node is 0 if the
@@ -255,7 +260,8 @@ type PeerConnection struct {
 	Err     error
 }
 
-// OracleEvent is an event of the oracle on this node. Its kind determines which fields are set.
+// OracleEvent reports something that happened in the timestamp oracle on this node. Kind determines
+// which other fields are set.
 type OracleEvent struct {
 	Kind   string
 	Node   base.NodeID
@@ -299,8 +305,8 @@ func Join(all ...Listener) *Listener {
 	}
 }
 
-// join returns a function that invokes the callback selected by of on every Listener that has set
-// it.
+// join combines one callback of several listeners into a single function. The last argument selects
+// the callback from a Listener. Listeners that have not set the callback are skipped.
 func join[E any](all []Listener, of func(*Listener) func(E)) func(E) {
 	var callbacks []func(E)
 	for i := range all {

@@ -9,10 +9,10 @@ import (
 	"unicode/utf8"
 )
 
-// JSON returns encoded JSON in which DEL, the C1 controls, the bidirectional controls and the line
-// and paragraph separators are \u escapes. JSON encoders escape only the C0 controls. The other
-// characters can occur only inside strings, so the result decodes to the same value. JSON returns
-// its argument if there is nothing to escape.
+// JSON makes encoded JSON safe to display. JSON encoders escape only the C0 control characters.
+// This function also replaces DEL, the C1 controls, the bidirectional controls, and the line and
+// paragraph separators with \u escapes. These characters can occur only inside strings, so the
+// result decodes to the same value. If there is nothing to escape, the argument is returned.
 func JSON(encoded []byte) []byte {
 	var escaped []byte
 	copied := 0
@@ -34,7 +34,8 @@ func JSON(encoded []byte) []byte {
 	return append(escaped, encoded[copied:]...)
 }
 
-// JSONWriter applies JSON to each write. A write must not end in the middle of a character.
+// JSONWriter escapes each write with the function JSON. A write must not end in the middle of a
+// character.
 type JSONWriter struct{ To io.Writer }
 
 // Write implements io.Writer.

@@ -12,8 +12,8 @@ import (
 // stack, and the buffers of its stream.
 const callBytes = 8 << 10
 
-// MemoryLimiter limits the memory that client calls use for their requests, and for their responses
-// until those are sent. It is safe for concurrent use.
+// MemoryLimiter limits the memory that client calls use. It counts each call's request, and the
+// call's response until the response has been sent. It is safe for concurrent use.
 type MemoryLimiter struct {
 	// Bytes is the memory budget for calls. nil means no limit.
 	Bytes *Pool
@@ -22,12 +22,12 @@ type MemoryLimiter struct {
 	// OnReject, if set, is called for each call that is rejected because Bytes is exhausted.
 	OnReject func()
 
-	part *Pool // caps how much of Bytes this limiter's calls may use together; nil means all of it
+	part *Pool // the share of Bytes that this limiter's calls may use together; nil means no cap
 }
 
-// Part returns a MemoryLimiter for the calls of one stream. Together they may use only as much
-// memory as a single call may, so a client that does not read its responses cannot exhaust the
-// budget.
+// Part returns a MemoryLimiter for the calls that one stream carries. All those calls together get
+// the memory limit of a single call. A client that does not read its responses therefore cannot
+// exhaust the node's budget.
 func (in *MemoryLimiter) Part() *MemoryLimiter {
 	if in.Bytes == nil {
 		return in
@@ -37,8 +37,9 @@ func (in *MemoryLimiter) Part() *MemoryLimiter {
 	}
 }
 
-// maxCallBytes returns how much of a pool one call, or all calls of one stream, may use. Three
-// quarters allows large responses and still leaves memory for other calls.
+// maxCallBytes returns the most memory that one call may take from a pool. The same limit applies
+// to all calls of one stream together. A limit of three quarters allows large responses and still
+// leaves memory for other calls.
 func maxCallBytes(p *Pool) int64 { return p.Limit() / 4 * 3 }
 
 // Call tracks the memory that one call has reserved. It is safe for concurrent use until Leave.
@@ -58,7 +59,7 @@ func (in *MemoryLimiter) Enter() (*Call, error) {
 }
 
 // maxWaitingCalls returns how many calls of one connection may be waiting for their request
-// message. Together they use at most a quarter of the budget.
+// message. The limit keeps those calls within a quarter of the memory budget.
 func (in *MemoryLimiter) maxWaitingCalls() int {
 	if in.Bytes == nil {
 		return math.MaxInt
@@ -66,7 +67,8 @@ func (in *MemoryLimiter) maxWaitingCalls() int {
 	return max(1, int(in.Bytes.Limit())/callBytes/4)
 }
 
-// Begin starts a call that was admitted elsewhere.
+// Begin is like Enter for a call that has already been admitted: it reserves no memory and cannot
+// fail.
 func (in *MemoryLimiter) Begin() *Call { return &Call{in: in} }
 
 // Hold reserves n more bytes for the call. It returns a Busy error if the memory is not available,
@@ -118,8 +120,9 @@ type callKey struct{}
 // With returns a context that contains the call.
 func With(ctx context.Context, c *Call) context.Context { return context.WithValue(ctx, callKey{}, c) }
 
-// Hold reserves memory for n bytes of response data for the call in ctx: n bytes for the data, and
-// another n for sending it to the client. It does nothing if ctx has no call.
+// Hold reserves memory for a response of n bytes, on behalf of the call in ctx. It reserves 2n
+// bytes: n for the data, and n for sending the data to the client. It does nothing if ctx has no
+// call.
 func Hold(ctx context.Context, n int) error {
 	if hold := HoldFunc(ctx); hold != nil {
 		return hold(n)

@@ -16,10 +16,11 @@ type Pool struct {
 // NewPool returns a Pool of limit bytes.
 func NewPool(limit int64) *Pool { return &Pool{limit: limit} }
 
-// Take reserves n bytes, and returns false if they are not available. While at most a quarter of
-// the pool is in use, Take accepts any n, so that a request that is larger than the pool can still
-// run. Requiring an empty pool would starve such a request, because a node always has some small
-// work of its own in progress.
+// Take reserves n bytes, and returns false if they are not available.
+//
+// As an exception, Take accepts any n while at most a quarter of the pool is in use. This lets a
+// request run even if it is larger than the pool. Waiting for a completely empty pool would starve
+// that request, because a node always has some small work of its own in progress.
 func (p *Pool) Take(n int) bool {
 	if p == nil {
 		return true

@@ -19,9 +19,9 @@ type RangeLimiter struct {
 	MaxInFlight int
 	// MaxWaiting is the maximum number of requests that wait for one range.
 	MaxWaiting int
-	// MaxWait is how long a request may wait. If no request to the range completes at all, the
-	// range is stalled rather than overloaded, probably because its leader is changing. Stalled
-	// time counts against MaxWait only after it has lasted for StallGrace.
+	// MaxWait is how long a request may wait in the queue. StallGrace is the extra time that a
+	// request may wait while no request to the range completes. The range is then stalled rather
+	// than overloaded, probably because its leader is changing.
 	MaxWait, StallGrace time.Duration
 	// OnReject, if set, is called for each rejected request.
 	OnReject func()
@@ -140,8 +140,8 @@ func (g *RangeLimiter) reject(r base.RangeID) error {
 		WithRemedy("back off and retry")
 }
 
-// Leave completes a request and admits the next waiting one. Call it once for each successful Enter
-// or TryEnter.
+// Leave completes a request and admits the next request in the queue. Call it once for each
+// successful Enter or TryEnter.
 func (g *RangeLimiter) Leave(r base.RangeID) {
 	if g.MaxInFlight == 0 {
 		return

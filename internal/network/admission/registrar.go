@@ -24,8 +24,8 @@ type Registrar struct {
 	Status func(context.Context, error) error
 	// Unary, if set, is called around the handlers of unary methods.
 	Unary grpc.UnaryServerInterceptor
-	// Waits, if set, ends calls and streams that wait too long for their client. The server
-	// then needs the option Codec.
+	// Waits, if set, ends calls and streams that wait too long for their client. It requires that
+	// the gRPC server was created with the option that the function Codec returns.
 	Waits *Waits
 
 	mu      sync.Mutex
@@ -33,9 +33,9 @@ type Registrar struct {
 }
 
 // RegisterService implements grpc.ServiceRegistrar. It registers unary methods as streams with one
-// message in each direction, which makes no difference to clients. For an ordinary unary method,
-// gRPC would receive the request before any code here runs, and send the response after the handler
-// has returned, so neither could be accounted for.
+// message in each direction, which makes no difference to clients. This is necessary to account for
+// the memory of both messages. For an ordinary unary method, gRPC receives the request before the
+// handler runs, and sends the response after the handler has returned.
 func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 	wrapped := *d
 	wrapped.Methods = nil
@@ -106,9 +106,9 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	}
 }
 
-// countStream counts a new stream against its connection, which may use at most a quarter of the
-// memory for streams. It returns a Busy error above that limit. Otherwise the caller must call
-// leave when the stream ends.
+// countStream adds a new stream to its connection's count. One connection may use at most a quarter
+// of the memory for streams; above that limit, countStream returns a Busy error. On success, the
+// caller must call the returned function when the stream ends.
 func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || r.MemoryLimiter.Streams == nil {

@@ -15,13 +15,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Waits protects the node from stalled clients. It tracks how long the node has been waiting for a
-// client to send the request of a call that it has started, or to read a response. If that takes
-// too long, Waits closes the client's connection, because gRPC offers no other way to release
-// queued messages. It is safe for concurrent use.
+// Waits protects the node from stalled clients. A client stalls if it starts a call without sending
+// the request, or if it does not read a response. Waits tracks how long each stall lasts, and
+// closes the client's connection after a timeout. gRPC offers no other way to release queued
+// messages. Waits is safe for concurrent use.
 type Waits struct {
-	// MaxWait is how long a client may make no progress. Pressed replaces it under memory pressure,
-	// that is, while other requests are being rejected for lack of memory.
+	// MaxWait is how long a client may make no progress. MaxWaitUnderPressure applies instead while
+	// the node is rejecting other requests for lack of memory.
 	MaxWait, MaxWaitUnderPressure time.Duration
 	// Now returns the time. It is required.
 	Now func() time.Time
@@ -45,7 +45,7 @@ type wait struct {
 	next, prev *wait
 	client     Cutter
 	reason     string
-	lowMemory  bool         // the wait holds little memory, so Waits.Pressed does not apply
+	lowMemory  bool         // the wait holds little memory, so MaxWaitUnderPressure does not apply
 	since      atomic.Int64 // time of the last progress, in ns since 1970
 }
 
@@ -87,8 +87,8 @@ func (w *Waits) end(x *wait) {
 	}
 }
 
-// NotePressure records that a request was rejected for lack of memory, so that the next Sweep uses
-// the shorter timeout Pressed.
+// NotePressure records that a request was rejected for lack of memory. The next call of Sweep then
+// uses the shorter timeout, MaxWaitUnderPressure.
 func (w *Waits) NotePressure() {
 	if !w.pressed.Load() { // avoids most writes to the shared variable
 		w.pressed.Store(true)
@@ -123,9 +123,8 @@ func (w *Waits) overdue(cutoff, maxWaitCutoff int64) map[Cutter]string {
 	return found
 }
 
-// receive waits for the request message of a unary call. At most maxWaiting calls of a connection
-// may wait at the same time; above that, it returns a Busy error. Other errors come from the
-// stream.
+// receive waits for the request message of a unary call. It returns a Busy error if maxWaiting
+// calls of the same connection are already waiting. Any other error comes from the stream.
 func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
 	if w == nil {
 		return s.RecvMsg(m)
@@ -147,14 +146,16 @@ func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
 }
 
 const (
-	// largeReply is the size in bytes from which the node waits until a reply has been sent, and
-	// keeps its memory reserved. gRPC queues a whole reply regardless of its size.
+	// largeReply is the size in bytes at which a reply counts as large. The node keeps the memory
+	// of a large reply reserved until the reply has been sent, because gRPC queues a whole reply
+	// regardless of its size.
 	largeReply = 32 << 10
-	replyPiece = 256 << 10 // the client must read this many bytes for that to count as progress
+	replyPiece = 256 << 10 // a client makes progress each time that it has read a piece of this size
 )
 
-// outgoing is a reply whose transmission this node tracks. It acts as the buffer pool for the
-// pieces of the encoded reply, so gRPC calls its Put method for each piece that it has sent.
+// outgoing is a reply whose transmission this node tracks. The encoded reply is split into pieces,
+// and outgoing acts as their buffer pool. gRPC returns each piece to the pool after sending it, so
+// each call of Put signals progress.
 type outgoing struct {
 	message any
 	now     func() time.Time
@@ -174,8 +175,8 @@ func (o *outgoing) Put(*[]byte) {
 	}
 }
 
-// Codec returns gRPC's codec for protobuf, with an extension that Waits needs. Use it for
-// servers on which a Registrar with Waits registers services.
+// Codec returns a server option that installs gRPC's protobuf codec, extended to track the sending
+// of large replies. A server needs this option if its Registrar has Waits set.
 func Codec() grpc.ServerOption {
 	return grpc.ForceServerCodecV2(codec{encoding.GetCodecV2("proto")})
 }
@@ -198,7 +199,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	o.pieces.Store(1)
 	for len(rest) > 0 {
 		n := len(rest)
-		if n > 2*replyPiece { // avoids a last piece that is too small for gRPC to return it to the pool
+		if n > 2*replyPiece { // gRPC does not call Put for very small pieces, so keep the last one large
 			n = replyPiece
 		}
 		piece := rest[:n:n]

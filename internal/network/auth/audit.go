@@ -34,8 +34,9 @@ type AuditedCall struct {
 	entry audit.Entry
 }
 
-// BeginAudit identifies the caller of an authorized call. It must run before the call, which may
-// revoke the caller's own credentials. It returns nil unless the call needs manage or admin.
+// BeginAudit starts the audit entry of an authorized call. It must run before the call, because the
+// call may revoke the caller's own credentials. It returns nil if the call is not audited. Only
+// calls that need the action `manage` or `admin` are audited.
 func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac.Grant) *AuditedCall {
 	if g.opts.Audit == nil || !Audited(needs) {
 		return nil
@@ -43,7 +44,8 @@ func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac
 	return &AuditedCall{g.opts.Audit, g.newAuditEntry(ctx, method, audit.Done)}
 }
 
-// Audited reports whether the audit log records the authorized calls that need these grants.
+// Audited reports whether a call that needs these grants is recorded in the audit log even when it
+// is allowed.
 func Audited(needs []rbac.Grant) bool {
 	return slices.ContainsFunc(needs, func(n rbac.Grant) bool {
 		return n.Action == rbac.Manage || n.Action == rbac.Admin
@@ -105,8 +107,9 @@ func (g *Authorizer) newAuditEntry(ctx context.Context, method, outcome string) 
 	return e
 }
 
-// rejectedCredentials describes credentials that do not authenticate their caller. Only a
-// certificate still identifies a user then, because the handshake has verified it.
+// rejectedCredentials returns the user and the kind of credential to record in the audit log when
+// authentication has failed. The user is known only for a certificate, because the TLS handshake
+// has verified the name in it.
 func rejectedCredentials(v *credentials) (user, credential string) {
 	switch {
 	case v.token == "":

@@ -10,12 +10,13 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// AuditFields lists the fields of a request that may appear in the audit log. Each is the path of a
-// scalar field, such as "user.name". A path that ends at a message allows nothing, so a field that
-// is added to the API stays out of the log until it is listed.
+// AuditFields lists the fields of a request that may appear in the audit log. Each entry is the
+// path of a scalar field, such as "user.name". Listing a nested message does not allow that
+// message's fields. A new API field therefore stays out of the log until it is listed explicitly.
 type AuditFields []string
 
-// maxAuditedRequestBytes limits the JSON of a request. The log has only the size of a larger one.
+// maxAuditedRequestBytes is the maximum size of a request's JSON in the audit log. For a larger
+// request, the log records only the size.
 const maxAuditedRequestBytes = 64 << 10
 
 // encode returns the allowed fields of a request as JSON.
@@ -28,7 +29,8 @@ func (allowed AuditFields) encode(request proto.Message) string {
 	return string(b)
 }
 
-// filter returns a message with only the allowed fields of m, whose paths begin with prefix.
+// filter returns a copy of m that has only the allowed fields. The argument prefix is the path of m
+// within the request.
 func (allowed AuditFields) filter(m protoreflect.Message, prefix string) protoreflect.Message {
 	to := m.New()
 	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {

@@ -1,7 +1,7 @@
 // Package auth is the authentication and authorization middleware of the gateways. Each API method
-// has a Rule that returns the grants that a request needs, and an Authorizer checks them against
-// the caller's permissions. The gateways supply the rules, and the node supplies the access control
-// records.
+// has a Rule, which computes the grants that a request needs. An Authorizer checks those grants
+// against the caller's permissions. The gateways supply the rules, and the node supplies the access
+// control records.
 package auth
 
 import (
@@ -22,17 +22,18 @@ import (
 type Options struct {
 	// Mono returns the monotonic time.
 	Mono func() clock.Mono
-	// OracleMS returns a time that the timestamp oracle has reached, in ms since 1970. The expiry
-	// times of credentials are compared with it.
+	// OracleMS returns a lower bound of the timestamp oracle's current time, in ms since 1970.
+	// Credentials expire by this clock.
 	OracleMS func() int64
-	// Validity is how long cached permissions remain valid. It is counted from the time at which
-	// the node sent the request whose response confirmed that they are the latest.
+	// Validity is how long cached permissions remain valid after the node has confirmed that they
+	// are current. The period starts when the node sends the request for confirmation, not when the
+	// response arrives.
 	Validity time.Duration
-	// Closed is set if access control was enabled according to the node's last information before
-	// it started. Calls then wait until the node has received the current permissions.
+	// Closed is set if access control was enabled when the node last ran. Calls then wait until the
+	// node has received the current permissions.
 	Closed bool
-	// Encrypted is set if the node accepts TLS connections. While access control is disabled, such
-	// a connection must have a client certificate.
+	// Encrypted is set if the node accepts TLS connections. While access control is disabled, every
+	// TLS connection must present a client certificate.
 	Encrypted bool
 	// Audit records denied calls, logins and administrative changes. It is nil if there is no audit
 	// log.
@@ -43,7 +44,7 @@ type Options struct {
 type Authorizer struct {
 	opts    Options
 	open    atomic.Bool   // set while access control is disabled
-	known   chan struct{} // closed once state has records, either all of them or only root's
+	known   chan struct{} // closed once state holds records, even if they are only root's
 	state   atomic.Pointer[accessState]
 	watches watchSet
 }
@@ -51,10 +52,10 @@ type Authorizer struct {
 // accessState is this node's cached copy of the access control records.
 type accessState struct {
 	records *rbac.Snapshot
-	until   atomic.Int64 // the clock.Mono at which the copy becomes stale; after that only root is served
+	until   atomic.Int64 // the clock.Mono at which this copy becomes stale; then only root is served
 	callers sync.Map     // cache of *rbac.Caller by callerKey
-	// rootOnly is set if records holds only root's records, which were saved before the node
-	// restarted.
+	// rootOnly is set if this copy holds only the records of the user root, which the node saved
+	// before it restarted.
 	rootOnly bool
 }
 
@@ -90,9 +91,9 @@ func (g *Authorizer) hasRecords() bool {
 	}
 }
 
-// InstallRoot lets root authenticate on a restarted node that cannot reach a quorum. b is a result
-// of rbac.Snapshot.RootOnly. InstallRoot does nothing if the Authorizer already has records. It
-// must not run concurrently with Install.
+// InstallRoot installs only the records of the user root, so that root can authenticate on a
+// restarted node that cannot reach a quorum. b must come from rbac.Snapshot.RootOnly. InstallRoot
+// does nothing if the Authorizer already has records. It must not run concurrently with Install.
 func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	if !g.hasRecords() {
 		g.state.Store(&accessState{records: b, rootOnly: true})
@@ -100,8 +101,9 @@ func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	}
 }
 
-// Install replaces the access control records, and rechecks open streams against them. The records
-// must have been the latest at some time after requestedAt.
+// Install replaces the access control records, and rechecks open streams against the new records.
+// requestedAt is when the node requested the records, and starts their validity period. The records
+// must have been current at some time after requestedAt.
 func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	r := &accessState{records: b}
 	r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
@@ -113,8 +115,9 @@ func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	g.AuthorizeStreams()
 }
 
-// Confirm extends the validity of the installed records, if they have the given version. That
-// version must have been the latest at some time after requestedAt.
+// Confirm restarts the validity period of the installed records at requestedAt. The argument change
+// is a version of the records that was current at some time after requestedAt. Confirm does nothing
+// if the installed records have a different version.
 func (g *Authorizer) Confirm(change uint64, requestedAt clock.Mono) {
 	if r := g.state.Load(); r.records.Rules.Changes == change && !r.rootOnly {
 		r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
@@ -129,8 +132,9 @@ func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
 	return g.authenticate(g.state.Load(), credentialsOf(ctx))
 }
 
-// KeepsAdmin reports whether the caller could still administer the cluster indefinitely if b were
-// installed. It protects administrators from locking themselves out.
+// KeepsAdmin protects administrators from locking themselves out. It reports whether the caller
+// would still be an administrator under the records b, with credentials that never expire or can be
+// renewed.
 func (g *Authorizer) KeepsAdmin(ctx context.Context, b *rbac.Snapshot) bool {
 	v := credentialsOf(ctx)
 	if isLogin(v.token) { // a login token expires, but a user with a password can log in again
@@ -202,8 +206,8 @@ func (g *Authorizer) await(ctx context.Context) (*accessState, error) {
 	return g.state.Load(), nil
 }
 
-// Records returns the records against which this node checks the credentials of a user. It needs no
-// quorum. The caller must not change them.
+// Records returns this node's cached access control records, for checking the credentials of the
+// given user. It does not contact other nodes. The caller must not change the records.
 func (g *Authorizer) Records(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	r, err := g.await(ctx)
 	if err == nil && user != rbac.Root {
@@ -215,8 +219,9 @@ func (g *Authorizer) Records(ctx context.Context, user string) (*rbac.Snapshot, 
 	return r.records, nil
 }
 
-// requireCertificate rejects a TLS connection without a client certificate. While access control is
-// disabled, the handshake does that, but the connection may date from when it was enabled.
+// requireCertificate rejects a TLS connection that has no client certificate. While access control
+// is disabled, the TLS handshake already requires a certificate. This check covers connections that
+// were opened earlier, while access control was still enabled.
 func (g *Authorizer) requireCertificate(ctx context.Context) error {
 	if !g.opts.Encrypted || !lacksCertificate(ctx) {
 		return nil
@@ -258,8 +263,8 @@ func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, re
 	return err
 }
 
-// authorize implements Authorize. It also returns the grants that the call needs, unless both
-// access control and the audit log are disabled.
+// authorize implements Authorize, and also returns the grants that the call needs. If access
+// control and the audit log are both disabled, it skips computing the grants and returns nil.
 func (g *Authorizer) authorize(
 	ctx context.Context, method string, rule Rule, request any,
 ) (needs []rbac.Grant, err error) {

@@ -22,8 +22,8 @@ type credentials struct {
 	cached     atomic.Pointer[cachedAuth]
 }
 
-// cachedAuth is the result of authenticating credentials. It is valid as long as state is the
-// Authorizer's current state.
+// cachedAuth is the result of authenticating credentials. It is valid until the Authorizer installs
+// new records, which replaces the accessState.
 type cachedAuth struct {
 	state  *accessState
 	caller *rbac.Caller
@@ -31,8 +31,8 @@ type cachedAuth struct {
 
 type credentialsKey struct{}
 
-// certificateHolder is implemented by the remote address of a connection whose client may have
-// authenticated with a certificate.
+// certificateHolder gives access to a client's certificate, if there is one. The remote address of
+// a connection implements it.
 type certificateHolder interface {
 	CommonName() string
 	CertificateMade() time.Time
@@ -51,8 +51,8 @@ func lacksCertificate(ctx context.Context) bool {
 	return ok && c.Encrypted() && c.CertificateMade().IsZero()
 }
 
-// credentialsOf returns the credentials of a call. A stream caches them in its context for the
-// calls that it carries.
+// credentialsOf returns the credentials of a call. A stream caches its credentials in its context,
+// so that all calls on the stream share them.
 func credentialsOf(ctx context.Context) *credentials {
 	if v, ok := ctx.Value(credentialsKey{}).(*credentials); ok {
 		return v
@@ -66,8 +66,8 @@ func credentialsOf(ctx context.Context) *credentials {
 	return v
 }
 
-// Token returns the token in a call's metadata, or "" if there is none. It accepts both the header
-// of Almanac's clients and that of etcd's clients.
+// Token returns the token in a call's metadata, or "" if there is none. It reads the header
+// "authorization", which Almanac's clients send, and the header "token", which etcd's clients send.
 func Token(ctx context.Context) string {
 	for _, header := range [...]string{"authorization", "token"} {
 		if values := metadata.ValueFromIncomingContext(ctx, header); len(values) > 0 {
@@ -145,7 +145,7 @@ func (g *Authorizer) authenticate(r *accessState, v *credentials) (*rbac.Caller,
 	}
 	c.Permissions = r.records.Permissions(c.User)
 	if v.token != "" || r.records.Users[c.User] != nil || c.User == rbac.Root || c.User == rbac.Anonymous {
-		r.callers.Store(key, c) // the condition bounds the cache by the number of records
+		r.callers.Store(key, c) // only known users and tokens are cached, which bounds the cache's size
 	}
 	return c, nil
 }

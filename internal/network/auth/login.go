@@ -21,8 +21,8 @@ type loginClaims struct {
 	Password string `json:"password"` // see passwordFingerprint
 }
 
-// isLogin reports whether a token is a login token. Only those contain a dot, because they are
-// JWTs.
+// isLogin reports whether a token is a login token. Login tokens are JWTs, and are the only tokens
+// that contain a dot.
 func isLogin(token string) bool { return strings.Contains(token, ".") }
 
 // passwordFingerprint returns a short digest of a password hash, so that changing the password
@@ -32,12 +32,13 @@ func passwordFingerprint(hash []byte) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-// secretDelay is how long the previous secret still signs after a new one was added. By then every
-// node either knows the new one or has stopped serving users.
+// secretDelay is how long login tokens are still signed with the previous secret after a new secret
+// was added. After this delay, every node either knows the new secret or has stopped serving users
+// because its records are stale.
 const secretDelay = 5 * time.Minute
 
-// Sign returns a login token for a user who has presented the correct password. The token expires
-// after validity, or earlier if the password changes.
+// Sign returns a login token for a user who has presented the correct password. The last argument
+// is the token's lifetime. Changing the password invalidates the token earlier.
 func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
 	t := jwt.NewWithClaims(jwt.SigningMethodHS256, &loginClaims{

@@ -24,29 +24,30 @@ func Always(grants ...rbac.Grant) Rule {
 	return func(context.Context, any) ([]rbac.Grant, error) { return grants, nil }
 }
 
-// Public and Authenticated state their requirements with these sentinel errors, because no grant
-// expresses them. The Authorizer never returns them to a caller.
+// The rules Public and Authenticated return these sentinel errors, because a list of grants cannot
+// express what they require. The Authorizer never returns these errors to a client.
 var (
 	errPublic        = errors.New("the call needs no credentials")
 	errAuthenticated = errors.New("the call needs valid credentials")
 )
 
-// Public is the rule of unary calls that need no credentials and ignore invalid ones. A client that
-// logs in again may still send its expired token.
+// Public is the rule of unary calls that need no credentials. Invalid credentials are ignored,
+// because a client that logs in again may still send its expired token.
 func Public(context.Context, any) ([]rbac.Grant, error) { return nil, errPublic }
 
-// Authenticated is the rule of calls that need no particular grant, but require an authenticated
-// caller, unless the user anonymous has grants. See rbac.Caller.Admitted.
+// Authenticated is the rule of calls that need valid credentials but no particular grant. If the
+// user "anonymous" has any grant, callers without credentials are accepted too. See
+// rbac.Caller.Admitted.
 func Authenticated(context.Context, any) ([]rbac.Grant, error) { return nil, errAuthenticated }
 
 // Registrar registers gRPC services so that an Authorizer checks each of their calls.
 type Registrar struct {
 	grpc.ServiceRegistrar
 	Authorizer *Authorizer
-	// Rules has the rule of every method, by its full name.
+	// Rules maps the full name of each gRPC method to its rule.
 	Rules map[string]Rule
-	// AuditFields has the request fields that the audit log may record, by the full name of the
-	// method.
+	// AuditFields maps the full name of a gRPC method to the request fields that the audit log may
+	// record.
 	AuditFields map[string]AuditFields
 	// Status converts an error into a gRPC status error.
 	Status func(context.Context, error) error
@@ -115,8 +116,8 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 	}
 }
 
-// stream wraps a client's stream. Its first message determines the grants that it needs, and they
-// are checked again whenever permissions change.
+// stream wraps a client's stream to authorize it. The first message determines which grants the
+// stream needs. Those grants are checked again whenever permissions change.
 type stream struct {
 	grpc.ServerStream
 	registrar *Registrar

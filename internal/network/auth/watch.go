@@ -29,9 +29,10 @@ type watchSet struct {
 	all map[*watch]struct{}
 }
 
-// Watch is for unary calls that wait. The returned context ends when the caller's credentials
-// become invalid or no longer cover needs. The handler must call done, which returns that error, if
-// any.
+// Watch keeps checking the permissions of a unary call that blocks for a long time. The returned
+// context is cancelled when the caller's credentials become invalid, or when the caller loses a
+// needed grant. The handler must call the returned function when it finishes. That function returns
+// the reason for the denial, or nil if there was none.
 func (g *Authorizer) Watch(
 	ctx context.Context, method string, needs ...rbac.Grant,
 ) (_ context.Context, done func() error) {
@@ -72,8 +73,8 @@ func (w *watch) require(needs []rbac.Grant, err error) {
 	w.check()
 }
 
-// check cancels the call if its caller may no longer make it. A stream that requires nothing is
-// left alone: each call in it is checked separately.
+// check cancels the call if the caller has lost permission for it. A stream that needs no grants of
+// its own is not checked here, because each call that it carries is authorized separately.
 func (w *watch) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -101,7 +102,8 @@ func (w *watch) denied() error {
 // AuthorizeStreams ends the streams and waiting calls whose callers have lost permission for them.
 // Call it periodically, because credentials also expire.
 func (g *Authorizer) AuthorizeStreams() {
-	// Without records, a check would block the goroutine that is about to install them.
+	// A check waits until records are installed, and the goroutine that installs them also calls
+	// this method. So skip the checks while there are no records.
 	if !g.hasRecords() || g.Open() && !g.opts.Encrypted {
 		return
 	}

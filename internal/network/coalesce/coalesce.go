@@ -36,8 +36,8 @@ type keyQueue[T any] struct {
 	waiting []T
 }
 
-// Add appends an item to the queue of a key. If it returns true, the caller has become a sender and
-// must call Take until that returns nil.
+// Add appends an item to the queue of a key. If Add returns true, the caller has become a sender,
+// and must call Take repeatedly until Take returns nil.
 func (q *Queue[K, T]) Add(key K, item T) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -57,11 +57,12 @@ func listen(flag, addr string) (*net.TCPListener, error) {
 		WithRemedy("use an address of this machine, and a port that this user may open")
 }
 
-// advertisedAddress returns the address that the node advertises to others. That is the configured
-// address if there is one. Otherwise it is the host in the listen flag, as it was written, with the
-// port that was bound. A node that listens on all interfaces cannot know which of its addresses
-// others use. In that case a node that joins other nodes requires a configured address, and a
-// single node advertises its host name.
+// advertisedAddress returns the address that the node advertises to others:
+//   - If an address is configured, that address is used.
+//   - Otherwise the address is the host from the listen flag, with the port that was actually
+//     bound.
+//   - A node that listens on all interfaces cannot know which of its addresses others use. A single
+//     node then advertises its host name. A node that joins other nodes gets an error.
 func advertisedAddress(flag, configured, listening string, bound net.Addr, joins bool) (string, error) {
 	if configured != "" {
 		return configured, nil

@@ -16,7 +16,7 @@ type conn struct {
 	port       *Port
 	remote     *remote
 	prefetched []byte        // bytes that awaitFirstBytes has read, and that Read must still return
-	idleEntry  *list.Element // the element in port.idle; nil once the client has sent data or was closed
+	idleEntry  *list.Element // the element in port.idle; nil once the connection has sent data or is closed
 	closed     bool
 }
 
@@ -89,8 +89,8 @@ func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
 
-// Limited returns a flag in which the gateway records that the client has ended a stream because a
-// message exceeded the client's size limit.
+// Limited returns a flag that the gateway sets when this client has ended a stream because a
+// message was too large for the client.
 func (r *remote) Limited() *atomic.Bool { return &r.limited }
 
 // Cut implements admission.Cutter.

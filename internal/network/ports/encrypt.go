@@ -36,7 +36,7 @@ func (p *Port) encrypt(c *conn) error {
 const useTLS = "this node accepts only encrypted connections: use TLS (with the almanac command, pass --certs)"
 
 // rejectPlaintext sends an HTTP/1.1 response that asks the client to use TLS. gRPC clients cannot
-// parse it, so Almanac's client reconnects over HTTP/1 to find out why it was rejected.
+// parse this response, so Almanac's client reconnects over HTTP/1 to read the reason.
 func (c *conn) rejectPlaintext() {
 	_, _ = fmt.Fprintf(c.tcp, "HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n"+
 		"Content-Length: %d\r\n\r\n%s\n",

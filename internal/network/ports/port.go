@@ -16,15 +16,19 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// firstBytesTimeout is how long a new connection may take to send its first bytes. Until then it is
-// not passed to a server, which would allocate memory for it, such as 64 KiB of buffers.
+// firstBytesTimeout is how long a new connection may take to send its first bytes. A connection is
+// passed to a server only after those bytes arrive, because the server allocates memory for each
+// connection, such as 64 KiB of buffers.
 const firstBytesTimeout = 5 * time.Second
 
-// Port is a listening socket that a node keeps open for its whole lifetime, while several servers
-// use it one after another. It limits the number of open connections, and how long a new connection
-// may stay idle before it sends its first bytes. At the limit, the port evicts the connection that
-// has been idle for longest to admit a new one. If all connections have sent data, it rejects the
-// new one. A Port is safe for concurrent use.
+// Port is a listening socket that a node keeps open for its whole lifetime. Several servers use the
+// socket, one after another.
+//
+// A Port limits the number of open connections. A connection counts as idle until it sends its
+// first bytes, and is closed if that takes too long. When the port is full, a new connection evicts
+// the oldest idle connection. If no connection is idle, the new connection is rejected.
+//
+// A Port is safe for concurrent use.
 type Port struct {
 	Address string // the address that is advertised to clients and other nodes
 
@@ -66,8 +70,9 @@ func (p *Port) Limit() int { return p.limit }
 // listener.
 func (p *Port) Listener() net.Listener { return p.newListener(nil) }
 
-// PeerListener is like Listener, for the gRPC server on the peer port. Connections that begin with
-// the preface of the node-to-node transport are passed to peers instead, each on its own goroutine.
+// PeerListener is like Listener, but for the gRPC server on the peer port. A connection of the
+// node-to-node transport, recognized by its first bytes, bypasses the gRPC server. The listener
+// passes it to the given callback, on a new goroutine.
 func (p *Port) PeerListener(peers func(net.Conn)) net.Listener { return p.newListener(peers) }
 
 func (p *Port) newListener(peers func(net.Conn)) *portListener {
@@ -139,7 +144,7 @@ type portListener struct {
 	failed  chan error // holds the error that ended the accept loop
 	closing sync.Once
 	done    chan struct{}
-	work    sync.WaitGroup // counts the accept loop, idle connections, and connections passed to peers
+	work    sync.WaitGroup // counts the goroutines that accept, await first bytes, or run the peers callback
 }
 
 // Addr implements net.Listener.
@@ -156,8 +161,8 @@ func (u *portListener) Accept() (net.Conn, error) {
 	}
 }
 
-// Close implements net.Listener. It closes the idle connections, and waits until all calls of peers
-// have returned.
+// Close implements net.Listener. It closes the idle connections, and waits until every call of the
+// callback u.peers has returned.
 func (u *portListener) Close() error {
 	var err error
 	u.closing.Do(func() {
@@ -213,8 +218,8 @@ func (u *portListener) backOff(wait *time.Duration) bool {
 	}
 }
 
-// dispatch passes a connection to the server, or to peers, once it has sent data. It closes a
-// connection that sends nothing in time.
+// dispatch waits until a connection has sent data, and then passes the connection to the server or
+// to the callback u.peers. It closes a connection that sends nothing in time.
 func (u *portListener) dispatch(c *conn) {
 	if err := u.port.encrypt(c); err != nil {
 		c.remote.Cut(err.Error())
@@ -246,8 +251,9 @@ func (u *portListener) dispatch(c *conn) {
 	}
 }
 
-// awaitFirstBytes waits for the first bytes of a connection, which remain available for the server
-// to read. peer reports whether they are the preface of the node-to-node transport.
+// awaitFirstBytes waits for the first bytes of a connection. The server can still read those bytes
+// afterwards. The first result is true if the bytes begin a connection of the node-to-node
+// transport.
 func (u *portListener) awaitFirstBytes(c *conn) (peer, ok bool) {
 	switch {
 	case u.peers != nil:

@@ -23,7 +23,7 @@ type Options struct {
 	// nodes. If empty, the bound addresses are used.
 	Advertise, AdvertisePeer string
 
-	Joins bool // the node forms a cluster with others, which must be able to reach it
+	Joins bool // the node is part of a multi-node cluster, so other nodes must reach it
 	// Connections is the maximum number of client connections; 0 means 10,000. Open lowers it if
 	// the process's limit of open files requires that.
 	Connections int
@@ -33,7 +33,8 @@ type Options struct {
 // Ports holds the three ports of a node.
 type Ports struct{ Client, Peer, HTTP *Port }
 
-// These are the connection limits of the ports. Each node has three streams to each other node.
+// These are the connection limits of the ports. On the peer port, every other node opens three
+// connections, one per message class.
 const (
 	defaultConnections = 10_000 // the default for the client port
 	peerConnections    = 1_000
@@ -94,8 +95,9 @@ func Open(o Options) (*Ports, error) {
 // EnableTLS makes all ports encrypt new connections. Call it before creating their listeners.
 func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.tls = s, s, s }
 
-// divideFiles divides the file descriptors that the stores do not need among the connection limits
-// of the three ports. It reserves a tenth for outgoing connections to other nodes.
+// divideFiles computes the connection limits of the three ports. The argument spare is the number
+// of file descriptors that the stores do not need. A tenth of those is reserved for outgoing
+// connections to other nodes.
 func divideFiles(spare, requested int) (clients, peers, web int) {
 	peers, web = min(peerConnections, spare/10), min(httpConnections, spare/10)
 	return min(requested, spare-spare/10-peers-web), peers, web

@@ -18,9 +18,9 @@ func expiry(chains [][]*x509.Certificate) (last time.Time) {
 	return last
 }
 
-// CloseExpired closes the connections whose other end authenticated with a certificate that has
-// expired since. Closing, unlike rejecting calls, lets a client reconnect with a renewed
-// certificate.
+// CloseExpired closes every connection whose other end presented a certificate that has now
+// expired. Closing the connection, instead of rejecting its calls, makes the client reconnect, so
+// that it can present a renewed certificate.
 func (s *Layer) CloseExpired() {
 	now := s.dir.Now()
 	var expired []*Conn

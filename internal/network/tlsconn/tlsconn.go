@@ -173,8 +173,9 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 // node's certificate has expired, or is not valid yet, according to the other end's clock.
 const alertExpired tls.AlertError = 45
 
-// Read implements net.Conn. With TLS 1.3, a client learns only after the handshake that the server
-// has rejected its certificate, so Read is where that error is explained.
+// Read implements net.Conn. If the server has rejected this node's certificate as expired, Read
+// adds an explanation to the error. Dial cannot do that, because a TLS 1.3 client learns of the
+// rejection only after the handshake.
 func (c *Conn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	var opErr *net.OpError
@@ -213,9 +214,9 @@ func (s *Layer) handshake(ctx context.Context, set *certs.Set, t *tls.Conn) (*Co
 	return c, nil
 }
 
-// Reload rereads the files, and closes the connections whose other end no longer has a certificate
-// of a CA in ca.crt. It follows ca.crt even if the node's own certificate is unusable, in which
-// case it keeps the previous certificate and returns the error.
+// Reload rereads the certificate files. It closes every connection whose other end is no longer
+// trusted by a CA in ca.crt. If the node's own new certificate is unusable, Reload keeps the
+// previous certificate and returns the error. The new ca.crt takes effect even then.
 func (s *Layer) Reload() error {
 	set, err := s.dir.Reload(s.set.Load())
 	now := s.dir.Now()

@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// zeroWindowWatch gives a slow peer the full Options.Stall to accept data, as long as its kernel
-// still responds. Linux applies TCP_USER_TIMEOUT to a peer that advertises a zero receive window
-// just as to one that acknowledges nothing. The watch therefore polls the socket, and raises that
-// timeout while the window is zero.
+// zeroWindowWatch keeps the kernel from dropping the connection to a peer that is slow but alive.
+// Such a peer advertises a zero receive window. Linux applies TCP_USER_TIMEOUT in that case too, as
+// if the peer were dead. The watch therefore polls the socket, and raises the timeout to
+// Options.Stall while the window is zero.
 type zeroWindowWatch struct {
 	conn  *net.TCPConn
 	stall time.Duration

@@ -27,10 +27,10 @@ func (c Carrier) Check() error {
 	return nil
 }
 
-// handshaker is the dialing side of a carrier. It sends this node's handshake to the peer at addr,
-// on a new connection whose deadline is already set. It returns a stream for writing frames, and
-// the peer's handshake. A Read on the stream blocks until the stream ends. Closing the stream also
-// closes the connection.
+// handshaker is the dialing side of a carrier. It sends this node's handshake on conn, which is a
+// new connection to addr with its deadline already set. It returns the peer's handshake, and a
+// stream for writing frames. A Read on the stream blocks until the stream ends. Closing the stream
+// also closes the connection.
 type handshaker func(
 	conn net.Conn, addr string, ours handshake,
 ) (stream io.ReadWriteCloser, theirs handshake, err error)

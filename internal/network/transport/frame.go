@@ -25,11 +25,13 @@ func appendFrame(b []byte, msgs []wire.Message) []byte {
 
 func frameSize(head [frameHead]byte) int { return int(binary.BigEndian.Uint32(head[:])) }
 
-// keepAlive configures a socket so that the kernel detects a dead peer: by TCP keepalive probes
-// while the connection is idle, and by a timeout for missing acknowledgements otherwise. The
-// timeout matters because TCP retransmits with exponential backoff. After a network partition
-// heals, an old connection could stay unusable for as long as the partition lasted, whereas a new
-// one is established within two seconds.
+// keepAlive configures a socket so that the kernel detects a dead peer. An idle connection sends
+// TCP keepalive probes. A busy connection is dropped if its data stays unacknowledged for
+// ackTimeout.
+//
+// That timeout speeds up recovery from a network partition. TCP retransmits with exponential
+// backoff, so after the partition heals, an old connection could stay unusable for as long as the
+// partition lasted. A new connection is established within two seconds.
 func keepAlive(conn net.Conn) {
 	c := tcpOf(conn)
 	if c == nil {

@@ -24,8 +24,8 @@ type handshake struct {
 	cluster   base.ClusterID
 	class     Class
 	node      base.NodeDescriptor // describes the sender
-	rejection fault.Kind          // in a response, the kind of error with which the dialing node is rejected; else 0
-	reason    string              // the text of that error
+	rejection fault.Kind          // in a response, the kind of error that rejects the dialing node; 0 if accepted
+	reason    string              // the text of the error that rejects the dialing node
 }
 
 const (
@@ -83,7 +83,8 @@ func (h *handshake) decodeBody(body []byte) error {
 	return r.End("a peer's handshake")
 }
 
-// check returns an error if the sender of h must not connect to a node of the cluster ours.
+// check returns an error if the node that sent h must be rejected. The argument is this node's
+// cluster ID.
 func (h *handshake) check(ours base.ClusterID) error {
 	switch {
 	case h.cluster != ours:

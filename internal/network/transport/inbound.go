@@ -21,12 +21,13 @@ type inbound struct {
 	done           chan struct{} // closed once the handler will get no more messages from this stream
 	process        base.Incarnation
 	lastReceivedMS atomic.Int64 // when the last data arrived, in ms since 1970
-	previous       *inbound     // the stream of the same peer and class that this one replaces; nil once it has ended
+	// previous is the older stream that this stream replaces, from the same peer and of the same
+	// class. It is nil once the older stream has ended.
+	previous *inbound
 }
 
-// Begins reports whether a connection that begins with these bytes should be passed to Serve. first
-// must be as long as Preface. Connections of the gRPC carrier go to a gRPC server instead; see
-// Register.
+// Begins reports whether a connection should be passed to Serve, based on its first len(Preface)
+// bytes. Connections of the gRPC carrier go to a gRPC server instead; see Register.
 func Begins(first []byte) bool { return string(first) == Preface || string(first) == httpPreface }
 
 // Serve handles a connection from a peer until it ends.
@@ -97,9 +98,12 @@ func (in *inbound) ended(h *handshake, err error) observe.PeerConnection {
 	return observe.PeerConnection{Address: in.address, Node: h.node.Node, Class: h.class.String(), Err: err}
 }
 
-// admit decides whether this node accepts a peer's stream. The response is sent in either case, so
-// that the peer can report the reason for a rejection. The peer sends no frames before it has the
-// response, so its streams replace each other in the order in which it opened them.
+// admit decides whether this node accepts a peer's stream. The caller sends the response even after
+// a rejection, so that the peer can report the reason.
+//
+// An accepted stream replaces the peer's previous stream of the same class. The peer sends no
+// frames until it has the response, so an older stream cannot replace a newer stream that is
+// already in use.
 func (t *Links) admit(h *handshake, in *inbound) (response handshake, rejection error) {
 	rejection = h.check(t.opts.Cluster)
 	if rejection == nil {

@@ -12,9 +12,9 @@ import (
 )
 
 // link is the outgoing connection to one peer for one message class. Its goroutine dials, sends the
-// queued messages, and redials when the connection breaks. After a failed attempt it backs off, and
-// keeps the queue closed during that time. So callers learn immediately that the peer is
-// unreachable, and a peer that returns gets no outdated messages.
+// queued messages, and redials when the connection breaks. After a failed dial, the link backs off,
+// and its queue rejects new messages during the backoff. Senders thus learn immediately that the
+// peer is unreachable, and the peer gets no outdated messages when it comes back.
 type link struct {
 	t     *Links
 	key   linkKey
@@ -87,8 +87,8 @@ func (l *link) drop() {
 	}
 }
 
-// permanent reports whether retrying cannot fix err, because it needs an administrator or a new
-// address.
+// permanent reports whether err will persist until an administrator intervenes or the peer's
+// address changes.
 func permanent(err error) bool {
 	k := fault.KindOf(err)
 	return k == fault.WrongCluster || k == fault.Invalid

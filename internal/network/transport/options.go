@@ -40,10 +40,12 @@ type Bounds struct {
 type Options struct {
 	Self    base.NodeDescriptor
 	Cluster base.ClusterID
-	// Meet, if set, validates the descriptor of a peer during the handshake, for both incoming and
-	// outgoing connections. If it returns an error, the transport rejects the connection, and sends
-	// the reason to a peer that dialed. elsewhere is set if another process with the same node ID
-	// is connected and has sent data recently. Meet is called concurrently.
+	// Meet, if set, validates the descriptor of a peer during the handshake of every incoming and
+	// outgoing connection. If Meet returns an error, the transport rejects the connection. On an
+	// incoming connection, it also sends the error to the peer.
+	//
+	// The argument elsewhere is true if another process with the peer's node ID is connected and
+	// has sent data recently. Meet is called concurrently.
 	Meet func(peer base.NodeDescriptor, elsewhere bool) error
 	// Resolve returns the peer address of a node, as host:port. It is called concurrently, before
 	// every attempt to connect, and must not block.
@@ -70,12 +72,13 @@ type Options struct {
 // nil, and none may block.
 type Listener struct {
 	Connected func(to base.NodeID, class Class)
-	// Refused reports that a peer that this node dialed rejected the handshake, and why.
+	// Refused reports that this node dialed a peer, and the peer rejected the handshake with the
+	// given error.
 	Refused      func(by base.NodeID, why error)
 	Disconnected func(to base.NodeID, class Class, err error)
-	// Unreachable reports a failed attempt to connect. It is called after Unsent. refused is set if
-	// the error was ECONNREFUSED: the peer's machine is up but nothing listens at the address, so
-	// the peer's process is not running.
+	// Unreachable reports a failed attempt to connect. It is called after Unsent has reported the
+	// queued messages. The last argument is true if the error was ECONNREFUSED. The peer's machine
+	// is then up, but the peer's process is not running.
 	Unreachable func(to base.NodeID, class Class, refused bool)
 	// Dropped reports how many messages were dropped, because the queue was full or the peer
 	// could not be reached.

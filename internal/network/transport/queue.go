@@ -52,8 +52,9 @@ func (q *queue) wake() {
 	}
 }
 
-// take moves messages from the queue to batch: as many as fit into limit bytes, but at least one if
-// there is one. It returns their total size. If messages remain, it signals ready again.
+// take moves messages from the queue to batch, up to a total of limit bytes. It always takes the
+// first message, even if that message exceeds the limit. It also returns the total size of the
+// messages that it took. If messages remain, it signals q.ready again.
 func (q *queue) take(batch []wire.Message, limit int) (_ []wire.Message, total int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

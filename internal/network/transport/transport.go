@@ -36,11 +36,14 @@ func (c Class) String() string {
 
 // Transport sends messages to other nodes.
 type Transport interface {
-	// Send queues messages for a node, in order, and returns immediately. It returns false if it
-	// dropped all of them. That happens if the node is unknown, unreachable or the sender itself,
-	// if a message is larger than MaxMessage, or if the queue is full. If Send returns true,
-	// messages may still be lost, but Links never delivers one twice. The caller must not modify
-	// the messages, or anything that they refer to, afterwards.
+	// Send queues messages for a node, in order, and returns immediately. It drops all the messages
+	// and returns false in these cases:
+	//   - The node is unknown, is unreachable, or is the sender itself.
+	//   - A message is larger than MaxMessage.
+	//   - The queue is full.
+	//
+	// If Send returns true, messages may still be lost, but Links never delivers a message twice.
+	// After the call, the caller must not modify the messages or any data that they refer to.
 	Send(to base.NodeID, class Class, msgs ...wire.Message) bool
 }
 

@@ -13,25 +13,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// PermissionsValidity is how long a node may use its cached permissions. The period starts with a
-// heartbeat whose response confirms that they are the latest. Placement waits for the full period,
-// while the node uses a tenth less, because their clocks may run at different rates.
+// PermissionsValidity is how long a node may use its cached permissions after a heartbeat has
+// confirmed that they are current. The period starts when the node sends that heartbeat. Clocks may
+// run at different rates, so the node stops using the permissions after nine tenths of the period.
+// The placement service assumes that the node uses them for the full period.
 var PermissionsValidity, _ = time.ParseDuration(permissionsValidity)
 
 // permissionsValidity can be overridden by the linker, so that tests with real processes need not
 // wait for a minute.
 var permissionsValidity = "1m"
 
-// ChangeAccess is an optimistic update of the access control records. It fails if any of them has
-// changed since the caller read them.
+// ChangeAccess is an optimistic update of the access control records. The update fails if any
+// access control record has changed since the caller read the records.
 type ChangeAccess struct {
 	Rules  rbac.Rules // the new rules; Changes must be one more than the value that the caller read
 	Put    []catalogue.Record
 	Delete [][]byte // keys of the records to delete
 }
 
-// AddUser creates a user. Credentials that were issued to an earlier user of that name stay
-// invalid. Root exists without a record, so adding one neither revokes nor revives its credentials.
+// AddUser creates a user. Credentials that were issued to a deleted user of the same name stay
+// invalid.
+//
+// The user root exists even without a record. Adding a record for root therefore does not change
+// which of root's credentials are valid.
 func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
@@ -83,8 +87,10 @@ func (x *ChangeAccess) PutRole(r *rbac.Role) {
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.RoleKey(r.Name), Value: catalogue.RoleTable.Encode(r)})
 }
 
-// DeleteUser deletes a user with its tokens, and revokes its certificates. Root loses only its
-// password and roles: its valid credentials stay valid, and its revoked ones stay revoked.
+// DeleteUser deletes a user and the user's tokens, and revokes the user's certificates.
+//
+// The user root always exists, so deleting root removes only its password and roles. That does not
+// change which of root's credentials are valid.
 func (x *ChangeAccess) DeleteUser(b *rbac.Snapshot, name string) {
 	u, _ := b.User(name)
 	former := rbac.User{Name: name, SinceMS: b.AsOfMS, Deleted: true}
@@ -103,8 +109,9 @@ func (x *ChangeAccess) DeleteUser(b *rbac.Snapshot, name string) {
 	}
 }
 
-// PutDeleted stores the records of deleted users, and drops the oldest such records beyond
-// rbac.MaxUsers. It never drops root's, nor one that this change has already replaced.
+// PutDeleted stores tombstones for deleted users. If there are then more than rbac.MaxUsers
+// tombstones, it deletes the oldest. It never deletes root's tombstone, or a record that x already
+// overwrites.
 func (x *ChangeAccess) PutDeleted(b *rbac.Snapshot, users ...*rbac.User) {
 	replaced := make(map[string]bool)
 	for _, r := range x.Put {

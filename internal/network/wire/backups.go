@@ -12,11 +12,13 @@ import (
 )
 
 // BackupHold asks a node to pause writes to all ranges that it leads, so that a backup can take a
-// consistent snapshot (S7). Backup is a number that identifies one attempt of a backup.
+// consistent snapshot (S7). The field Backup identifies one attempt of a backup.
 type BackupHold struct {
-	Backup     uint64
-	DurationMS uint32 // the pause expires after this many ms; with 0, the node only lists the ranges that it leads
-	// Exclude lists spans whose ranges the backup leaves out.
+	Backup uint64
+	// DurationMS is the time after which the pause expires. With 0, the node pauses nothing, and
+	// only lists the ranges that it leads.
+	DurationMS uint32
+	// Exclude lists key spans that are not backed up. The node skips the ranges in these spans.
 	Exclude []base.Span
 }
 
@@ -41,9 +43,9 @@ func Within(spans []base.Span, d *base.RangeDescriptor) bool {
 // BackupHeld is the response to BackupHold. It lists the ranges that the node leads.
 type BackupHeld struct{ Ranges []HeldRange }
 
-// HeldRange reports whether a range became quiescent in time, which means that its leader has
-// applied the whole log and no key is locked. If the request asked for no pause, it only identifies
-// the range.
+// HeldRange reports whether a paused range became quiescent before the pause expired. A range is
+// quiescent when its leader has applied the whole log and no key is locked. If
+// BackupHold.DurationMS was 0, a HeldRange only identifies the range.
 type HeldRange struct {
 	Range  base.RangeID
 	Span   base.Span
@@ -66,8 +68,8 @@ func (x *BackupHeld) Decode(b []byte) error {
 	return d.End("BackupHeld")
 }
 
-// BackupTake asks a node to take a snapshot of all ranges that it has paused, and then to resume
-// their writes with timestamps above At.
+// BackupTake asks a node to take a snapshot of all ranges that it has paused for a backup, and then
+// to resume writes. Later writes get timestamps above At, the backup timestamp.
 type BackupTake struct {
 	Backup uint64
 	At     base.Timestamp
@@ -123,13 +125,13 @@ func (x *BackupTaken) Decode(b []byte) error {
 	return d.End("BackupTaken")
 }
 
-// BackupRead requests the next chunk of a range's records from a node's snapshot, starting at the
-// key From. Bytes is the average chunk size.
+// BackupRead requests the next chunk of a range's records from a node's snapshot. From is the key
+// at which the chunk starts, and Bytes is the desired average chunk size.
 type BackupRead struct {
 	Backup     uint64
 	From       []byte
 	Bytes      uint32
-	Known      []byte // SHA-256 of a chunk that the caller already has, and that need not be sent
+	Known      []byte // SHA-256 of a chunk that the caller already has; a matching chunk is not sent
 	NoThrottle bool   // disables the throttling that protects client traffic
 }
 
@@ -150,7 +152,7 @@ func (x *BackupRead) Decode(b []byte) error {
 type BackupRecords struct {
 	Records []byte
 	Next    []byte // the key at which the next chunk starts; empty after the last chunk
-	Same    bool   // the chunk matches BackupRead.Known, so Records is omitted
+	Same    bool   // the chunk's hash equals BackupRead.Known, so Records is omitted
 }
 
 // Append implements Body.

@@ -8,20 +8,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Body is the payload of a Call or a Reply. Its concrete type depends on the method. Append appends
-// the encoding to b. Decode decodes all of b into a zero value, whose byte slices then alias b.
-// Decode returns a Corrupt error for any input that Append cannot have produced.
+// Body is the payload of a Call or a Reply. Its concrete type depends on the method.
+//
+// Append appends the encoding to b. Decode decodes all of b into the receiver, which must be a zero
+// value. The decoded byte slices share memory with b. Decode returns a Corrupt error for any input
+// that Append cannot have produced.
 type Body interface {
 	Append(b []byte) []byte
 	Decode(b []byte) error
 }
 
-// ReadIndex asks a range's leader for the log index up to which a replica must apply before it
-// serves a read (K4).
+// ReadIndex asks a range's leader for a read index, as in Raft. A replica may serve the read once
+// it has applied the log up to that index (K4).
 type ReadIndex struct {
 	At     base.Timestamp // the read timestamp; 0 asks the leader for a fresh one
 	Newest bool           // the read has no timestamp, and returns the newest versions in this one range
-	Spans  []base.Span    // the spans that are read, or empty for all keys; unknown to earlier versions
+	Spans  []base.Span    // the spans to read; empty means all keys; older releases lack this field
 }
 
 // Append implements Body.
@@ -47,9 +49,9 @@ func (x *ReadIndex) Decode(b []byte) error {
 	return d.End("ReadIndex")
 }
 
-// ReadIndexReply allows a replica to serve a read at At once it has applied the log up to
-// Mark.Index. If the replica first learns of a term above Mark.Term, it must request a new read
-// index.
+// ReadIndexReply allows a replica to serve a read at the timestamp At. The replica must first apply
+// the log up to Mark.Index. If it learns of a term above Mark.Term while it waits, it must request
+// a new read index.
 type ReadIndexReply struct {
 	At   base.Timestamp
 	Mark base.LogMark
@@ -121,7 +123,7 @@ func (x *ClockSampleReply) Decode(b []byte) error {
 // ReplicaCreate asks a node to create a replica of a range.
 type ReplicaCreate struct {
 	Descriptor base.RangeDescriptor
-	Campaign   bool // campaign for leadership immediately, even if the descriptor lists another replica first
+	Campaign   bool // start an election immediately, even if another replica is listed first
 	// AsOf is a timestamp at which the catalogue contained the range.
 	AsOf base.Timestamp
 }
@@ -141,8 +143,8 @@ func (x *ReplicaCreate) Decode(b []byte) error {
 	return d.End("ReplicaCreate")
 }
 
-// Fence asks a replica of a chain to stop participating in the given configuration epoch and all
-// earlier ones.
+// Fence asks a replica of a chain to stop taking part in every chain configuration whose
+// ConfigEpoch is at most Epoch.
 type Fence struct{ Epoch uint64 }
 
 // Append implements Body.

@@ -5,11 +5,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// EndRanges asks a node to permanently end the logs of the ranges that it leads in a span, because
-// the topic or keyspace that owns the span is being deleted.
-//
-// A request with Close set is the preceding step: it makes the ranges reject new writes. Its
-// response lists the ranges that are closed and that no transaction needs any more.
+// EndRanges is part of deleting a topic or keyspace, which owns Span. It applies to the ranges in
+// Span that the receiving node leads, and is sent in two steps:
+//  1. With Close set, the ranges start to reject new writes. The response lists the closed ranges
+//     that no transaction needs any more.
+//  2. Without Close, the ranges end their logs permanently.
 type EndRanges struct {
 	Span  base.Span
 	Close bool
@@ -27,8 +27,8 @@ func (x *EndRanges) Decode(b []byte) error {
 	return d.End("EndRanges")
 }
 
-// RangesEnded is the response to EndRanges. It lists the spans of the ranges whose logs have ended
-// permanently, according to the node's replicas.
+// RangesEnded is the response to EndRanges. It lists the spans of the ranges that have completed
+// the requested step, as far as the responding node's replicas know.
 type RangesEnded struct{ Spans []base.Span }
 
 // Append implements Body.

@@ -9,21 +9,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// EventRead queries the events in the partitions [From, To) of a topic, which must all be in one
-// range. The read is consistent: a replica that has applied all previously acknowledged writes
-// serves it from one snapshot. Exactly one kind of query is set.
+// EventRead queries the events in the partitions [From, To) of a topic. The partitions must all be
+// in one range. Exactly one kind of query is set.
+//
+// The read is consistent: the serving replica has applied all previously acknowledged writes, and
+// reads from a single snapshot.
 type EventRead struct {
 	Topic       base.TopicID
 	From, To    base.Partition
-	Find        *timeline.Ref // looks up one event in partition From
+	Find        *timeline.Ref // looks up one event, in the partition numbered From
 	List        *timeline.List
 	Count       *timeline.Count
-	Status      base.GroupID    // queries the progress of this group; 0 if not requested
-	Reset       *timeline.Start // with Status, previews a reset of the group to this position instead
-	DeadLetters *DeadLetters    // lists dead letters in partition From
-	// At, if not 0, raises the range's read watermark (K4). The range then writes nothing at or
-	// below this timestamp, so no event with an earlier due time can appear after the response. It
-	// requires feature level command.FollowLevel.
+	Status      base.GroupID    // queries the progress of this consumer group; 0 if not requested
+	Reset       *timeline.Start // if set, the Status query previews resetting the group to this start
+	DeadLetters *DeadLetters    // lists dead letters of the partition numbered From
+	// At, if not 0, raises the range's read watermark to this timestamp (K4). The range then writes
+	// nothing at or below At, so no event that is due before At can appear after the response. The
+	// field requires feature level command.FollowLevel.
 	At base.Timestamp
 }
 
@@ -39,10 +41,11 @@ type EventReadReply struct {
 	Found *timeline.Found // the result of Find; nil if there is no such event
 	Page  *timeline.Page
 	Steps []timeline.Step // the result of Count
-	// Status is the result of a Status query, with one entry for each partition that has the group.
+	// Status is the result of a Status query. It has one entry for each partition in which the
+	// consumer group exists.
 	Status      []timeline.GroupStatus
 	DeadLetters *timeline.DeadLetterPage
-	Resets      []timeline.ResetEffect // the result of Reset, with one entry per partition like Status
+	Resets      []timeline.ResetEffect // the result of a Reset preview, with one entry per partition
 }
 
 // Scans reports whether the query may read many events.
@@ -165,8 +168,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 	return d.End("EventReadReply")
 }
 
-// flags packs two booleans into a byte. Versions below command.OutcomesLevel understand only the
-// first.
+// flags packs two booleans into a byte. Nodes below feature level command.OutcomesLevel understand
+// only the first boolean.
 func flags(first, second bool) (b byte) {
 	if first {
 		b = 1

@@ -46,9 +46,9 @@ func AppendFrame(b []byte, msgs []Message) []byte {
 	return b
 }
 
-// DecodeMessages returns the messages of a frame. They alias the frame and take ownership of it. To
-// keep a small part of a message for a long time, copy it, so that the frame can be freed. Any
-// input that AppendFrame cannot have produced yields a Corrupt error.
+// DecodeMessages returns the messages of a frame. The messages point into the frame, so the caller
+// must not reuse it. To keep a small part of a message for a long time, copy that part, so that the
+// frame can be freed. Any input that AppendFrame cannot have produced yields a Corrupt error.
 func DecodeMessages(frame []byte) ([]Message, error) {
 	if len(frame) < frameHeader {
 		return nil, fault.New(fault.Corrupt, "a frame of %d bytes is shorter than the frame header", len(frame))

@@ -9,23 +9,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Heartbeat is a node's periodic status report to placement (R1).
+// Heartbeat is a node's periodic status report to the placement service (R1).
 type Heartbeat struct {
 	Node     catalogue.Node
 	Capacity allocator.Capacity
-	// NodesAsOf is the AsOf of the last HeartbeatReply that the node received. The node has the
-	// list of the cluster's nodes as of that timestamp. 0 means that it has no list.
+	// NodesAsOf shows the placement service how recent the sender's list of cluster nodes is. It is
+	// the AsOf timestamp of the last HeartbeatReply that the sender received, or 0 if the sender
+	// has no list.
 	NodesAsOf base.Timestamp
 	// Number is a sequence number that increases by one with each heartbeat of the process.
 	Number uint64
-	// Full is set if Replicas lists every replica on the node. Otherwise the heartbeat is a delta:
-	// Replicas lists the replicas that have changed since the last heartbeat, and Gone those that
-	// are no longer on the node.
+	// Full is set if Replicas lists every replica on the node. Otherwise the heartbeat is a delta.
+	// Replicas then lists only the replicas that have changed since the last heartbeat. Gone lists
+	// the ranges whose replicas have left the node.
 	Full     bool
 	Replicas []allocator.Replica
 	Gone     []base.RangeID
-	// Described holds the descriptors that placement requested in HeartbeatReply.Describe, and the
-	// changed descriptors of the ranges that this node leads.
+	// Described holds the range descriptors that the placement service requested in
+	// HeartbeatReply.Describe. It also holds the descriptor of each range that this node leads, if
+	// that descriptor has changed.
 	Described []base.RangeDescriptor
 	// Removed lists replicas that were destroyed on this node. The list may be incomplete.
 	Removed []ReplicaRemove
@@ -39,30 +41,34 @@ type Heartbeat struct {
 // MaxRemoved is the maximum number of entries in Heartbeat.Removed.
 const MaxRemoved = 64
 
-// HeartbeatReply is placement's response to a Heartbeat. It holds the addresses of all nodes, and
-// the changes that the receiving node should make.
+// HeartbeatReply is the placement service's response to a Heartbeat. It holds the addresses of all
+// nodes, and the changes that the receiving node should make.
 type HeartbeatReply struct {
 	Nodes  []base.NodeDescriptor // empty if the node's list is up to date
 	System base.RangeDescriptor  // the descriptor of the system range in the catalogue
-	// Create lists the ranges of which the node should create a replica, and newer configuration
-	// records of the node's chains.
-	Create       []base.RangeDescriptor
-	Remove       []ReplicaRemove
-	Transfer     []allocator.Transfer
-	Describe     []base.RangeID  // ranges whose descriptors placement lacks or has only in an outdated form
-	Resend       bool            // placement missed an earlier heartbeat, so the next one must be full
-	AsOf         base.Timestamp  // the timestamp of the catalogue state on which this response is based
-	Forget       []ReplicaRemove // entries of Heartbeat.Removed that placement will never create again
-	Expelled     bool            // the node has been removed from the cluster
-	Level        uint32          // the feature level that all nodes of the cluster support
-	SnapshotRate uint64          // limit in bytes per second for sending snapshots, and for receiving them
-	// Lease grants the node's chain replicas a lease to serve reads locally. It lasts for 0.9 ×
-	// allocator.LeaseLength from the time at which the node sent the heartbeat. It covers neither
-	// the ranges in Except nor chain records that were installed after the heartbeat.
+	// Create lists the ranges for which the node should create a replica. For a chain replica that
+	// already exists, an entry carries a newer configuration to install.
+	Create   []base.RangeDescriptor
+	Remove   []ReplicaRemove
+	Transfer []allocator.Transfer
+	Describe []base.RangeID // ranges whose current descriptors the placement service needs
+	Resend   bool           // an earlier heartbeat was lost, so the next one must list all replicas
+	AsOf     base.Timestamp // the timestamp of the catalogue state on which this response is based
+	// Forget lists the entries of Heartbeat.Removed whose tombstones the node may delete. The
+	// placement service will never ask the node to create those replicas again.
+	Forget       []ReplicaRemove
+	Expelled     bool   // the node has been removed from the cluster
+	Level        uint32 // the feature level that all nodes of the cluster support
+	SnapshotRate uint64 // bytes per second at which the node may send, and receive, snapshots
+	// Lease allows the node's chain replicas to serve reads locally. The lease lasts for 0.9 ×
+	// allocator.LeaseLength, counted from when the node sent the heartbeat. It does not cover the
+	// ranges in Except. Nor does it cover a chain configuration that the node installed after
+	// sending the heartbeat.
 	Lease  bool
 	Except []base.RangeID
-	// Permissions is the version (rbac.Rules.Changes) of the permissions when the heartbeat
-	// arrived. It is 0 if they have never changed, or if placement could not confirm the version.
+	// Permissions is the version of the access control records (rbac.Rules.Changes) that was
+	// current when the heartbeat arrived. It is 0 if the records have never changed, or if the
+	// placement service could not confirm the version.
 	Permissions uint64
 }
 
@@ -120,8 +126,8 @@ func (x *Heartbeat) read(d *codec.Reader) {
 	x.Removed, x.Stopping = codec.List(d, 2, decodeRemove), d.Bool()
 }
 
-// These are the flags of a replica in a heartbeat. The fields that belong to flagChain follow the
-// common ones, so that only replicas of chains need to send them.
+// These are the flags of a replica in a heartbeat. The chain-specific fields are encoded after the
+// common fields, and only if flagChain is set, so Raft replicas do not send them.
 const (
 	flagLeader = 1 << iota
 	flagActive

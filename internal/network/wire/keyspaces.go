@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// CreateKeyspace asks placement to create a keyspace and its ranges.
+// CreateKeyspace asks the placement service to create a keyspace and its ranges.
 type CreateKeyspace struct {
 	Name        string
 	Protocol    base.Protocol
@@ -20,7 +20,7 @@ type CreateKeyspace struct {
 	Cuts        [][]byte // sorted keys at which the keyspace is initially split into ranges
 	IfNotExists bool
 	catalogue.Domains
-	History *catalogue.History // nil means the default; other values require command.HistoryLevel
+	History *catalogue.History // nil means the default; setting it requires command.HistoryLevel
 }
 
 // AlterKeyspace changes the policy of a keyspace.
@@ -30,10 +30,10 @@ type AlterKeyspace struct {
 	Replicas   *int          // nil means no change
 	SplitBytes *uint64       // nil means no change
 	DomainChange
-	History *catalogue.History // nil means no change; other values require command.HistoryLevel
+	History *catalogue.History // nil means no change; setting it requires command.HistoryLevel
 }
 
-// DeleteKeyspace asks placement to delete a keyspace and its ranges.
+// DeleteKeyspace asks the placement service to delete a keyspace and its ranges.
 type DeleteKeyspace struct {
 	Name string
 }
@@ -85,8 +85,8 @@ func checkProtocol(what string, p base.Protocol) error {
 	return nil
 }
 
-// Check validates the request, except for Replicas. Validate that with CheckReplicas once the
-// keyspace's protocol is known.
+// Check validates all fields except Replicas, whose valid values depend on the keyspace's protocol.
+// Call CheckReplicas once the protocol is known.
 func (x *AlterKeyspace) Check() error {
 	if x.Protocol != 0 {
 		if err := checkProtocol("keyspace", x.Protocol); err != nil {

@@ -52,7 +52,7 @@ type LockKind uint8
 // These are the kinds of locks.
 const (
 	KeyLock   LockKind = 1
-	EventLock LockKind = 2 // a transaction's operations on the events of a partition
+	EventLock LockKind = 2 // locks the events that a transaction changes in one partition
 )
 
 // Oldest sorts the locks in place by age and returns the n oldest.
@@ -82,8 +82,8 @@ func (x *Locks) Decode(b []byte) error {
 }
 
 // PartsRequest asks a node for the state of transaction parts in the ranges that it leads. A part
-// is the subset of a transaction's writes that one range prewrites. Unlike a Probe that a range
-// applies through its log, the request changes nothing.
+// is the set of writes that a transaction prewrites in one range. The request is read-only. It uses
+// the type Probe only to identify the parts, and does not go through the ranges' logs.
 type PartsRequest struct{ Parts []twophase.Probe }
 
 // Append implements Body.
@@ -107,7 +107,7 @@ type Parts struct{ List []Part }
 
 // Part is the state that a range has recorded for its part of a transaction.
 type Part struct {
-	Range base.RangeID   // 0 if the node does not lead the range that contains the part's anchor key
+	Range base.RangeID   // 0 if the node does not lead the range that contains the part's lowest key
 	State twophase.State // 0 if the range has no record of the part
 	Parts []twophase.Part
 }

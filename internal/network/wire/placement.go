@@ -20,7 +20,7 @@ import (
 type PlacementRequest struct {
 	CreateTopic    *CreateTopic
 	AlterTopic     *AlterTopic
-	TopicReady     *catalogue.Topic // reports that all ranges of the topic have received its limits
+	TopicReady     *catalogue.Topic // reports that the topic's limits have reached all of its ranges
 	DeleteTopic    *DeleteTopic
 	CreateGroup    *CreateGroup
 	SetGroup       *catalogue.Group
@@ -38,16 +38,17 @@ type PlacementRequest struct {
 	Reports        bool
 	Survey         bool
 	Chains         bool
-	// Of is a span of range records in the catalogue, which qualifies one of the three queries
-	// above. Reports includes the replicas of these ranges, Survey summarizes the ranges, and
-	// Chains lists those that are chains.
+	// Of is a span of range records in the catalogue. It selects the ranges for these queries:
+	//   - Reports includes the replicas of the selected ranges.
+	//   - Survey summarizes the selected ranges.
+	//   - Chains lists the selected ranges that use chain replication.
 	Of           base.Span
 	Chain        base.RangeID // requests the state of this chain
 	ChainOrder   *allocator.ChainOrder
 	Problems     bool
 	ChangeAccess *ChangeAccess
 	OpenRestored *OpenRestored
-	Fits         *Place // fails with Invalid if the cluster lacks the nodes for this placement
+	Fits         *Place // checks that the cluster's nodes can meet these constraints; else Invalid
 }
 
 // Reads reports whether the request is read-only.
@@ -55,8 +56,8 @@ func (x *PlacementRequest) Reads() bool {
 	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 || x.Fits != nil
 }
 
-// RequiredLevel returns the feature level that a node needs to decode the request, and a
-// description of the feature for error messages. The level is 0 if every node can decode it.
+// RequiredLevel returns the feature level that a node needs to decode the request, or 0 if every
+// node can decode it. The first result names the feature, for error messages.
 func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
 	switch {
 	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||
@@ -82,12 +83,12 @@ type PlacementReply struct {
 	Nodes     []base.NodeDescriptor
 	Reports   []NodeReport
 	Survey    *allocator.Survey
-	Problems  []Problem // problems that placement cannot fix automatically
+	Problems  []Problem // problems that the placement service cannot fix automatically
 	Operators []Operator
-	Settings  []allocator.Setting // the response to both Settings and Set
+	Settings  []allocator.Setting // the response to a request with either the field Settings or Set
 	Bootstrap *catalogue.Bootstrap
 	Chains    []allocator.ChainState
-	Next      []byte // the record key at which the next page of Chains begins; nil after the last page
+	Next      []byte // the catalogue key at which the next page of Chains begins; nil on the last page
 	Loses     string // a sentence that describes the data loss that a ChainOrder causes
 }
 
@@ -100,7 +101,7 @@ type Problem struct {
 	Ranges []base.RangeID
 }
 
-// CreateTopic asks placement to create a topic and its ranges.
+// CreateTopic asks the placement service to create a topic and its ranges.
 type CreateTopic struct {
 	Name        string
 	Partitions  uint32
@@ -179,15 +180,16 @@ func appendSigned(b []byte, n *int64) []byte { return binary.AppendVarint(b, *n)
 
 func readSigned(d *codec.Reader, n *int64) { *n = d.Varint() }
 
-// DeleteTopic asks placement to delete a topic and its ranges.
+// DeleteTopic asks the placement service to delete a topic and its ranges.
 type DeleteTopic struct {
 	Name string
 }
 
-// CreateGroup asks placement to allocate an ID for a new consumer group. The caller then creates
-// the group's cursors, and marks the group as ready with SetGroup. Changes follow the same two
-// steps: the record first gets the next version of the policy, or is marked as deleted, and becomes
-// ready once all partitions have applied the change.
+// CreateGroup asks the placement service to allocate an ID for a new consumer group. The caller
+// then creates the group's cursors, and marks the group as ready with SetGroup.
+//
+// Altering or deleting a group also takes two steps. First, the group's record gets the new policy
+// version or is marked as deleted. The change is complete once all partitions have applied it.
 type CreateGroup struct {
 	Topic     base.TopicID
 	TopicName string
@@ -196,11 +198,12 @@ type CreateGroup struct {
 	Policy    timeline.Policy // every field is set; defaults are already filled in
 }
 
-// Split asks placement to split the range that contains Key, so that a new range starts at Key.
+// Split asks the placement service to split the range that contains Key, so that a new range starts
+// at Key.
 type Split struct {
 	Key []byte // a logical key
-	// SpanEpoch is the range's span epoch as the caller knows it. If a range with a higher epoch
-	// starts at the key, the split has already been done.
+	// SpanEpoch is the version of the range's span as the caller knows it. It makes retries safe:
+	// if a range with a higher SpanEpoch already starts at Key, the split has already been done.
 	SpanEpoch uint64
 }
 
@@ -215,16 +218,16 @@ type NodeVerb uint8
 
 const (
 	DrainNode    NodeVerb = iota + 1 // moves the node's replicas to other nodes
-	DrainLeaders                     // transfers the leadership of its ranges to other nodes
+	DrainLeaders                     // transfers the leadership of the node's ranges to other nodes
 	Undrain                          // cancels a drain
 	RemoveNode                       // removes the node from the cluster
 )
 
-// Operator is a placement operation on one range, such as moving a replica, with its age and
-// progress.
+// Operator is an operation that the placement service runs on one range, such as moving a replica.
+// It includes the operation's age and progress.
 type Operator struct {
 	allocator.Operator
-	Age   time.Duration // time since the current placement leader first saw the operator
+	Age   time.Duration // time since the current leader of the placement service first saw it
 	Stuck bool          // the operator has started but is making no progress
 }
 
@@ -240,7 +243,7 @@ func readOperator(d *codec.Reader, o *Operator) {
 	o.Step, o.Percent, o.Age = int(d.Uvarint()), int(d.Uvarint()), time.Duration(d.Uvarint())
 }
 
-// NodeReport is placement's latest information about a node.
+// NodeReport is the placement service's latest information about a node.
 type NodeReport struct {
 	Node      base.NodeDescriptor
 	Locality  base.Locality
@@ -249,7 +252,7 @@ type NodeReport struct {
 	Heartbeat Heartbeat
 }
 
-// A request to placement begins with one of these kinds. They are sent on the wire; never renumber
+// A PlacementRequest begins with one of these kinds. They are sent on the wire; never renumber
 // them.
 const (
 	adminCreateTopic = iota + 1
@@ -452,10 +455,13 @@ func (x *PlacementReply) Append(b []byte) []byte {
 	return x.appendTrailer(codec.AppendBytes(codec.AppendBytes(b, x.Next), x.Loses))
 }
 
-// appendTrailer appends the two optional parts at the end of the reply. The first holds the
-// keyspace's history policy and the survey's sizes of old versions. The second holds the IDs that
-// the problems mention. A part is omitted unless it or the next part has content, because versions
-// below command.HistoryLevel and command.NamesLevel, respectively, cannot decode them.
+// appendTrailer appends two optional sections at the end of the reply:
+//  1. The keyspace's history policy, and the sizes of old versions in the survey. Decoding this
+//     section requires feature level command.HistoryLevel.
+//  2. The node and range IDs that the problems mention. Decoding this section requires feature
+//     level command.NamesLevel.
+//
+// Empty sections at the end are omitted, so that older nodes can decode the reply.
 func (x *PlacementReply) appendTrailer(b []byte) []byte {
 	end, some := b, int64(0)
 	if x.Keyspace != nil {

@@ -10,22 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// ReadRequest reads from one range, with all reads at the same timestamp. It also specifies the
-// consistency of the reads (K7). By default they are linearizable, at a fresh timestamp. At, Newest
-// and Local select other modes.
+// ReadRequest holds one or more reads of a single range, which are all served at the same
+// timestamp. By default the reads are linearizable and use a fresh timestamp. The fields At, Newest
+// and Local select other consistency modes (K7).
 type ReadRequest struct {
 	Newest  bool // a linearizable read of the newest versions in this one range, without a timestamp
 	Local   bool // reads whatever state the replica has applied, which may be stale
 	Explain bool // requests a ReadInfo in the response
-	// Behind and Age allow bounded staleness in a read of the newest versions. The result may lack
-	// at most Behind writes of the keys, or must have been current at most Age ago. A replica that
-	// cannot guarantee this contacts other replicas, as for a linearizable read.
+	// Behind and Age allow bounded staleness in a read of the newest versions. Behind is the number
+	// of recent writes of the keys that the result may lack. Age is how long ago the result may
+	// last have been current. Meeting either bound is enough. A replica that can guarantee neither
+	// contacts other replicas, as for a linearizable read.
 	Behind uint32
 	Age    time.Duration
 	At     base.Timestamp // reads the state at exactly this timestamp
 	// From is the node whose replica must serve the read. That replica obtains a read index from
-	// other replicas if necessary. With 0, any node may serve the read, but only the leader accepts
-	// reads that need the leader.
+	// other replicas if necessary. With 0, any replica may serve the read, but a follower rejects a
+	// read that needs the leader.
 	From  base.NodeID
 	Reads []Read
 }
@@ -50,8 +51,8 @@ type Read struct {
 	Options mvcc.RangeOptions
 }
 
-// ReadReply is the response to a ReadRequest, with the results in the order of the reads. It also
-// accompanies a Compacted error in the Reply, to report the GC threshold.
+// ReadReply is the response to a ReadRequest, with the results in the order of the reads. A Reply
+// with a Compacted error also carries a ReadReply, to report the GC threshold.
 type ReadReply struct {
 	At          base.Timestamp // the timestamp at which the reads were served
 	GCThreshold base.Timestamp // the range rejects reads below this timestamp (K8)
@@ -64,8 +65,8 @@ type ReadInfo struct {
 	Node   base.NodeID // the node whose replica served the read; 0 if several did
 	Path   ReadPath
 	Age    time.Duration // upper bound of the staleness of the result; -1 if it is unknown
-	Behind uint32        // number of writes of the keys that the result is known to lack
-	Epoch  uint64        // the range's configuration epoch
+	Behind uint32        // number of recent writes of the keys that the result is known to lack
+	Epoch  uint64        // the version of the range's membership (ConfigEpoch)
 }
 
 // ReadPath specifies which other replica, if any, a replica consulted before it served a read. The
@@ -74,10 +75,10 @@ type ReadPath uint8
 
 // These are the read paths.
 const (
-	PathClean  ReadPath = 1 // none, because the replica knew of every write that might be committed
-	PathTail   ReadPath = 2 // the chain's tail, which is the first to learn of commits
+	PathClean  ReadPath = 1 // consulted no replica, because it knew of every possibly committed write
+	PathTail   ReadPath = 2 // consulted the chain's tail, which is the first to learn of commits
 	PathLeader ReadPath = 3
-	PathLocal  ReadPath = 4 // none, so the result may be stale
+	PathLocal  ReadPath = 4 // consulted no replica, and the result may be stale
 
 	ReadPaths = 5 // number of values, including 0
 )
@@ -110,8 +111,8 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	return b
 }
 
-// These flags encode the options that only reads have, and commands never do. They are sent on the
-// wire; never renumber them.
+// These flags encode the read options that only a ReadRequest can have. Reads inside replicated
+// commands never use them. The flags are sent on the wire; never renumber them.
 const (
 	optionHistory = 1 << iota
 	optionWriter

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A replication message begins with its protocol and with these flags, which specify the optional
-// parts that follow its header fields and its body. They are sent on the wire; never renumber them.
+// A replication message begins with a protocol byte and a byte of these flags. The flags specify
+// which optional sections follow the message's body. They are sent on the wire; never renumber
+// them.
 const (
 	hasEntries = 1 << iota
 	hasSnapshot
@@ -63,9 +64,9 @@ func replicationSize(m *replication.Message) int {
 	return n
 }
 
-// Entries are delta-encoded, because most have the same term as their predecessor and the next
-// index. Each entry begins with its type and these two flags. The differences from the expected
-// index and term follow only if they are not 0, and the data comes last.
+// Entries are delta-encoded. An entry is expected to have the same term as the previous entry, and
+// the next index. Each entry begins with its type and these two flags. If the index or the term is
+// not as expected, its flag is set and the difference follows. The entry's data comes last.
 const (
 	entryIndexDiffers = 1 << iota
 	entryTermDiffers

@@ -5,8 +5,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Reservation asks a range's leader to reserve keys for a transaction, so that it takes priority
-// over other writers. A request without spans releases the transaction's reservation.
+// Reservation asks a range's leader to reserve keys for a transaction, which then takes priority
+// over other writers of those keys. A request without spans releases the transaction's reservation.
 type Reservation struct {
 	First, Request base.RequestID // request IDs of the transaction's first and current attempts
 	Spans          []base.Span    // sorted and not overlapping

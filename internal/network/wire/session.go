@@ -11,22 +11,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SessionOpen opens a delivery session, which is a gateway's subscription at the leader of a range
-// (E7). The range is the one in the Call, and the gateway is the sender. The gateway also sends it
-// to refresh an open session. The response is a SessionOpened.
+// SessionOpen opens a delivery session: a subscription through which a range's leader sends events
+// to a gateway (E7). The gateway sends this message to the leader of the range in Call.Range. It
+// sends the message again to refresh an open session. The response is a SessionOpened.
 type SessionOpen struct {
-	Session    uint64 // the session ID; chosen by the gateway and unique within it
+	Session    uint64 // the session ID; chosen by the gateway, and unique among its sessions
 	Topic      base.TopicID
 	Partitions []base.Partition
 	Group      base.GroupID
-	Granted    uint64 // credits: the total number of deliveries allowed since the session began
-	Refresh    bool   // refreshes an existing session; the leader rejects it if the session is not open
-	Taken      uint64 // the application has received all deliveries with a lower number
+	Granted    uint64 // flow control credits: total deliveries allowed since the session began
+	Refresh    bool   // refreshes an open session; the leader rejects this if the session has ended
+	Taken      uint64 // the application has received all deliveries numbered below this value
 	Returned   []Numbers
 	Extended   []Extension
-	// Heartbeat is a liveness counter that increases whenever the application receives an event
-	// from any range or extends a deadline. 0 means unknown. It requires feature level
-	// command.TakenLevel.
+	// Heartbeat is a counter that shows that the subscribing application is alive. It increases
+	// whenever the application extends an ack deadline, or receives an event from any range. 0
+	// means unknown. The field requires feature level command.TakenLevel.
 	Heartbeat uint64
 }
 
@@ -114,7 +114,7 @@ type Pause uint8
 const (
 	NotPaused  Pause = 0
 	Paused     Pause = 1 // a user paused the group
-	WindowFull Pause = 2 // too many events are acked after one that is still unacked
+	WindowFull Pause = 2 // too many events have been acked ahead of the oldest unacked event
 	RetryFull  Pause = 3 // the group's retry list is full
 	MemoryFull Pause = 4 // the leader's node tracks too many events across all groups
 	Pauses     Pause = 5 // number of values
@@ -145,11 +145,12 @@ func (x *SessionOpened) Decode(b []byte) error {
 type DeliveryStatus struct {
 	Partition base.Partition
 	Members   uint32 // subscriptions that can receive the partition's events
-	InFlight  uint32 // events that were delivered to members and are not settled yet
-	Pause     Pause  // why the members receive no new events, if they do not
+	InFlight  uint32 // events that were delivered to members but not yet acked or nacked
+	Pause     Pause  // the reason why delivery of new events is paused, or NotPaused
 }
 
-// Flight describes an event that has been delivered to a member of a group and is not settled yet.
+// Flight describes an in-flight event: it was delivered to a member of a consumer group, and has
+// not been acked or nacked yet.
 type Flight struct {
 	Group   base.GroupID
 	SinceMS int64 // the time of the delivery
@@ -189,15 +190,16 @@ func (x *DeliveryStatuses) Decode(b []byte) error {
 type SessionClose struct {
 	Session  uint64
 	Returned []Numbers // deliveries that never reached the group member
-	Left     bool      // the member left gracefully; set only by older gateways that do not send Taken
-	// Taken is a delivery number: the application has received exactly the deliveries below it. It
-	// may also be AllTaken.
+	Left     bool      // the member left gracefully; set only by old gateways that lack the field Taken
+	// Taken is the number of the first delivery that the application has not received. The
+	// application has received all earlier deliveries, and no later ones. The special value
+	// AllTaken is also allowed.
 	Taken uint64
 }
 
-// AllTaken is the value of SessionClose.Taken when the application may have received all
-// deliveries. It is encoded by omitting the field, and is the only value that nodes below
-// command.TakenLevel understand.
+// AllTaken is the value of SessionClose.Taken that means that the application may have received
+// every delivery. It is encoded by omitting the field. Nodes below feature level command.TakenLevel
+// understand no other value.
 const AllTaken = math.MaxUint64
 
 // Append implements Body.
@@ -224,18 +226,18 @@ func (x *SessionClose) Decode(b []byte) error {
 
 // SessionEvents delivers a batch of events from a range's leader to a gateway.
 type SessionEvents struct {
-	First      uint64 // the first delivery's number within the session, so that the gateway can detect gaps
+	First      uint64 // number of the batch's first delivery; lets the gateway detect lost batches
 	Deliveries []Delivery
 }
 
 // Delivery is one delivery of an event to a consumer group.
 type Delivery struct {
 	Partition  base.PartitionID
-	Generation uint64 // the group's generation; acks and nacks echo it
-	Attempt    uint32 // 1 for the first delivery; nacks echo it
+	Generation uint64 // the consumer group's generation; acks and nacks must repeat it
+	Attempt    uint32 // 1 for the event's first delivery; nacks must repeat it
 	Failures   uint32 // number of earlier nacks and missed ack deadlines
 	DeadlineMS int64  // time allowed for the ack, counted from when the application receives the event
-	Replayed   bool   // the group had already settled the event, and must process it again
+	Replayed   bool   // the group had already finished with the event, but must process it again
 	Event      timeline.Event
 }
 

@@ -13,9 +13,9 @@ const SeriesStep = 10 * time.Second
 // Stats is the response to MethodStats. It holds a node's recent metrics, and the lag of the
 // consumer groups in the ranges that the node leads.
 type Stats struct {
-	Step   int64 // index of the last point in the series, in SeriesSteps since 1970 in oracle time
+	Step   int64 // time of each series' last point, in units of SeriesStep since 1970 (oracle time)
 	Series []Series
-	Groups []GroupLag // the groups with the most lag; a final entry without a name sums up all others
+	Groups []GroupLag // the groups with the most lag; a last, unnamed entry sums up the other groups
 }
 
 // Series holds the most recent points of a metric, the oldest first.
@@ -81,12 +81,13 @@ type GroupHourRequest struct{ Topic, Group string }
 
 // GroupHour is the response to a GroupHourRequest. It holds one node's statistics for the group.
 type GroupHour struct {
-	Minute  int64         // index of the last minute, in minutes since 1970 in oracle time
+	Minute  int64         // time of the last entry of Minutes, in minutes since 1970 (oracle time)
 	Minutes []GroupMinute // the oldest first; empty if the node has no statistics for the group
 }
 
-// GroupMinute holds one minute of a node's statistics for a consumer group: the deliveries and acks
-// of the node's clients, and the lag at the end of the minute in the ranges that the node leads.
+// GroupMinute holds one minute of a node's statistics for a consumer group. Delivered and Acked
+// count events of this node's clients. Lag is measured at the end of the minute, in the ranges that
+// this node leads.
 type GroupMinute struct {
 	Delivered, Acked uint32
 	Lag              uint32

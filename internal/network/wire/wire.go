@@ -17,7 +17,7 @@ type Message struct {
 
 // Call is an RPC request to another node, or a one-way notification if its method has no reply.
 type Call struct {
-	ID     uint64 // chosen by the caller; the reply, or later messages of the session, echo it
+	ID     uint64 // chosen by the caller; repeated in the reply and in later messages of a session
 	Method Method
 	Range  base.RangeID // 0 if the method is not about one range
 	Body   []byte       // an encoded Body, whose type depends on Method
@@ -46,14 +46,14 @@ const (
 	MethodReadIndex   Method = 2 // body: ReadIndex; reply: ReadIndexReply
 	MethodTimestamps  Method = 3 // body: Timestamps, sent to the oracle; reply: TimestampsReply
 	MethodClockSample Method = 4 // no body; reply: ClockSampleReply
-	// body: ReplicaCreate; reply: empty, once the replica exists or has installed the configuration
-	// record of its chain
+	// body: ReplicaCreate; reply: empty, sent once the replica exists. An existing chain replica
+	// replies once it has installed the configuration in the request.
 	MethodReplicaCreate   Method = 5
 	MethodReplicaRemove   Method = 6  // body: ReplicaRemove
 	MethodHeartbeat       Method = 7  // body: Heartbeat; reply: HeartbeatReply
 	MethodSnapshotFile    Method = 8  // body: SnapshotFile; reply: empty
-	MethodRead            Method = 9  // body: ReadRequest, sent to the leader; reply: ReadReply
-	MethodPlacement       Method = 10 // body: PlacementRequest, sent to placement; reply: PlacementReply
+	MethodRead            Method = 9  // body: ReadRequest, sent to a node with a replica; reply: ReadReply
+	MethodPlacement       Method = 10 // body: PlacementRequest; reply: PlacementReply
 	MethodSnapshotRequest Method = 11 // body: SnapshotRequest; reply: empty, and the snapshot follows
 	MethodChangeMembers   Method = 12 // body: replication.Change; reply: empty, once it is applied
 	MethodSplitKey        Method = 13 // no body; reply: the logical key that splits the range's data in half
@@ -64,10 +64,10 @@ const (
 	MethodSessionClose     Method = 18 // body: SessionClose; reply: empty
 	MethodSessionEvents    Method = 19 // body: SessionEvents; leader to gateway; ID is the session; no reply
 	MethodSessionEnd       Method = 20 // body: SessionEnd; leader to gateway; ID is the session; no reply
-	MethodFence            Method = 21 // body: Fence; reply: empty if the fence is already durable
+	MethodFence            Method = 21 // body: Fence; reply: empty if the replica has already persisted the fence
 	MethodSeal             Method = 22 // body: replication.Seal; reply: empty, once it is applied
-	// body: EndRanges; reply: RangesEnded, sent immediately, so the caller polls until it lists all
-	// ranges
+	// body: EndRanges; reply: RangesEnded. The node replies without waiting, so the caller repeats
+	// the call until the reply lists all ranges.
 	MethodEndRanges   Method = 23
 	MethodStats       Method = 24 // no body; reply: Stats
 	MethodGroupHour   Method = 25 // body: GroupHourRequest; reply: GroupHour

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Bootstrap lists the founding nodes of a cluster. Each founding node stores it, and needs nothing
-// else to create the initial ranges.
+// Bootstrap lists the founding nodes of a cluster. Each founding node stores a copy, which is all
+// that the node needs to create the initial ranges.
 type Bootstrap struct {
 	Cluster base.ClusterID        `json:"cluster"`
 	Nodes   []base.NodeDescriptor `json:"nodes"` // sorted by node ID, starting at 1
@@ -39,7 +39,7 @@ func DefaultReplicas(nodes int) int {
 }
 
 // Ranges returns the initial ranges: the system range and one range for the default keyspace. If
-// they have several replicas, their initial leaders are on different nodes.
+// the ranges have several replicas, the two ranges start with their leaders on different nodes.
 func (b *Bootstrap) Ranges() []base.RangeDescriptor {
 	ids := make([]base.NodeID, len(b.Nodes))
 	for i, n := range b.Nodes {

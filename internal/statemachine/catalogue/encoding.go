@@ -18,9 +18,9 @@ type Table[T any] struct {
 	description string
 	append      func([]byte, *T) []byte
 	read        func(*codec.Reader, *T)
-	// addedBytes is the encoded size, when empty, of the trailing fields that the current format
-	// added. Decode reads a record of the previous format by appending that many zero bytes. 0
-	// means that no previous format is supported.
+	// addedBytes lets Decode read records of the previous format, which lack some trailing fields.
+	// It is the number of zero bytes that Decode appends to such a record, so that the missing
+	// fields decode as empty. 0 means that no previous format is supported.
 	addedBytes int
 }
 
@@ -98,9 +98,9 @@ func ReadKeyspace(r *codec.Reader, k *Keyspace) {
 	ReadDomains(r, &k.Domains)
 }
 
-// appendKeyspace appends a keyspace followed by its history policy. It omits the policy if history
-// has always been kept forever. Older versions of Almanac support no other policy, so they can
-// decode every record that they may encounter.
+// appendKeyspace appends a keyspace followed by its history policy. It omits the policy if the
+// keyspace has always kept its history forever. That keeps the record readable for older versions
+// of Almanac, which support only that policy.
 func appendKeyspace(b []byte, k *Keyspace) []byte {
 	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 {
 		b = binary.AppendVarint(b, int64(k.History))

@@ -6,8 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// History is how long a keyspace retains a version of a key after a newer version has replaced it,
-// in milliseconds. The values are stored on disk and appear in the API.
+// History is a keyspace's retention period for old MVCC versions, in milliseconds. The period
+// starts when a newer version of the key is written. The values are stored on disk and appear in
+// the API.
 type History int64
 
 const (
@@ -22,8 +23,8 @@ const (
 	maxHistory History = 1 << 45
 )
 
-// startMS returns the time since which the policy guarantees that all versions are retained, in ms
-// since 1970.
+// startMS returns the start of the period in which the policy guarantees that all versions are
+// retained. The result is in ms since 1970.
 func (h History) startMS(nowMS int64) int64 {
 	switch h {
 	case HistoryForever:
@@ -34,9 +35,11 @@ func (h History) startMS(nowMS int64) int64 {
 	return nowMS - int64(h)
 }
 
-// Alter changes the history policy of a keyspace. A range may still apply, after any delay, a GC
-// threshold that the previous policy allowed. A longer history is therefore complete only from the
-// start of the previous one, which Alter records in SinceMS.
+// Alter changes the history policy of a keyspace.
+//
+// A longer history cannot cover versions that the previous policy allowed to be deleted. Even if
+// those versions still exist, a range may delete them at any later time. Alter therefore records in
+// SinceMS the time from which the history is complete.
 func (k *Keyspace) Alter(h History, nowMS int64) {
 	since := max(k.SinceMS, k.History.startMS(nowMS))
 	if k.History, k.SinceMS = h, since; since <= h.startMS(nowMS) {

@@ -32,8 +32,9 @@ type Memory struct {
 
 	Changes uint64 // number of calls of Put and Delete
 
-	// RangeChanged, if set, is called after each change of a range's record, with the old and the
-	// new descriptor. was is nil for a new record, and is is nil for a deleted one.
+	// RangeChanged, if set, is called after each change of a range's record. The first argument is
+	// the old descriptor, or nil if the record is new. The second is the new descriptor, or nil if
+	// the record was deleted.
 	RangeChanged func(was, is *base.RangeDescriptor)
 
 	// These maps index the records by ID.
@@ -81,8 +82,10 @@ func NewMemory() *Memory {
 }
 
 // index returns a map of a table's records by ID, and a change callback that keeps the map current.
-// A record may be overwritten after its ID has been stored under another key, as in a split, so the
-// callback removes an entry only if it still points to the old record.
+//
+// An ID can move to another key before its old record is overwritten, as happens when a range
+// splits. The callback therefore removes a map entry only if the entry still points to the old
+// record.
 func index[K comparable, T any](id func(*T) K) (map[K]*T, func(was, is *T)) {
 	all := make(map[K]*T)
 	return all, func(was, is *T) {
@@ -107,7 +110,7 @@ func (m *Memory) Topic(id base.TopicID) *Topic { return m.topics[id] }
 // Keyspace returns the keyspace with the given ID, or nil.
 func (m *Memory) Keyspace(id base.KeyspaceID) *Keyspace { return m.keyspaces[id] }
 
-// Deleting reports whether the deletion has been requested and is not complete yet.
+// Deleting reports whether the topic or keyspace that d identifies is being deleted.
 func (m *Memory) Deleting(d Deletion) bool { return m.Deletions.Get(DeletionKey(d)) != nil }
 
 // AccessSnapshot returns a snapshot of the access control records.
@@ -229,8 +232,9 @@ func (r *Rows[T]) notifyChanged(was, is *T) {
 	}
 }
 
-// Protocol returns the replication protocol that the policy of a range requires. If the policy
-// specifies none, it returns the range's current protocol.
+// Protocol returns the replication protocol that a range should use according to the policy of its
+// topic or keyspace. If the policy specifies no protocol, the result is the range's current
+// protocol.
 func (m *Memory) Protocol(d *base.RangeDescriptor) base.Protocol {
 	if t := m.Topic(d.Topic); t != nil {
 		return cmp.Or(t.Protocol, d.Protocol)

@@ -60,8 +60,8 @@ func UnknownTopic(name string) *fault.Error {
 const (
 	// MaxDedupWindowMS is the longest dedup window of a topic: 365 days.
 	MaxDedupWindowMS = 365 * 24 * 3600 * 1000
-	// maxHorizonMS bounds the scheduling delay and the retention time. It is roughly the time until
-	// the latest due time that can be represented.
+	// maxHorizonMS is the upper limit for a topic's maximum scheduling delay and for its retention
+	// time. It is roughly the time from now until the latest due time that can be represented.
 	maxHorizonMS = 1 << 45
 )
 

@@ -9,19 +9,22 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// tableOrigin is keyed by topic ID, then keyspace ID, so the records of keyspaces are adjacent.
+// tableOrigin is keyed by topic ID, then keyspace ID. A keyspace's record has topic ID 0, so the
+// records of all keyspaces are adjacent.
 const tableOrigin = "origin/"
 
-// Origin records the restore that filled a keyspace or topic. Gateways write it, and placement does
-// not read it. When placement deletes a keyspace, it leaves a record with only the keyspace's ID
-// and name, because event guards may still contain the ID.
+// Origin records which restore filled a keyspace or topic. Gateways write these records.
+//
+// The placement service does not read them, but it writes an Origin when it deletes a keyspace.
+// That record holds only the keyspace's ID and name. It is needed because event guards may still
+// refer to the deleted keyspace by ID.
 type Origin struct {
 	Keyspace base.KeyspaceID // 0 for a topic
 	Topic    base.TopicID    // 0 for a keyspace
 	Name     string          // the name of the keyspace or topic once the restore is complete
 	Source   Source
 	Guards   uint64         // hash of the keyspace IDs that the restore writes into event guards
-	Opened   base.Timestamp // when its ranges were opened to clients; 0 while they are loading
+	Opened   base.Timestamp // when the restored ranges were opened to clients; 0 while they are loading
 }
 
 // InterimSuffix is appended to the name of a keyspace or topic until its restore is complete.
@@ -30,7 +33,7 @@ const InterimSuffix = " (being restored)"
 // Source identifies the data that a restore loads.
 type Source struct {
 	Backup base.Timestamp // the backup timestamp
-	Until  base.Timestamp // later versions are not restored
+	Until  base.Timestamp // versions written after this timestamp are not restored
 	ID     uint64         // ID of the keyspace or topic in the backup
 }
 
@@ -49,7 +52,8 @@ func readOrigin(r *codec.Reader, o *Origin) {
 	o.Guards, o.Opened = r.Uvarint(), base.Timestamp(r.Uvarint())
 }
 
-// OriginKey returns the key of the Origin of a keyspace or topic. The other ID must be 0.
+// OriginKey returns the key of the Origin record of a keyspace or topic. Exactly one of the two IDs
+// must be non-zero.
 func OriginKey(ks base.KeyspaceID, t base.TopicID) []byte {
 	return orderedID(tableOrigin, uint64(t), uint64(ks))
 }
@@ -60,12 +64,13 @@ func KeyspaceOriginsSpan() base.Span {
 	return base.Span{Start: start, End: base.PrefixEnd(start)}
 }
 
-// nameRefBit marks name references. Real keyspace IDs are range IDs, which never get this large.
+// nameRefBit is set in every ID that NameRef returns. A real keyspace ID never has this bit,
+// because it is a range ID, and range IDs never get this large.
 const nameRefBit = 1 << 62
 
-// NameRef returns an ID that refers to whichever keyspace has the given name. A restore writes it
-// into event guards whose keyspace does not exist in the cluster yet. The result is stored on disk,
-// so this function must never change.
+// NameRef returns a placeholder ID that refers to a keyspace by name. A restore writes this ID into
+// an event guard if the guard's keyspace does not exist in the cluster yet. The result is stored on
+// disk, so this function must never change.
 func NameRef(name string) base.KeyspaceID {
 	sum := sha256.Sum256([]byte(name))
 	return base.KeyspaceID(nameRefBit | binary.BigEndian.Uint64(sum[:])>>2)
@@ -74,12 +79,14 @@ func NameRef(name string) base.KeyspaceID {
 // IsNameRef reports whether id is a result of NameRef.
 func IsNameRef(id base.KeyspaceID) bool { return id&nameRefBit != 0 }
 
-// Successors maps the IDs of deleted keyspaces to the existing keyspaces that were restored, or are
-// being restored, under their names. origins must be sorted by ID.
+// Successors maps the ID of each deleted keyspace to the ID of its successor. The successor is the
+// existing keyspace that was restored, or is being restored, under the same name. origins must be
+// sorted by ID.
 //
-// If the last deleted keyspace of a name was an unfinished restore, the event guards that refer to
-// it keep waiting. Its successor is then any keyspace of that name or, while there is none, the
-// NameRef of the name.
+// There is a special case if the most recently deleted keyspace of a name was an unfinished
+// restore. The event guards that refer to that keyspace keep waiting for a replacement, so any
+// keyspace with that name counts as the successor. Until such a keyspace exists, the successor is
+// the placeholder NameRef(name).
 func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.KeyspaceID {
 	names := make(map[base.KeyspaceID]string, len(existing))
 	for i := range existing {

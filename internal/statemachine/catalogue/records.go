@@ -1,6 +1,7 @@
-// Package catalogue defines the cluster's metadata records, which are stored in the system range:
-// the cluster, its nodes, keyspaces, topics, groups and ranges, with their keys and their encoding.
-// Placement writes the records, and routers and gateways read them. The package itself does no I/O.
+// Package catalogue defines the cluster's metadata records, with their keys and their encoding. The
+// records describe the cluster, its nodes, keyspaces, topics, consumer groups and ranges, and are
+// stored in the system range. The placement service writes the records, and routers and gateways
+// read them. The package itself does no I/O.
 package catalogue
 
 import (
@@ -19,8 +20,8 @@ const (
 	tableGCThreshold = "horizon/"  // keyed by keyspace ID
 	tableTopic       = "topic/"    // keyed by name
 	tableGroup       = "group/"    // keyed by topic ID, then name
-	tableRange       = "range/"    // keyed by the span's end, so that a seek finds a key's range
-	tableDropped     = "dropped/"  // keyed by range ID; kept until all its replicas are destroyed
+	tableRange       = "range/"    // keyed by the range's end key, so that a seek finds a key's range
+	tableDropped     = "dropped/"  // keyed by range ID; kept until the range's replicas are destroyed
 	tableMove        = "move/"     // keyed by range ID; kept until the move is done or impossible
 	tableSetting     = "setting/"  // keyed by name
 	tableDrain       = "drain/"    // keyed by node ID; kept until the node is undrained or removed
@@ -43,7 +44,7 @@ type Cluster struct {
 type Node struct {
 	base.NodeDescriptor
 	Locality base.Locality
-	Level    uint32 // the highest feature level that the node supports (K12); 0 until it has reported
+	Level    uint32 // the highest feature level that the node supports (K12); 0 if not reported yet
 }
 
 // Counters allocates IDs. Each field holds the next unused ID of its kind.
@@ -54,8 +55,8 @@ type Counters struct {
 	Group base.GroupID
 }
 
-// Keyspace is the record of a keyspace and its policy. Its ID is the ID of its first range, so it
-// is never reused.
+// Keyspace is the record of a keyspace and its policy. A keyspace takes the ID of its first range.
+// Range IDs are never reused, so neither are keyspace IDs.
 type Keyspace struct {
 	ID       base.KeyspaceID
 	Name     string
@@ -65,8 +66,9 @@ type Keyspace struct {
 	SplitBytes uint64
 	Domains
 	History History
-	// SinceMS is the time since which the history is complete, in ms since 1970. It is set if the
-	// keyspace used to have a shorter history, and is 0 otherwise.
+	// SinceMS is set if the keyspace used to have a shorter History, and is 0 otherwise. Versions
+	// from before this time, in ms since 1970, may be missing even if the current History covers
+	// them.
 	SinceMS int64
 }
 
@@ -77,8 +79,8 @@ type Domains struct {
 	LeadersIn string // replicas on nodes with this label are preferred as leaders
 }
 
-// GCThreshold is the record of the GC threshold that every range of a keyspace has reached (K8).
-// Routers write it.
+// GCThreshold records that the GC threshold of every range of a keyspace has reached the timestamp
+// At (K8). Routers write this record.
 type GCThreshold struct{ At base.Timestamp }
 
 // Topic is the record of a topic and its policy.
@@ -112,7 +114,7 @@ type Group struct {
 	Start   timeline.Start
 	Policy  timeline.Policy // every field is set; defaults are already filled in
 	Ready   bool            // every partition has the group's cursor and policy
-	Deleted bool            // the group is being removed from the partitions; this record is deleted last
+	Deleted bool            // the group is being deleted; this record stays until no partition has the group
 }
 
 // Drain records a user's request to move replicas or leadership off a node.
@@ -122,7 +124,7 @@ type Drain struct {
 	OnlyLeaders bool
 }
 
-// Deletion records a user's request to delete a topic or a keyspace. The other ID is 0.
+// Deletion records a user's request to delete a topic or a keyspace. Exactly one field is non-zero.
 type Deletion struct {
 	Keyspace base.KeyspaceID
 	Topic    base.TopicID
@@ -133,8 +135,8 @@ type Move struct {
 	Range base.RangeID
 	From  base.NodeID // the node that loses its replica; 0 if none does
 	To    base.NodeID
-	// Position is the position in the chain that the replica on To takes once it has caught up,
-	// where 1 is the head. It is 0 for a plain move of a replica or of the leadership.
+	// Position is the place in the chain that the new replica takes once it has caught up. Position
+	// 1 is the head. 0 means an ordinary move of a replica or of the leadership.
 	Position uint8
 }
 
@@ -203,8 +205,8 @@ func RangeKey(s base.Span) []byte { return append(systemKey(tableRange), s.End..
 // RangesSpan returns the span of all range records.
 func RangesSpan() base.Span { return tableSpan(tableRange) }
 
-// RangesAfter returns the span of the records of all ranges that end after key. The first of them
-// is the only one that can contain key.
+// RangesAfter returns the catalogue span that holds the records of all ranges that end after the
+// given key. Only the first of those ranges can contain the key.
 func RangesAfter(key []byte) base.Span {
 	s := tableSpan(tableRange)
 	s.Start = append(append(s.Start, key...), 0)
@@ -214,8 +216,8 @@ func RangesAfter(key []byte) base.Span {
 // Span returns the logical span of a topic's partitions.
 func (t *Topic) Span() base.Span { return keys.PartitionSpan(t.ID, 0, base.Partition(t.Partitions)) }
 
-// Limit sets the limits of a topic. If they change, it increases their version and records that
-// they must be propagated to the ranges.
+// Limit sets the limits of a topic. If the new limits differ, Limit increases their version and
+// records that the topic's ranges do not have them yet.
 func (t *Topic) Limit(p base.TopicPolicy) {
 	if p.Version = t.Limits.Version; p != t.Limits {
 		p.Version++
@@ -233,8 +235,8 @@ func (t *Topic) Enforced() base.TopicPolicy {
 	return p
 }
 
-// RangesOf returns the span of the records of the ranges that make up whole. whole must begin and
-// end at range boundaries.
+// RangesOf returns the catalogue span that holds the records of all ranges within the given span.
+// The given span must begin and end at range boundaries.
 func RangesOf(whole base.Span) base.Span {
 	return base.Span{Start: RangesAfter(whole.Start).Start, End: append(RangeKey(whole), 0)}
 }

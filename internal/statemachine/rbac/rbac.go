@@ -25,8 +25,9 @@ const (
 	View                        // view the state of the cluster
 	Admin                       // administer the cluster, including users and permissions
 
-	// See allows a user to know that a topic or keyspace exists. It cannot be granted on its own.
-	// Every other action on a topic or keyspace implies it, and View implies it for all of them.
+	// See allows a user to know that a topic or keyspace exists. It cannot be granted directly. Any
+	// grant on a topic or keyspace implies See on that topic or keyspace. View implies See on every
+	// topic and keyspace.
 	See
 )
 
@@ -50,8 +51,8 @@ func (a Action) onCluster() bool { return a == View || a == Admin }
 // onKeys reports whether the action applies to keys.
 func (a Action) onKeys() bool { return a == Read || a == Write }
 
-// Grant is an action on a resource: keys, topics or the cluster. It describes both a permission
-// that a user has and a permission that a call needs.
+// Grant is an action on a resource: keys, topics or the cluster. The type is used both for the
+// permissions that a user has and for the permissions that a call needs.
 type Grant struct {
 	Action   Action
 	Keyspace string    // the keyspace of the keys; "" if the grant is on topics or on the cluster
@@ -74,8 +75,8 @@ func OnCluster(a Action) Grant { return Grant{Action: a} }
 type Permissions struct {
 	all   bool
 	views bool
-	// spans is indexed by action and keyspace. Each list is sorted, and its spans neither overlap
-	// nor are adjacent.
+	// spans is indexed by action and keyspace. The spans in each list are sorted, and do not
+	// overlap or touch.
 	spans [See + 1]map[string][]base.Span
 }
 
@@ -129,9 +130,11 @@ func (r *Permissions) Allow(need Grant) bool {
 	return i >= 0 && spans[i].Contains(need.Span)
 }
 
-// Part narrows the span of need so that it reaches from the first to the last key on which the
-// action is permitted. Keys in between may still be forbidden. ok is false if no key is permitted.
-// Each bound of the result is either the bound of a grant or a key that is itself permitted.
+// Part trims forbidden keys from both ends of need.Span. The result reaches from the first to the
+// last key on which need.Action is permitted, but keys in between may still be forbidden. ok is
+// false if no key is permitted.
+//
+// Each bound of the result is either a bound of one of the grants, or a permitted key.
 func (r *Permissions) Part(need Grant) (part base.Span, ok bool) {
 	part = need.Span
 	if r.all {

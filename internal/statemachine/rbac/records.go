@@ -20,16 +20,16 @@ const (
 const (
 	// Root is the superuser, who has all permissions.
 	Root = "root"
-	// Anonymous is the user of callers without credentials. It has no permissions unless a user
-	// record with this name grants some.
+	// Anonymous is the user name that is given to callers without credentials. Those callers have
+	// no permissions, unless a user with this name is created and given grants.
 	Anonymous = "anonymous"
 	// nodeName is the name with which nodes authenticate to each other.
 	nodeName = "node"
 )
 
-// Rules is the record that holds the global state of access control. On specifies whether access
-// control is enabled. Changes counts the changes to users, roles, tokens and this record, and
-// serves as the version of all of them.
+// Rules is the record that holds the global state of access control. The field On is set while
+// access control is enabled. The field Changes is the version of all access control records: it
+// increases with every change to a user, a role, a token or this record.
 type Rules struct {
 	On      bool
 	Changes uint64
@@ -42,8 +42,9 @@ type Secret struct {
 	Key    [32]byte
 }
 
-// MaxSecrets is the number of secrets that are valid at the same time. A new secret replaces the
-// oldest one, so all tokens that the oldest one signed must have expired by then.
+// MaxSecrets is the number of signing secrets that are valid at the same time. Adding a secret
+// beyond this number drops the oldest secret. All tokens signed with the oldest secret must have
+// expired by then.
 const MaxSecrets = 2
 
 // User is the record of a user and its permissions.
@@ -51,14 +52,16 @@ type User struct {
 	Name   string
 	Grants []Grant
 	Roles  []string
-	Since  uint64 // the user's tokens are valid only if they were created at this Rules.Changes or later
+	// Since revokes the user's older tokens. It is a value of Rules.Changes, and tokens that were
+	// created at a lower value are invalid.
+	Since uint64
 	// Password is a bcrypt hash. It is empty if the user has no password.
 	Password []byte
 	// SinceMS is the time at which the user's certificates were revoked, in ms since 1970. Only
 	// certificates that were issued later are valid. 0 means that none were revoked.
 	SinceMS int64
-	// Deleted marks a tombstone. It preserves SinceMS in case a user with the same name is created
-	// later.
+	// Deleted marks the record as the tombstone of a deleted user. The tombstone preserves SinceMS,
+	// so that revoked certificates stay invalid if a user with the same name is created later.
 	Deleted bool
 }
 
@@ -129,8 +132,8 @@ type Snapshot struct {
 	DeletedUsers map[string]*User // tombstones of deleted users; at most MaxUsers
 	byHash       map[[32]byte]*Token
 
-	// AsOfMS is the time at which the records were read in preparation for a change, in ms since
-	// 1970.
+	// AsOfMS is the time at which the records were read, in ms since 1970. It is set when the
+	// records are read in order to change them.
 	AsOfMS int64
 }
 
@@ -160,8 +163,9 @@ func NewSnapshot(rules Rules, users []*User, roles []*Role, tokens []*Token) *Sn
 	return b
 }
 
-// User returns a copy of a user's record, or false if there is no such user. Root always exists:
-// without a stored record it has no password and no roles, and its revocations remain in force.
+// User returns a copy of a user's record, or false if there is no such user. The user root always
+// exists. If root has no stored record, the result has no password and no roles, but earlier
+// revocations of root's credentials still apply.
 func (b *Snapshot) User(name string) (User, bool) {
 	if u := b.Users[name]; u != nil {
 		return *u, true
@@ -176,8 +180,8 @@ func (b *Snapshot) User(name string) (User, bool) {
 	return root, true
 }
 
-// Taken reports whether adding a user of this name would overwrite another. A record of root that
-// holds only revocations is equivalent to none.
+// Taken reports whether a user with this name already exists, so that the name cannot be added. The
+// user root counts as existing only if it has a password or roles.
 func (b *Snapshot) Taken(name string) bool {
 	u := b.Users[name]
 	return u != nil && (name != Root || len(u.Password) > 0 || len(u.Roles) > 0)
@@ -255,8 +259,8 @@ func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	return t, nil
 }
 
-// Certified returns an error if the user's certificate that was issued at madeMS, in ms since 1970,
-// has been revoked.
+// Certified returns an error if a user's certificate has been revoked. madeMS is the time at which
+// the certificate was issued, in ms since 1970.
 func (b *Snapshot) Certified(user string, madeMS int64) error {
 	u := cmp.Or(b.Users[user], b.DeletedUsers[user])
 	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS {
@@ -293,7 +297,8 @@ func (c *Caller) May(needs ...Grant) error {
 	return nil
 }
 
-// Admitted returns an error if the caller has no credentials and the user anonymous has no grants.
+// Admitted returns an error if the caller has no credentials. As an exception, it accepts such a
+// caller if the user "anonymous" has any grant.
 func (c *Caller) Admitted() error {
 	if c.User != Anonymous || !c.Permissions.empty() {
 		return nil
@@ -310,8 +315,8 @@ func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 	return need.Span, ok
 }
 
-// Grants returns the caller's effective grants. Root's unrestricted permissions are not represented
-// as grants.
+// Grants returns the caller's effective grants. For root, the list is empty unless the token is
+// restricted, because root's permissions do not come from grants.
 func (c *Caller) Grants() []Grant {
 	if c.Restriction == nil {
 		return c.Permissions.Grants()

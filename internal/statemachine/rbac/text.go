@@ -12,12 +12,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// String returns the grant as users write it: read:shop/orders/17, read:shop/orders/*,
-// write:shop/[a,m), manage:shop/*, publish:mail-*, view. Characters that have a meaning there, and
-// bytes that can't be printed, are percent-encoded as in a URL.
+// String returns the grant as users write it, for example:
+//
+//	read:shop/orders/17
+//	read:shop/orders/*
+//	write:shop/[a,m)
+//	manage:shop/*
+//	publish:mail-*
+//	view
+//
+// Reserved characters and unprintable bytes in names and keys are percent-encoded, as in a URL.
 func (g Grant) String() string {
 	switch {
-	case g.Action == See: // See cannot be granted, so name view, which implies it without revealing data
+	// See cannot be granted, so show `view`, which implies See and gives no access to data.
+	case g.Action == See:
 		return View.String()
 	case g.Action.onCluster():
 		return g.Action.String()
@@ -27,7 +35,8 @@ func (g Grant) String() string {
 	return g.Action.String() + ":" + escapeSlashes(escape([]byte(g.Keyspace))) + "/" + pattern(g.Span)
 }
 
-// escapeSlashes keeps a slash in a name from being read as the end of a keyspace's name.
+// escapeSlashes percent-encodes the slashes in a name. In a grant, an unencoded slash would end the
+// keyspace name.
 func escapeSlashes(name string) string { return strings.ReplaceAll(name, "/", "%2F") }
 
 func pattern(s base.Span) string {
@@ -86,7 +95,8 @@ func unescape(s string) ([]byte, error) {
 // exampleGrants is the remedy for a grant whose intent is unclear.
 const exampleGrants = "write it like read:shop/orders/*, publish:mail or manage:shop/*"
 
-// suggest returns a remedy that proposes a grant, provided that its keys are written correctly.
+// suggest returns a remedy that proposes a corrected grant. If the keyspace or the keys are
+// malformed too, it returns general examples instead.
 func suggest(a Action, keyspace, keys, meaning string) string {
 	_, badName := unescape(keyspace)
 	if _, badKeys := span(keys); badName != nil || badKeys != nil {
@@ -191,8 +201,9 @@ func span(text string) (base.Span, error) {
 	return base.PointSpan(key), nil
 }
 
-// ParseAll reads one grant from each text. It rejects white space, which could be part of a key or
-// separate two grants: "read:shop/site admin" must never grant admin.
+// ParseAll parses each text as one grant. It rejects white space, which is ambiguous: a space could
+// be part of a key, or could separate two grants. For example, "read:shop/site admin" must never
+// grant `admin`.
 func ParseAll(texts []string) ([]Grant, error) {
 	var grants []Grant
 	for _, text := range texts {

@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// RunCarrier tests a carrier of transport.Links. It runs the tests of Run, and also those that
-// apply only to connections.
+// RunCarrier tests transport.Links over one carrier protocol, such as TCP or gRPC. It runs the same
+// tests as Run, plus the tests that need real connections.
 func RunCarrier(t *testing.T, c transport.Carrier) {
 	Run(t, func(t *testing.T) Net { return NewPeers(t, c) })
 	for name, test := range map[string]func(t *testing.T, p *Peers){
@@ -125,8 +125,8 @@ func testAnotherProcess(t *testing.T, p *Peers) {
 	}
 }
 
-// The transport reports both the messages that it accepted but could not send, and those that it
-// rejected.
+// The transport reports two kinds of messages as dropped: messages that Send rejected, and messages
+// that Send accepted but that could not be sent.
 func testUnsent(t *testing.T, p *Peers) {
 	dialing := make(chan struct{}, 10)
 	a := p.start(1, func(o *transport.Options) {
@@ -190,7 +190,7 @@ func testInboundStreamEndsBackoff(t *testing.T, p *Peers) {
 	await(t, a.connected)
 }
 
-// No message of an older stream arrives after one of a newer stream.
+// Once a message of a newer stream has arrived, no message of an older stream is delivered.
 func testNewerStreamTakesOver(t *testing.T, p *Peers) {
 	b := p.start(2, nil)
 	first := p.start(1, nil)
@@ -300,8 +300,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	}
 }
 
-// If a node cannot connect, it reports whether nothing listens at the address or the network is the
-// problem.
+// When a dial fails, the transport reports whether the cause was a closed port or the network.
 func testUnreachable(t *testing.T, p *Peers) {
 	for cause, refused := range map[error]bool{syscall.ECONNREFUSED: true, syscall.EHOSTUNREACH: false} {
 		var down atomic.Bool
@@ -329,8 +328,8 @@ func testUnreachable(t *testing.T, p *Peers) {
 	}
 }
 
-// After Kick, a link that was backing off accepts messages again, and they wait for the new
-// connection. So replies to a peer that has connected to this node are not dropped.
+// After Kick, a link that was backing off accepts messages again, and queues them for its next
+// connection. This keeps replies from being dropped when a peer has just connected to this node.
 func testKickReopensQueue(t *testing.T, p *Peers) {
 	var failed atomic.Bool
 	a := p.start(1, func(o *transport.Options) {

@@ -19,8 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 )
 
-// Peers is a set of nodes with real peer ports on the loopback interface. As a Net, it gives them
-// queues of Bound messages.
+// Peers is a set of nodes with real peer ports on the loopback interface. It implements Net. The
+// nodes that Start creates have send queues that hold at most Bound messages.
 type Peers struct {
 	t       testing.TB
 	carrier transport.Carrier

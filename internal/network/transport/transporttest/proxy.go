@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// RunProxied tests that a carrier works through an HTTP proxy, and that a link logs the status of a
-// proxy's error page.
+// RunProxied tests that a carrier works through an HTTP proxy. It also tests that a link logs the
+// HTTP status when the proxy responds with an error page.
 func RunProxied(t *testing.T, c transport.Carrier) {
 	t.Run("Proxy", func(t *testing.T) {
 		checkLeaks(t)

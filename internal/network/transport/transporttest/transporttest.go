@@ -20,8 +20,8 @@ import (
 // Net is a network without faults. Messages wait in their queues until Flow is called for the first
 // time.
 type Net interface {
-	// Start connects a node until the test ends. Its queue for each other node and class holds
-	// Bound messages.
+	// Start connects a node until the test ends. The node has one send queue per peer and message
+	// class, and each queue holds at most Bound messages.
 	Start(node base.NodeID, h transport.Handler) transport.Transport
 	// Flow lets the queued messages be delivered, immediately or asynchronously.
 	Flow()
@@ -107,7 +107,8 @@ func testOrder(t *testing.T, n Net) {
 	}
 }
 
-// A message of nearly the maximum size arrives, and Send rejects one above it.
+// A message of nearly the maximum size arrives, and Send rejects a message that exceeds the
+// maximum.
 func testSizes(t *testing.T, n Net) {
 	in := make(inbox, 10)
 	a := n.Start(1, make(inbox))
@@ -137,8 +138,8 @@ func testInvalidSends(t *testing.T, n Net) {
 	}
 }
 
-// A full queue rejects all messages of a Send. An empty one accepts any number. Each class has its
-// own queue.
+// A full queue rejects all messages of a Send. An empty queue accepts any number of messages. Each
+// class has its own queue.
 func testBounds(t *testing.T, n Net) {
 	in := make(inbox, 100)
 	a := n.Start(1, make(inbox))
