@@ -1,9 +1,9 @@
 // Package admin serves a node's health checks, readiness checks and metrics over HTTP, and forwards
 // API requests to the HTTP API's handler.
 //
-// It defines all metrics, which are of two kinds. Some are updated when an event happens, by gRPC
-// interceptors and by listeners on the node. The others are read from the replicas on each scrape.
-// Package node supplies everything that this package reads.
+// The package defines all metrics, which are of two kinds. Some metrics are updated as things
+// happen, by gRPC interceptors and by listeners on the node. The other metrics are read from the
+// replicas on each scrape. Package node supplies everything that this package reads.
 package admin
 
 import (
@@ -24,13 +24,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Options are the settings of a Server. The functions may be called concurrently and must return
-// quickly. If a function is nil, its metrics are omitted.
+// Options are the settings of a Server. The function fields may be called concurrently and must
+// return quickly. If a function field is nil, the metrics that depend on it are omitted.
 type Options struct {
 	Version string
 	Logger  *slog.Logger // nil discards the log
-	// Address returns the client address that the node advertises. Error messages use it in the
-	// commands that they suggest.
+	// Address returns the client address that the node advertises. The address appears in the
+	// commands that error messages suggest.
 	Address func() string
 	// Failed returns the error that made the node fail, or nil if it has not failed.
 	Failed func() error
@@ -70,7 +70,7 @@ type Server struct {
 	member     atomic.Value                    // holds a Member once the node has joined a cluster
 	api        atomic.Pointer[http.Handler]    // nil until SetAPI
 	authorizer atomic.Pointer[auth.Authorizer] // nil until SetAuthorizer
-	withheld   atomic.Bool                     // see Withhold
+	withheld   atomic.Bool                     // set by RequireAuthorizer
 	stopping   atomic.Bool
 	registry   *prometheus.Registry
 	metrics    *metrics
@@ -120,16 +120,17 @@ func (s *Server) SetMember(m Member) { s.member.Store(m) }
 // handler.
 func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
 
-// SetAuthorizer sets the authorizer that controls access to metrics and profiles. Until it is
-// called, they are open to all callers, unless Withhold has been called.
+// SetAuthorizer sets the authorizer that controls access to metrics and profiles. By default,
+// metrics and profiles are open to all callers until an authorizer is set. See RequireAuthorizer
+// for how to prevent that.
 func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.authorizer.Store(g) }
 
 // RequireAuthorizer makes the server reject requests for metrics and profiles until SetAuthorizer
-// is called. A node calls it when it starts in a cluster that has access control enabled.
+// is called. A node calls RequireAuthorizer at startup if its cluster has access control enabled.
 func (s *Server) RequireAuthorizer() { s.withheld.Store(true) }
 
-// AccessControlEnabled reports whether access control is enabled, so that each request is
-// authorized.
+// AccessControlEnabled reports whether access control is enabled. If so, each request is authorized
+// individually.
 func (s *Server) AccessControlEnabled() bool {
 	g := s.authorizer.Load()
 	return g != nil && !g.Open()
@@ -166,15 +167,15 @@ func deniedStatus(err error) int {
 	}
 }
 
-// SetStopping marks the node as shutting down. From then on it reports itself healthy but not
-// ready, so that load balancers stop sending requests to it.
+// SetStopping marks the node as shutting down. From then on, the node reports that it is healthy
+// but not ready, so that load balancers stop sending it requests.
 func (s *Server) SetStopping() { s.stopping.Store(true) }
 
 // Handler returns the handler for all paths.
 func (s *Server) Handler() http.Handler { return s.http.Handler }
 
-// HTTPServer returns the HTTP server, which has timeouts and a header size limit to protect it from
-// slow or abusive clients. Every call returns the same server. The caller runs and closes it.
+// HTTPServer returns the HTTP server. Its timeouts and header size limit protect against slow or
+// abusive clients. Every call returns the same server, which the caller must run and close.
 func (s *Server) HTTPServer() *http.Server { return s.http }
 
 func (s *Server) routes() http.Handler {
@@ -224,10 +225,10 @@ func (s *Server) joined() Member {
 	return m
 }
 
-// oracleNow estimates the timestamp oracle's current time, as a duration since the Unix epoch. It
-// adds the elapsed monotonic time to the last timestamp fetched from the oracle. That estimate is
-// never ahead of oracle time, because the timestamp is rounded down and the elapsed time is
-// measured from its receipt. If no timestamp has been fetched yet, oracleNow uses the wall clock.
+// oracleNow estimates the timestamp oracle's current time, as a duration since the Unix epoch. The
+// estimate is the last timestamp received from the oracle plus the monotonic time since its
+// receipt. Because the timestamp is rounded down, the estimate is never ahead of the oracle. If no
+// timestamp has been received yet, oracleNow uses the wall clock.
 func oracleNow(m Member) time.Duration {
 	if ms, at, ok := m.OracleAnchor(); ok {
 		return time.Duration(ms)*time.Millisecond + m.Clock().Mono().Sub(at)

@@ -16,16 +16,16 @@ func withPeer(ctx context.Context, c net.Conn) context.Context {
 	return peer.NewContext(ctx, &peer.Peer{Addr: c.RemoteAddr()})
 }
 
-// encrypted is implemented by the remote address of a connection when the node has TLS
-// certificates.
+// encrypted provides the TLS details of a connection. On a node that has TLS certificates, the
+// remote address of each connection implements this interface.
 type encrypted interface {
 	Encrypted() bool
 	CommonName() string // the common name in the client's certificate
 }
 
-// requireUserCertificate restricts TLS clients that did not present a user certificate to /healthz
-// and /readyz. It applies only while access control is disabled. With access control, each request
-// is authorized individually and may carry other credentials.
+// requireUserCertificate allows TLS clients without a user certificate to reach only /healthz and
+// /readyz. The restriction applies only while access control is disabled. With access control
+// enabled, each request is authorized individually and may carry other credentials.
 func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if p, ok := peer.FromContext(r.Context()); ok && !s.AccessControlEnabled() && r.URL.Path != "/healthz" &&

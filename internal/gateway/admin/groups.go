@@ -10,8 +10,7 @@ import (
 )
 
 // maxTrackedGroups is the maximum number of consumer groups for which a node keeps the last hour of
-// statistics. At the limit, a further group is tracked only after a tracked one has been idle for
-// an hour.
+// statistics. A group that has been idle for an hour is dropped, which makes room for a new group.
 const maxTrackedGroups = 180
 
 // minutesPerHour is the number of data points kept for each consumer group, one per minute.
@@ -21,8 +20,10 @@ type groupName struct{ topic, group string }
 
 // groupHours holds the last hour of per-minute statistics for each tracked consumer group.
 type groupHours struct {
-	mu     sync.Mutex
-	minute int64 // the last completed minute, counted from the Unix epoch; only Sample changes it
+	mu sync.Mutex
+	// minute is the last completed minute, counted from the Unix epoch. Only Server.Sample changes
+	// it.
+	minute int64
 	byName map[groupName]*groupHour
 }
 
@@ -32,8 +33,8 @@ type groupHour struct {
 	ended   [minutesPerHour]wire.GroupMinute // completed minutes, oldest first
 }
 
-// get returns the statistics of a group, creating them if necessary. It returns nil if the group is
-// not tracked and maxTrackedGroups is reached. The caller must hold h.mu.
+// get returns the statistics of a group, creating them if necessary. It returns nil for a new group
+// if maxTrackedGroups groups are already tracked. The caller must hold h.mu.
 func (h *groupHours) get(name groupName) *groupHour {
 	g := h.byName[name]
 	if g == nil && len(h.byName) < maxTrackedGroups {
@@ -54,8 +55,8 @@ func (h *groupHours) add(name groupName, delivered, acked int, late time.Duratio
 	}
 }
 
-// finishMinute closes the given minute. lags is the backlog of each group at the end of that
-// minute.
+// finishMinute records the statistics of the minute that has just ended, and starts a new minute.
+// The argument lags has each group's backlog at the end of the finished minute.
 func (h *groupHours) finishMinute(minute int64, lags []events.Backlog) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -90,8 +90,9 @@ func (s *Server) notReadyReasons(ctx context.Context) []string {
 }
 
 // laggingReasons returns a message if this node lags too far behind to be useful. A lagging replica
-// alone does not make the node unready, because the node forwards reads to other replicas. The node
-// is unready only if such a forwarded read fails.
+// alone does not make the node unready, because the node forwards reads to other replicas.
+// laggingReasons therefore tries one read of a lagging range, and returns a message only if that
+// read fails.
 func laggingReasons(ctx context.Context, m Member) []string {
 	n, last := 0, (*replica.Visible)(nil)
 	all := m.Replicas()
@@ -114,9 +115,9 @@ func laggingReasons(ctx context.Context, m Member) []string {
 	return nil
 }
 
-// leaderlessReasons returns messages that list the ranges without a known leader. If this node has
-// no replica of the system range, checkOracle covers that range, because its leader runs the
-// oracle.
+// leaderlessReasons returns messages that list the ranges without a known leader. It considers only
+// ranges with a replica on this node. A leaderless system range is detected in any case, because
+// checkOracle then fails: the system range's leader runs the timestamp oracle.
 func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
 	var others []string
 	for _, v := range replicas {

@@ -14,17 +14,19 @@ import (
 const maxChartPoints = int(time.Hour / wire.SeriesStep)
 
 // history holds this node's data points for the dashboard's charts. There is one point for each
-// step, an interval of wire.SeriesStep.
+// step, which is a sampling interval of length wire.SeriesStep.
 type history struct {
-	mu     sync.Mutex
-	step   int64 // the last completed step, counted from the Unix epoch; only Sample changes it
+	mu sync.Mutex
+	// step is the last completed sampling interval, counted from the Unix epoch. Only Server.Sample
+	// changes it.
+	step   int64
 	charts []*chartSeries
 }
 
 // chartSeries holds the chart points of one metric.
 type chartSeries struct {
 	*metric
-	previousTotal uint64 // the counter's value at the end of the last step
+	previousTotal uint64 // the counter's value at the end of the last sampling interval
 	points        []uint64
 }
 
@@ -57,7 +59,7 @@ func (s *Server) Sample() time.Duration {
 	return wire.SeriesStep - now%wire.SeriesStep
 }
 
-// add appends one point to each chart for the step that has just ended.
+// add appends one point to each chart for the sampling interval that has just ended.
 func (h *history) add(ended int64, sampleValue func(*metric) uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -77,8 +79,8 @@ func (h *history) add(ended int64, sampleValue func(*metric) uint64) {
 	h.step = ended
 }
 
-// sampleValue returns the current total of a charted counter. For delivery lateness, it instead
-// returns the maximum in milliseconds since the previous call.
+// sampleValue returns the current total of a counter that has a dashboard chart. For the delivery
+// lateness metric, it returns the highest lateness since the previous call, in milliseconds.
 func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 	switch of {
 	case readsServed:
@@ -94,8 +96,8 @@ func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 	return uint64(v.GetCounter().GetValue())
 }
 
-// Series returns the last hour of points for each charted metric, and the number of the most recent
-// sampling interval, counted from the Unix epoch.
+// Series returns the last hour of points for each metric that has a dashboard chart. The result
+// step is the number of the most recent sampling interval, counted from the Unix epoch.
 func (s *Server) Series() (step int64, list []wire.Series) {
 	h := s.history
 	h.mu.Lock()

@@ -16,8 +16,9 @@ type traffic struct {
 	connections                                                 prometheus.Gauge
 }
 
-// TransportListener returns callbacks that update the transport metrics. They neither block nor
-// allocate. A caller that installs its own listener must invoke these callbacks from it.
+// TransportListener returns callbacks that update the transport metrics. The callbacks neither
+// block nor allocate. If the caller installs a listener of its own, that listener must invoke these
+// callbacks.
 func (s *Server) TransportListener() transport.Listener {
 	var counts []traffic // indexed by message class
 	m := s.metrics

@@ -12,8 +12,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ServerOptions returns gRPC interceptors that count and time client calls. Clients cannot create
-// new label values, because interceptors run only for registered methods.
+// ServerOptions returns gRPC interceptors that count and time client calls. The interceptors run
+// only for registered methods, so a client cannot create new metric labels by inventing method
+// names.
 func (s *Server) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(s.Unary),
@@ -21,8 +22,8 @@ func (s *Server) ServerOptions() []grpc.ServerOption {
 	}
 }
 
-// Unary is the interceptor that counts and times a unary call. ServerOptions includes it. Use it
-// directly for services whose unary methods are registered as streams.
+// Unary is the interceptor that counts and times a unary call. ServerOptions already installs it. A
+// service that registers its unary methods as streams must call Unary directly.
 func (s *Server) Unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 ) (any, error) {

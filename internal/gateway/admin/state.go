@@ -155,10 +155,10 @@ type summary struct {
 	oracle                         *oracle.Status // nil if the oracle runs on another node
 }
 
-// openEvents returns the number of events whose guards have not been evaluated yet, in the ranges
-// that this node leads.
+// openEvents counts the events that are waiting for their guard (a condition on keys) to be
+// evaluated. It covers the ranges that this node leads.
 func openEvents(m Member, replicas []*replica.Visible) (n int) {
-	const maxPerRange = 1000 // stop counting a range's events here
+	const maxPerRange = 1000 // count at most this many events in each range
 	for _, v := range replicas {
 		if v.Serving && v.Descriptor.Topic != 0 {
 			left := maxPerRange
@@ -179,7 +179,7 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 		if v.Leader == 0 {
 			s.leaderless++
 		}
-		if v.Place.Epoch != 0 { // the replica belongs to a chain
+		if v.Place.Epoch != 0 { // the replica uses chain replication
 			s.dirty += v.Clean.Dirty()
 			role := v.Place.Role
 			if !v.Place.Active {

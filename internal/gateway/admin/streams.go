@@ -15,8 +15,8 @@ import (
 // the limit are served but do not appear in the metrics.
 const maxTimedCalls = 1 << 16
 
-// countedStream counts and times the calls in a stream. gRPC allows one goroutine to send while
-// another receives.
+// countedStream counts and times the calls in a stream. It needs a mutex, because gRPC allows one
+// goroutine to send while another receives.
 type countedStream struct {
 	grpc.ServerStream
 	server  *Server
@@ -100,8 +100,8 @@ func (s *countedStream) begin(id uint64, c call) {
 	s.calls[id] = c
 }
 
-// end records the duration of a call whose response has been sent. It returns the record that begin
-// stored, or a zero call if there is none.
+// end records the duration of a call whose response has been sent. It returns the record that
+// countedStream.begin stored for the call, or the zero value if there is no record.
 func (s *countedStream) end(id uint64, failed *almanacv1.Error) call {
 	s.mu.Lock()
 	c, ok := s.calls[id]
@@ -136,8 +136,8 @@ func (s *countedStream) callOf(c *almanacv1.StreamCall, now time.Time) call {
 	return as
 }
 
-// delivered counts a batch of deliveries. It returns the highest lateness among the events in it
-// that are delivered for the first time.
+// delivered counts a batch of deliveries. It returns the batch's highest lateness, which is the
+// time from an event's due time to its first delivery. Redeliveries do not affect the result.
 func (s *Server) delivered(d *almanacv1.Deliveries) (maxLateness time.Duration) {
 	m := s.joined()
 	if m == nil {
@@ -163,7 +163,7 @@ func (s *Server) delivered(d *almanacv1.Deliveries) (maxLateness time.Duration) 
 }
 
 // ack counts the outcome of each event in an ack result, and returns the number of events with the
-// outcome "done". A result with a single outcome applies to all of its events.
+// outcome "done". If the result lists only one outcome, that outcome applies to all events.
 func (m *metrics) ack(r *almanacv1.AckResult, events int) (done int) {
 	count := func(n int, o almanacv1.AckOutcome) {
 		m.add(eventsAcked, n, cmp.Or(outcomeNames[o], "failed"))

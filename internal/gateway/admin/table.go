@@ -37,7 +37,7 @@ const (
 // table lists all metrics, in the order of docs/reference/metrics.md, which is generated from it.
 var table []*metric
 
-// counted defines a metric that is updated when an event happens.
+// counted defines a metric that is updated as things happen, rather than read at scrape time.
 func counted(name string, kind kind, unit string, labels []string, help string) *metric {
 	m := &metric{name: name, kind: kind, unit: unit, labels: labels, help: help}
 	table = append(table, m)
@@ -58,14 +58,15 @@ func read(name string, kind kind, unit string, labels []string, help string) *me
 	return m
 }
 
-// draw adds a dashboard chart for the metric, or for its series with the given label values.
+// draw adds a dashboard chart for the metric. If label values are given, the chart shows only the
+// series with those values.
 func (m *metric) draw(c chart, labels ...string) *metric {
 	m.chart, m.chartLabels = c, labels
 	return m
 }
 
-// The metric definitions. Only the consumer group metrics have label values that users choose, and
-// Options.Groups limits their cardinality.
+// These are the metric definitions. Users choose the label values only of the consumer group
+// metrics. Options.Groups limits the cardinality of those metrics.
 var (
 	nodeInfo = read("almanac_node_info", gauge, "", []string{"version"},
 		"Always 1. The label `version` holds the node's version of Almanac.")

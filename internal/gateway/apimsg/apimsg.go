@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Node converts placement's report about a node to its API message.
+// Node converts the placement service's report about a node to an API message.
 func Node(r *wire.NodeReport) *almanacv1.Node {
 	return &almanacv1.Node{
 		NodeId: uint64(r.Node.Node), Address: r.Node.Address, PeerAddress: r.Node.Peer, HttpAddress: r.Node.HTTP,
@@ -22,8 +22,8 @@ func Node(r *wire.NodeReport) *almanacv1.Node {
 	}
 }
 
-// AsFault returns err as a *fault.Error. A bare context error becomes fault.Cancelled or
-// fault.Deadline, because it means that the caller cancelled the call or that its deadline expired.
+// AsFault returns err as a *fault.Error. It converts context.Canceled to the kind fault.Cancelled,
+// and context.DeadlineExceeded to the kind fault.Deadline.
 func AsFault(err error) *fault.Error {
 	var f *fault.Error
 	switch {

@@ -51,8 +51,8 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 // MaxNackDelayMS is the longest redelivery delay that a nack may request: 365 days.
 const MaxNackDelayMS = 365 * 24 * 3600 * 1000
 
-// CheckAttempts returns an error unless an ack has no attempt number, a single one that applies to
-// all its positions, or one per position.
+// CheckAttempts validates how many delivery attempt numbers an ack has. An ack may have no attempt
+// number, one number for all its events, or one number per event.
 func CheckAttempts(m *almanacv1.Ack) error {
 	if n := len(m.GetAttempts()); n > 1 && n != len(m.GetPositions()) {
 		return fault.New(fault.Invalid, "the ack has %d positions but %d attempt numbers", len(m.GetPositions()), n).
@@ -61,8 +61,8 @@ func CheckAttempts(m *almanacv1.Ack) error {
 	return nil
 }
 
-// Failures validates a nack and converts it to one failure per position. It truncates the nack's
-// error text to timeline.MaxFailureError bytes.
+// Failures validates a nack and converts it to one failure for each nacked event. It truncates the
+// nack's error text to timeline.MaxFailureError bytes.
 func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	positions, attempts := m.GetPositions(), m.GetAttempts()
 	if len(attempts) != 1 && len(attempts) != len(positions) || slices.Contains(attempts, 0) {

@@ -10,22 +10,24 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// RecvLimitHeader is the metadata header in which a client declares the size, in bytes, of the
-// largest message that it accepts.
+// RecvLimitHeader is the metadata header in which a client declares its receive limit: the size, in
+// bytes, of the largest message that it accepts.
 //
-// A gRPC client rejects messages above its receive limit, which the server cannot see. Wherever
-// possible, the server therefore splits responses into messages below the default limit. A response
-// that cannot be split is sent whole, because the client may have raised its limit. If the client
-// has declared a limit in this header, the server instead replaces a larger response by a
-// descriptive error, and other calls on the same stream continue.
+// A gRPC client rejects messages above its receive limit, but gRPC does not reveal that limit to
+// the server. The server therefore splits responses into messages below gRPC's default limit. For a
+// response that cannot be split, the header matters:
+//   - Without the header, the server sends the response whole, because the client may have raised
+//     its limit.
+//   - With the header, the server replaces a response above the declared limit with a descriptive
+//     error. Other calls on the same stream continue.
 const RecvLimitHeader = "almanac-max-receive-bytes"
 
 // DefaultRecvLimit is the size of the largest message that gRPC clients accept by default, in
 // bytes.
 const DefaultRecvLimit = 4 << 20
 
-// RecvLimit returns the receive limit that the client declared in RecvLimitHeader, raised to at
-// least DefaultRecvLimit. Without the header, declared is false and bytes is math.MaxInt.
+// RecvLimit returns the receive limit that the client declared in RecvLimitHeader, but at least
+// DefaultRecvLimit. If the header is missing, RecvLimit returns math.MaxInt and false.
 func RecvLimit(ctx context.Context) (bytes int, declared bool, err error) {
 	values := metadata.ValueFromIncomingContext(ctx, RecvLimitHeader)
 	if len(values) == 0 {
@@ -39,8 +41,8 @@ func RecvLimit(ctx context.Context) (bytes int, declared bool, err error) {
 	return max(n, DefaultRecvLimit), true, nil
 }
 
-// TooLarge returns the error for a response that exceeds the client's receive limit. The argument
-// what is the subject of the error message, such as "an event".
+// TooLarge returns the error for a response that exceeds the client's receive limit. The error
+// message starts with the first argument, such as "an event".
 func TooLarge(what string, size, limit int) *fault.Error {
 	return fault.New(fault.TooLarge, "%s has %d bytes, which exceeds the client's receive limit of %d bytes",
 		what, size, limit).

@@ -19,9 +19,9 @@ import (
 //go:embed ui
 var files embed.FS
 
-// contentSecurityPolicy allows a page to load resources only from the node that served it. It also
-// requires Trusted Types and permits no policy for them, so scripts cannot turn strings into HTML.
-// Names, keys and payloads therefore cannot inject markup.
+// contentSecurityPolicy allows a page to load resources only from the node that served the page. It
+// also forbids scripts to turn strings into HTML, by requiring Trusted Types while allowing no
+// Trusted Types policy. Names, keys and payloads therefore cannot inject markup.
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; " +
 	"connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'; " +
 	"require-trusted-types-for 'script'; trusted-types 'none'"

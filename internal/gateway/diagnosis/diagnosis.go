@@ -1,6 +1,6 @@
-// Package diagnosis detects problems in a cluster. It collects reports from placement and from all
-// nodes, and turns them into the problems and statistics that `almanac cluster status` and the
-// dashboard show. It is read-only.
+// Package diagnosis detects problems in a cluster. It collects reports from the placement service
+// and from all nodes. From those reports, it derives the problems and statistics that `almanac
+// cluster status` and the dashboard show. The package changes nothing in the cluster.
 package diagnosis
 
 import (
@@ -26,7 +26,8 @@ type Inspector struct {
 	Groups    Groups
 	Timeline  Timeline
 	Now       func() time.Time
-	// Stopping is cancelled when the node shuts down. This cancels the work that callers share.
+	// Stopping is cancelled when the node shuts down. Its cancellation aborts work that is shared
+	// by several callers, such as building an overview.
 	Stopping context.Context
 	// CountsWait is how long Overview waits for event counts. Zero selects the default.
 	CountsWait time.Duration
@@ -38,22 +39,24 @@ type Inspector struct {
 type Node interface {
 	// Status describes this node's process.
 	Status() NodeStatus
-	// OracleNode returns the leader of the system range, or 0 if this node knows none.
+	// OracleNode returns the node that runs the timestamp oracle, which is the leader of the system
+	// range. It returns 0 if the leader is unknown.
 	OracleNode() base.NodeID
-	// OracleTime returns a time that the oracle has reached, in Unix milliseconds, or 0 if this
-	// node knows none yet.
+	// OracleTime returns a lower bound on the timestamp oracle's current time, in Unix
+	// milliseconds. It returns 0 if this node has not learned the oracle's time yet.
 	OracleTime() int64
-	// Stats returns the recent activity of a node, which may be this one.
+	// Stats returns the recent activity of the given node, which may be the local node.
 	Stats(context.Context, base.NodeID) (*wire.Stats, error)
 	// Problems returns the problems that a node has detected locally.
 	Problems(context.Context, base.NodeID) ([]string, error)
 	// Locks returns the transaction locks in the ranges that a node leads.
 	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
-	// Parts returns the transaction records in the ranges that a node leads.
+	// Parts returns the records about two-phase commit transactions that are stored in the ranges
+	// that a node leads.
 	Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error)
 }
 
-// Catalogue gives access to the system range.
+// Catalogue gives access to the system range, which stores the cluster's metadata.
 type Catalogue interface {
 	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
 	CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
@@ -87,7 +90,9 @@ type NodeStatus struct {
 	RSSBytes  uint64 // resident memory
 	HeapBytes uint64 // heap in use
 	DiskBytes uint64 // size of the stores in the data directory
-	Recovered uint64 // transactions that this node has recovered for unresponsive coordinators
+	// Recovered counts the transactions that this node has finished because their coordinator was
+	// unresponsive.
+	Recovered uint64
 	// System and Nodes are this node's cached descriptors of the system range and of the cluster's
 	// nodes.
 	System base.RangeDescriptor

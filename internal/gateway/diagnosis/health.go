@@ -31,11 +31,11 @@ func (s *Inspector) Status(ctx context.Context) *almanacv1.StatusResponse {
 	return state.status
 }
 
-// inspection is a snapshot of the cluster's health. Status and Overview are both built from an
-// inspection, so that they report the same problems.
+// inspection is a snapshot of the cluster's health. Inspector.Status and Inspector.Overview both
+// build their response from an inspection, so that they report the same problems.
 type inspection struct {
 	status   *almanacv1.StatusResponse
-	problems []wire.Problem // problems of nodes and ranges; status contains their texts
+	problems []wire.Problem // problems of nodes and ranges; status.Problems has their texts
 	found    *Survey        // nil if the catalogue cannot be read; the fields below are then empty
 
 	stats  []*wire.Stats // indexed like found.Nodes; nil if the node is down or its query failed
@@ -92,9 +92,9 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	return state
 }
 
-// nodeProblems collects the problems that each live node has detected locally. If found is nil, it
-// queries only this node. It skips nodes whose query fails, because they are either down or run a
-// version that does not support the query.
+// nodeProblems collects the problems that each live node has detected locally. If the survey is
+// nil, nodeProblems queries only this node. It skips a node whose query fails, because that node is
+// down or runs a version that does not support the query.
 func (s *Inspector) nodeProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
 	nodes := []base.NodeID{s.Node.Status().ID}
 	if found != nil {
@@ -133,14 +133,14 @@ func oracleState(leader base.NodeID, err error) (almanacv1.OracleState, []wire.P
 		"this node knows no leader of the system range, so writes are blocked and no events fall due: %v", err)}}
 }
 
-// Survey is placement's summary of a set of ranges, together with its reports about all nodes.
+// Survey holds the placement service's summary of a set of ranges, and its reports about all nodes.
 type Survey struct {
 	allocator.Survey
 	Nodes []wire.NodeReport
 }
 
 // SurveyRanges summarizes the ranges whose catalogue records are in the given span. It requests one
-// page at a time, so that placement can serve other requests in between.
+// page at a time, so that the placement service can serve other requests in between.
 func SurveyRanges(ctx context.Context, c Catalogue, of base.Span) (*Survey, error) {
 	reply, err := c.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
@@ -211,8 +211,8 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 	return append(problems, lostRanges(&v.Survey)...)
 }
 
-// lostSystem returns a survey of only the system range, which shows whether that range has lost
-// replicas. It uses this node's cached descriptors, so it works when the catalogue is unavailable.
+// lostSystem returns a survey that shows whether the system range has lost replicas. It uses this
+// node's cached descriptors, so it works even when the catalogue is unavailable.
 func lostSystem(own NodeStatus) *allocator.Survey {
 	s := &allocator.Survey{}
 	s.FindLost(&own.System, func(id base.NodeID) (base.InstanceID, bool) {
@@ -225,7 +225,8 @@ func lostSystem(own NodeStatus) *allocator.Survey {
 	return s
 }
 
-// lostRanges reports the ranges that lost replicas when nodes lost their stores.
+// lostRanges returns problems for the ranges whose replicas were on nodes that have lost their
+// data.
 func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	if s.Replaced.Count > 0 {
 		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, maxListedIDs), Ranges: s.Replaced.First,
@@ -244,7 +245,7 @@ func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	return problems
 }
 
-// ranges returns text such as "range 7 has".
+// ranges formats the start of a sentence about some ranges, such as "range 7 has".
 func ranges(some allocator.RangeSample, has, have string) string {
 	return enumerateSome("range", has, have, some.First, int(some.Count))
 }
@@ -252,14 +253,15 @@ func ranges(some allocator.RangeSample, has, have string) string {
 // maxListedIDs is the maximum number of IDs that one problem text lists.
 const maxListedIDs = 5
 
-// enumerate returns text such as "node 7 has" or "nodes 7 and 9 have". It sorts ids in place, and
-// lists at most maxListedIDs of them.
+// enumerate formats the start of a sentence, such as "node 7 has" or "nodes 7 and 9 have". It sorts
+// ids in place, and lists at most maxListedIDs IDs.
 func enumerate[ID ~uint64](what, has, have string, ids []ID) string {
 	slices.Sort(ids)
 	return enumerateSome(what, has, have, apimsg.First(ids, maxListedIDs), len(ids))
 }
 
-// enumerateSome is like enumerate for a total of n IDs, of which ids holds only the first few.
+// enumerateSome is like enumerate, but for an incomplete list: there are n IDs in total, and the
+// slice ids holds only the first few.
 func enumerateSome[ID ~uint64](what, has, have string, ids []ID, n int) string {
 	if n == 1 {
 		return fmt.Sprintf("%s %d %s", what, ids[0], has)

@@ -20,17 +20,20 @@ type HeldLocks struct {
 	Unresponsive []base.NodeID // nodes that did not respond, and whose locks are therefore missing
 }
 
-// HeldLock is one transaction lock, with its age and the transaction's state at its primary range.
+// HeldLock describes one transaction lock. It includes the lock's age, and the transaction's state
+// as recorded in the primary range, which decides the transaction's outcome.
 type HeldLock struct {
 	wire.Lock
 	Held         time.Duration
-	PrimaryRange base.RangeID // 0 if the primary's keyspace was deleted
+	PrimaryRange base.RangeID // 0 if the keyspace of the transaction's primary key was deleted
 	State        string
-	WaitsFor     []base.RangeID // unresponsive ranges of the transaction; set only for old locks
+	// WaitsFor lists the ranges that take part in the transaction but did not respond. It is set
+	// only if the lock's age is at least oldLockAge.
+	WaitsFor []base.RangeID
 }
 
-// Locks fetches the locks that req selects from all live nodes, and then looks up the state of the
-// transactions that hold them.
+// Locks queries all live nodes for the locks that match req. It then looks up the state of the
+// transactions that hold those locks.
 func (s *Inspector) Locks(
 	ctx context.Context, nodes []wire.NodeReport, req *wire.LocksRequest,
 ) (*HeldLocks, error) {
@@ -100,7 +103,7 @@ type txnProber struct {
 	ctx    context.Context
 	nodes  []wire.NodeReport
 	queued []twophase.Probe
-	known  map[string]wire.Part // by probeKey; the Range field is 0 if no range responded
+	known  map[string]wire.Part // indexed by probeKey; Part.Range is 0 if no range responded
 }
 
 func probeKey(of base.Attempt, anchor []byte) string { return fmt.Sprintf("%x %s", of.Random, anchor) }
@@ -109,7 +112,7 @@ func (k *txnProber) result(of base.Attempt, anchor []byte) wire.Part {
 	return k.known[probeKey(of, anchor)]
 }
 
-// add queues a lookup for the next flush, unless it has been requested before.
+// add queues a lookup for the next flush. It ignores lookups that have been requested before.
 func (k *txnProber) add(of base.Attempt, anchor []byte) {
 	if k.known == nil {
 		k.known = make(map[string]wire.Part)
@@ -137,8 +140,9 @@ func (k *txnProber) flush() {
 	k.queued = nil
 }
 
-// explain fills in the state of a lock's transaction according to its primary range. For an old
-// lock, it also lists the transaction's ranges that did not respond.
+// explain fills in the state of the transaction that holds lock l, as recorded in the transaction's
+// primary range. If the lock's age is at least oldLockAge, explain also lists the participating
+// ranges that did not respond.
 func (k *txnProber) explain(l *HeldLock) error {
 	primary := k.result(l.Attempt, l.Primary)
 	l.PrimaryRange, l.State = primary.Range,

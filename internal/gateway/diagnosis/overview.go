@@ -33,9 +33,9 @@ const (
 	MaxOverviewProblems = 200
 	// maxConcurrentQueries limits how many consumer groups are queried in parallel.
 	maxConcurrentQueries = 8
-	// An overview is cached for surveyTTLFactor times as long as the inspection of the cluster
-	// took, and event counts for countsTTLFactor times as long as counting took. This bounds the
-	// share of time that a large cluster spends on monitoring.
+	// These factors bound the share of time that a large cluster spends on monitoring. An overview
+	// is cached for surveyTTLFactor times the duration of the cluster inspection. Event counts are
+	// cached for countsTTLFactor times the duration of the counting.
 	surveyTTLFactor = 4
 	countsTTLFactor = 30
 	// defaultCountsWait is how long an overview waits for event counts. Counts that take longer
@@ -49,13 +49,15 @@ const (
 type overviewCache struct {
 	mu    sync.Mutex
 	last  *almanacv1.OverviewResponse
-	until time.Time // when last expires
+	until time.Time // when the cached overview expires
 
-	// stats has the latest statistics of each node, so that the charts keep the past activity of a
-	// node that is down.
-	stats      map[base.NodeID]*wire.Stats
-	counts     counts
-	nextCounts chan counts // receives the result of the running count; nil if none is running
+	// stats has the latest statistics of each node. If a node goes down, the charts can thus still
+	// show its past activity.
+	stats  map[base.NodeID]*wire.Stats
+	counts counts
+	// nextCounts receives the new event counts when background counting finishes. It is nil if no
+	// counting is in progress.
+	nextCounts chan counts
 }
 
 // counts caches the event counts of a list of topics.
@@ -141,8 +143,8 @@ func withRemedy(err error) string {
 // groupName identifies a consumer group by its topic and name.
 type groupName struct{ topic, group string }
 
-// inspectGroups fetches the statistics of all live nodes, and finds the consumer groups that are
-// furthest behind.
+// inspectGroups fetches the statistics of all live nodes, and finds the consumer groups that lag
+// the most.
 func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 	nodes := state.found.Nodes
 	state.stats, state.failed = make([]*wire.Stats, len(nodes)), make([]error, len(nodes))
@@ -217,8 +219,8 @@ func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResp
 	o.stats, resp.Series = known, charts(known, end)
 }
 
-// mostLagging returns up to MaxOverviewGroups groups with a backlog, ordered by their oldest
-// waiting event, and fills in their states.
+// mostLagging returns up to MaxOverviewGroups consumer groups that have a backlog, with their
+// states. The group whose oldest event has waited longest comes first.
 func (s *Inspector) mostLagging(
 	ctx context.Context, lags map[groupName]timeline.Backlog,
 ) (groups []*almanacv1.GroupOverview) {
@@ -264,8 +266,9 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 			})
 		}
 	}
-	// Stalled groups stay in the list of the most lagging groups, so they can hide other stalled
-	// groups. Report how many groups with a backlog were not checked.
+	// Only the groups that lag the most are checked. Stalled groups stay at the top of that list,
+	// so they can push other stalled groups off it. Report how many groups with a backlog were not
+	// checked.
 	unchecked := -len(state.groups)
 	for _, b := range state.lags {
 		if b.Lag > 0 {
@@ -304,9 +307,9 @@ func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 	return order[max(slices.Index(order, a), slices.Index(order, b))]
 }
 
-// countTopics adds event counts to the overview, for up to MaxOverviewTopics topics. It prefers
-// topics that have a problem, and then the largest ones. If the cached counts have expired or are
-// for other topics, it starts a new count in the background.
+// countTopics adds event counts to the overview, for up to MaxOverviewTopics topics. It selects
+// topics with a problem first, and then the largest topics. If the cached counts have expired or
+// cover different topics, countTopics starts counting again in the background.
 func (s *Inspector) countTopics(
 	ctx context.Context, o *overviewCache, found *Survey, lags map[groupName]timeline.Backlog,
 	resp *almanacv1.OverviewResponse,

@@ -20,20 +20,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// authServer implements etcd's Auth service, on the same users and roles as Almanac's Access
-// service. etcd's model has only grants that belong to a role and cover keys of one keyspace. This
-// service neither shows nor changes any other grants, such as those given directly to a user.
+// authServer implements etcd's Auth service. It operates on the same users and roles as Almanac's
+// Access service. etcd's model can express a grant only if the grant belongs to a role and covers
+// keys of one keyspace. authServer neither shows nor changes other grants, such as grants given
+// directly to a user.
 type authServer struct {
 	*Server
 	pb.UnimplementedAuthServer
 }
 
-// rootRole is etcd's role with all permissions. etcd clients grant it to the user root before they
-// enable authentication.
+// rootRole is the name of etcd's role with all permissions. Before etcd clients enable
+// authentication, they grant this role to the user named root.
 const rootRole = "root"
 
-// newRole returns a new role as etcd clients expect it: without permissions, except for the root
-// role.
+// newRole returns a new role with the permissions that etcd clients expect. The root role has all
+// permissions, and any other role has none.
 func newRole(name, keyspace string) *rbac.Role {
 	r := &rbac.Role{Name: name}
 	if name == rootRole {
@@ -55,8 +56,9 @@ func (s *authServer) change(
 	pending, err := s.access.ChangeAccess(ctx, f)
 	switch kind := fault.KindOf(err); {
 	case kind == fault.PermissionDenied || kind == fault.TooLarge:
-		// StatusOf would turn these into etcd's errors for a denied or oversized request. Here the
-		// request itself is acceptable, and its consequences are not, so keep the original message.
+		// StatusOf would report etcd's "permission denied" or "request is too large", which would
+		// be misleading. The request itself is permitted and small enough; only the resulting state
+		// is unacceptable. So keep the original message.
 		return nil, status.Error(codes.FailedPrecondition, messageWithRemedy(fault.As(err)))
 	case err != nil:
 		return nil, StatusOf(ctx, err)
@@ -83,8 +85,9 @@ func (s *authServer) changeUser(
 	})
 }
 
-// changeRole changes a role's permissions on exactly the span given by key and rangeEnd. f receives
-// the actions that the role currently has on that span and returns the new ones.
+// changeRole changes a role's permissions on exactly the span given by key and rangeEnd. The
+// callback f receives the actions that the role currently permits on that span, and returns the
+// actions to permit instead.
 func (s *authServer) changeRole(
 	ctx context.Context, name string, key, rangeEnd []byte, f func(had []rbac.Action) ([]rbac.Action, error),
 ) (*pb.ResponseHeader, error) {
@@ -94,7 +97,9 @@ func (s *authServer) changeRole(
 	}
 	span := userSpan(key, rangeEnd)
 	if bytes.Equal(key, firstKey) && len(rangeEnd) > 0 {
-		span.Start = nil // Almanac's form of "from the first key"; equivalent because no key is empty
+		// Almanac writes "from the first key" as an empty start. The meaning is the same, because
+		// no key is empty.
+		span.Start = nil
 	}
 	return s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Roles[name] == nil {
@@ -212,7 +217,7 @@ func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest
 }
 
 // passwordHash returns the hash to store in a user's record. The request carries either a plaintext
-// password or a base64-encoded bcrypt hash made by etcd. If it carries neither, the user has no
+// password or a base64-encoded bcrypt hash made by etcd. If both are empty, the user gets no
 // password.
 func (s *authServer) passwordHash(ctx context.Context, password, hashed string) ([]byte, error) {
 	if password != "" {
@@ -309,7 +314,8 @@ func (s *authServer) UserChangePassword(
 	return &pb.AuthUserChangePasswordResponse{Header: header}, err
 }
 
-// UserGrantRole implements pb.AuthServer. As in etcd, the role root need not exist.
+// UserGrantRole implements pb.AuthServer. As in etcd, the role named root can be granted before it
+// exists; UserGrantRole then creates it.
 func (s *authServer) UserGrantRole(
 	ctx context.Context, r *pb.AuthUserGrantRoleRequest,
 ) (*pb.AuthUserGrantRoleResponse, error) {

@@ -27,7 +27,8 @@ func (s *Server) rules() map[string]auth.Rule {
 			name, err := s.keyspaceToAuthorize(ctx)
 			return []rbac.Grant{rbac.OnKeyspace(rbac.Manage, name)}, err
 		},
-		// etcd clients call MemberList to sync their endpoints, so any authenticated user may.
+		// etcd clients call MemberList to sync their endpoints, so any authenticated user may call
+		// it.
 		pb.Cluster_MemberList_FullMethodName: auth.Authenticated,
 		pb.Maintenance_Status_FullMethodName: viewing,
 		pb.Maintenance_Alarm_FullMethodName:  viewing,
@@ -81,9 +82,9 @@ func (s *Server) adminUnlessOwn(ctx context.Context, request any) ([]rbac.Grant,
 	return []rbac.Grant{rbac.OnCluster(rbac.Admin)}, nil
 }
 
-// keyspaceToAuthorize returns the name of the keyspace that the caller selected. If the caller may
-// not see that keyspace, a lookup error is suppressed. Authorization then denies the call in the
-// same way whether or not the keyspace exists.
+// keyspaceToAuthorize returns the name of the keyspace that the caller selected. It returns a
+// lookup error only if the caller has permission to see that keyspace. Other callers get the same
+// "permission denied" error whether or not the keyspace exists.
 func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
 	_, name, err := s.selectedKeyspace(ctx)
 	if err != nil && !s.authorizer.May(ctx, rbac.OnKeyspace(rbac.See, name)) {
@@ -110,7 +111,8 @@ func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, 
 	case *pb.TxnRequest:
 		err = n.txn(r, 1)
 	}
-	// Even a request that touches no key would reveal whether the keyspace exists.
+	// A request that touches no key still reveals whether the keyspace exists, so require
+	// permission to see the keyspace.
 	if len(n.grants) == 0 && name != "default" {
 		n.grants = []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}
 	}
@@ -123,7 +125,8 @@ type requiredGrants struct {
 	grants   []rbac.Grant
 }
 
-// add requires action a on the span given by etcd's key and range_end.
+// add records that the request needs permission for an action on the span given by etcd's key and
+// range_end.
 func (n *requiredGrants) add(a rbac.Action, key, rangeEnd []byte) {
 	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, userSpan(key, rangeEnd)))
 }

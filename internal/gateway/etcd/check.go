@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// The functions in this file perform the same request validation as etcd does before it accesses
-// any key, and return etcd's errors.
+// The functions in this file validate requests as etcd does before it accesses any key. They return
+// etcd's errors.
 
 func checkRange(r *pb.RangeRequest) error {
 	if len(r.GetKey()) == 0 {
@@ -46,9 +46,9 @@ func checkDelete(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn validates a transaction whose compare, success and failure lists may each have at most
-// budget entries. A nested transaction's budget is its parent's budget minus the length of the
-// parent's longest list.
+// checkTxn validates a transaction. The argument budget limits the length of each of its three
+// lists: compare, success and failure. For a nested transaction, the budget is reduced by the
+// length of the parent's longest list.
 func checkTxn(r *pb.TxnRequest, budget, depth int) error {
 	longest := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
 	if longest > budget || depth > mvcc.MaxDepth {
@@ -83,9 +83,9 @@ func checkOp(op *pb.RequestOp, budget, depth int) error {
 	return rpctypes.ErrGRPCKeyNotFound // etcd returns this error for an empty operation
 }
 
-// checkCompare validates a compare. Unlike etcd, it rejects targets and results that this API
-// version does not define. etcd treats such a compare as true, so it would not protect the
-// transaction.
+// checkCompare validates a compare. It rejects a compare whose Target or Result is not defined in
+// this API version. etcd instead treats that compare as true, which would leave the transaction
+// unprotected.
 func checkCompare(c *pb.Compare) error {
 	if len(c.GetKey()) == 0 {
 		return rpctypes.ErrGRPCEmptyKey
@@ -98,8 +98,8 @@ func checkCompare(c *pb.Compare) error {
 	return nil
 }
 
-// checkWrites runs the state machine's validation on a transaction that passed checkTxn. That
-// validation can still find a key that is written twice, or too many operations.
+// checkWrites runs mvcc.Validate on a transaction that has passed checkTxn. mvcc.Validate can still
+// reject the transaction for writing a key twice or for having too many operations.
 func checkWrites(txn *mvcc.Txn) error {
 	switch err := mvcc.Validate(txn); fault.KindOf(err) {
 	case 0:
@@ -111,8 +111,8 @@ func checkWrites(txn *mvcc.Txn) error {
 	}
 }
 
-// checkSize limits the size of a write request and of each key that it writes. etcd has no key size
-// limit and therefore no error for an oversized key, so both cases return "request is too large".
+// checkSize limits the size of a write request and of each key that the request writes. It returns
+// "request is too large" for both limits, because etcd has no error for an oversized key.
 func (s *Server) checkSize(r proto.Message, txn *mvcc.Txn) error {
 	if proto.Size(r) > s.maxRequest || s.hasOversizedKey(txn) {
 		return rpctypes.ErrGRPCRequestTooLarge

@@ -89,8 +89,8 @@ func (s *maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*p
 	return resp, nil
 }
 
-// Alarm implements pb.MaintenanceServer. Alarms are derived from the current state of the nodes, so
-// clients can list them but cannot raise or clear them.
+// Alarm implements pb.MaintenanceServer. Clients can list alarms but cannot raise or clear them,
+// because alarms are derived from the current state of the nodes.
 func (s *maintenanceServer) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	if r.Action != pb.AlarmRequest_GET {
 		other := unimplementedMethod{
@@ -115,7 +115,7 @@ func (s *maintenanceServer) status(ctx context.Context) (Status, error) {
 	return st, nil
 }
 
-// alarms returns the alarms of all nodes, not only of this one, as an etcd member does.
+// alarms returns the alarms of all nodes in the cluster, as an etcd member does.
 func (s *maintenanceServer) alarms(st *Status) (list []*pb.AlarmMember) {
 	full := st.AlsoFull
 	if st.DiskFull {

@@ -14,7 +14,8 @@ import (
 // start key onward".
 func isFromKey(rangeEnd []byte) bool { return len(rangeEnd) == 1 && rangeEnd[0] == 0 }
 
-// span returns the logical span for etcd's key and range_end.
+// span converts etcd's key and range_end to a span of logical keys, which include the keyspace
+// prefix.
 func (s *Server) span(key, rangeEnd []byte) base.Span {
 	switch {
 	case len(rangeEnd) == 0:
@@ -33,9 +34,9 @@ func (s *Server) span(key, rangeEnd []byte) base.Span {
 	return sp
 }
 
-// upperRevision converts a revision that is an upper bound or the revision to read at. 0 means
-// unset. A negative revision becomes 1, which has the same effect: it is older than every key and
-// every GC threshold.
+// upperRevision converts a read revision or an upper bound on revisions to a timestamp. 0 means
+// that the revision is not set. Timestamps cannot be negative, so a negative revision becomes 1.
+// The effect is the same, because revision 1 is older than every key and every GC threshold.
 func upperRevision(revision int64) base.Timestamp {
 	if revision < 0 {
 		return 1
@@ -116,8 +117,8 @@ func (s *Server) ops(reqs []*pb.RequestOp) []mvcc.Op {
 	return ops
 }
 
-// compare converts a compare. If the request's operand does not match its target (for example, a
-// version operand with the target VALUE), the operand counts as zero.
+// compare converts an etcd compare to an mvcc.Compare. An operand that does not match the compare's
+// target is treated as zero. An example is a version operand with the target VALUE.
 func (s *Server) compare(c *pb.Compare) mvcc.Compare {
 	m := mvcc.Compare{
 		Span:     s.span(c.Key, c.RangeEnd),
@@ -161,7 +162,7 @@ func (s *Server) fill(to *mvccpb.KeyValue, kv *mvcc.KeyValue) {
 	to.Lease = kv.Lease
 }
 
-// kvs converts a list of versions with only two allocations.
+// kvs converts a list of key versions to etcd messages, using only two allocations.
 func (s *Server) kvs(from []mvcc.KeyValue) []*mvccpb.KeyValue {
 	if len(from) == 0 {
 		return nil
@@ -192,8 +193,8 @@ func (s *Server) deleteResponse(r *mvcc.OpResult, h *pb.ResponseHeader) *pb.Dele
 	return &pb.DeleteRangeResponse{Header: h, Deleted: r.Deleted, PrevKvs: s.kvs(r.Prev)}
 }
 
-// txnResponse converts the result of a transaction. As in etcd, every header has the revision, but
-// only the outermost one has the cluster ID, member ID and term.
+// txnResponse converts the result of a transaction. As in etcd, every response header has the
+// revision, but only the outermost header has the cluster ID, member ID and term.
 func (s *Server) txnResponse(r *mvcc.TxnResult, h *pb.ResponseHeader) *pb.TxnResponse {
 	return s.nestedResponse(r, h, &pb.ResponseHeader{Revision: h.Revision})
 }

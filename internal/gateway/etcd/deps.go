@@ -9,42 +9,46 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Keys reads and writes keys. All keys and spans are logical, so they include the keyspace prefix.
-// Keys takes ownership of the arguments, and the caller owns the results. All errors are of type
+// Keys reads and writes keys. All keys and spans include the keyspace prefix. The methods take
+// ownership of their arguments, and the caller owns the results. All errors are of type
 // *fault.Error.
 type Keys interface {
 	// Keyspace returns the ID of the named keyspace. An empty name means the default keyspace.
 	Keyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 
-	// Range performs one or more reads at one timestamp, in order, and returns that timestamp as
-	// the revision. All reads are of kind mvcc.OpRange. A span whose end is not above its start is
-	// empty.
+	// Range performs one or more reads in order, all at one timestamp, and returns that timestamp
+	// as the revision. All reads are of kind mvcc.OpRange. A span is empty unless its end is above
+	// its start.
 	//
-	// If at is 0, the reads are linearizable and use a fresh timestamp or, if local is set, the
-	// last timestamp that the serving replica has applied. If at is not 0, the reads see exactly
-	// the state at that timestamp, whether or not local is set.
+	// The arguments `at` and `local` select the timestamp:
+	//   - If `at` is not 0, the reads see exactly the state at that timestamp, and `local` is
+	//     ignored.
+	//   - Otherwise, if `local` is set, the reads use the last timestamp that the serving replica
+	//     has applied.
+	//   - Otherwise, the reads use a fresh timestamp and are linearizable.
 	//
-	// A read with its own Range.At sees exactly the state at that timestamp. If at is 0 and a
-	// Range.At is newer than any timestamp that the oracle has issued, Range fails with
-	// FutureRevision (K5). If at is not 0, every Range.At must be at or below it.
+	// An individual read can override the timestamp in its Range.At field. If `at` is not 0,
+	// Range.At must not exceed `at`. If `at` is 0 and Range.At is newer than every timestamp that
+	// the oracle has issued, Range fails with FutureRevision (K5).
 	Range(
 		ctx context.Context, reads []mvcc.Op, at base.Timestamp, local bool,
 	) (results []mvcc.RangeResult, revision base.Timestamp, err error)
 
-	// Txn evaluates txn in one log entry and returns its commit timestamp. It fails with
-	// NotFound if a put should keep the value or lease of a key that does not exist.
+	// Txn evaluates txn in one log entry and returns its commit timestamp. It fails with NotFound
+	// if a put sets IgnoreValue or IgnoreLease for a key that does not exist.
 	Txn(
 		ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 	) (result *mvcc.TxnResult, revision base.Timestamp, err error)
 
-	// Compact raises a keyspace's GC threshold to at, and returns once every range has applied the
-	// new threshold (K8). The returned revision is a timestamp issued by the oracle, at or above
-	// at. Compact fails with Compacted if the threshold is already at least that high.
+	// Compact raises a keyspace's GC threshold to the given timestamp, and returns once every range
+	// has applied the new threshold (K8). The returned revision is a timestamp issued by the
+	// oracle, and is at or above the new threshold. Compact fails with Compacted if the current
+	// threshold is already at or above the given timestamp.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (revision base.Timestamp, err error)
 }
 
 // Access stores the access control records: users, roles and their permissions. Its methods return
-// either a *fault.Error or the error of a callback that the caller passed.
+// errors of type *fault.Error. An error from a caller's callback is returned unchanged.
 type Access interface {
 	// LogInForAnHour verifies a user's password and returns a token that is valid for one hour.
 	LogInForAnHour(ctx context.Context, user, password string) (string, error)
@@ -52,13 +56,15 @@ type Access interface {
 	HashPassword(ctx context.Context, password string) ([]byte, error)
 	// Access returns a snapshot of all access control records.
 	Access(ctx context.Context) (*rbac.Snapshot, error)
-	// ChangeAccess modifies the records. f receives the current snapshot and fills in the changes.
-	// It is called again if a concurrent change commits first. pending describes the nodes that do
-	// not enforce the change yet, and is empty if all do.
+	// ChangeAccess modifies the access control records. The callback f receives the current
+	// snapshot and fills in the changes. If a concurrent change commits first, f is called again.
+	// The returned string describes the nodes that do not enforce the change yet. It is empty if
+	// all nodes enforce the change.
 	ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error)
 }
 
-// Node describes this node and its cluster. Every request calls ClusterID, NodeID and Term.
+// Node describes this node and its cluster. The server calls ClusterID, NodeID and Term for every
+// request.
 type Node interface {
 	ClusterID() base.ClusterID
 	NodeID() base.NodeID

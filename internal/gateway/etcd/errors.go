@@ -12,14 +12,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// StatusOf converts an error into one that etcd clients recognize. Those clients compare error
-// texts, so if etcd has an equivalent error, StatusOf returns it and drops Almanac's message. Other
-// errors keep their message and remedy. If ctx shows that the caller's deadline expired or that the
-// caller disconnected, StatusOf returns the corresponding gRPC error.
+// StatusOf converts an error into a form that etcd clients recognize. Those clients compare error
+// texts, so StatusOf returns etcd's equivalent error if there is one, and drops Almanac's message.
+// Other errors keep their message and remedy. If ctx is done because the caller's deadline expired
+// or the caller disconnected, StatusOf returns the corresponding gRPC error.
 //
-// A client must not conclude that a write failed when it may have been applied. UnknownOutcome and
-// Deadline therefore map to etcd's "request timed out" errors, after which the outcome is unknown
-// in etcd too.
+// A client must not conclude that a write failed when the write may have been applied.
+// UnknownOutcome and Deadline therefore map to etcd's "request timed out" errors, which also mean
+// an unknown outcome in etcd.
 func StatusOf(ctx context.Context, err error) error {
 	if cause := ctx.Err(); cause != nil {
 		return status.FromContextError(cause).Err()
@@ -31,7 +31,7 @@ func StatusOf(ctx context.Context, err error) error {
 		return rpctypes.ErrGRPCTimeout
 	}
 	f := fault.As(err)
-	// On either of these etcd errors, a client that has a password logs in and retries.
+	// Both of the etcd errors below make a client that has a password log in and retry.
 	if f.Kind == fault.Unauthenticated {
 		if auth.Token(ctx) == "" {
 			return rpctypes.ErrGRPCUserEmpty
@@ -48,9 +48,9 @@ func StatusOf(ctx context.Context, err error) error {
 	return status.Error(code, messageWithRemedy(f))
 }
 
-// readStatus converts the error of a read. For a read, TooLarge means that the response is too
-// large, whereas etcd's error refers to the request. So readStatus keeps Almanac's message, which
-// names the limit.
+// readStatus is like StatusOf, but for the error of a read. For a read, fault.TooLarge means that
+// the response is too large, so etcd's "request is too large" would be misleading. In that case,
+// readStatus keeps Almanac's message, which names the limit.
 func readStatus(ctx context.Context, err error) error {
 	if f := fault.As(err); f.Kind == fault.TooLarge && ctx.Err() == nil {
 		return status.Error(codes.ResourceExhausted, messageWithRemedy(f))
@@ -81,7 +81,7 @@ var etcdErrors = map[fault.Kind]error{
 }
 
 // otherCodes has the gRPC codes for error kinds that have no etcd equivalent. A kind that is in
-// neither table maps to Internal.
+// neither etcdErrors nor otherCodes maps to codes.Internal.
 var otherCodes = map[fault.Kind]codes.Code{
 	fault.Invalid:       codes.InvalidArgument,
 	fault.AlreadyExists: codes.AlreadyExists,

@@ -17,7 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// Request limits. The defaults match etcd's, where etcd has such a limit.
+// These are the request limits. Where etcd has a corresponding limit, the default is the same as
+// etcd's.
 const (
 	MaxRequestBytes = 3 << 19 // default size limit of a write request: 1.5 MiB
 	MaxKeyBytes     = 4 << 10 // default size limit of a written key: 4 KiB
@@ -35,11 +36,12 @@ const APIVersion = "3.6.0"
 // Options are the settings of a Server.
 type Options struct {
 	Keyspace base.KeyspaceID // 0 means the default keyspace
-	// MaxKey and MaxRequest limit the size in bytes of a key to write and of a write request. 0
-	// means MaxKeyBytes and MaxRequestBytes.
+	// MaxKey limits the size of a written key, and MaxRequest the size of a write request, in
+	// bytes. A value of 0 selects the default, MaxKeyBytes or MaxRequestBytes.
 	MaxKey, MaxRequest int
-	// Timeout limits each request. 0 means 7 s, as in etcd. If it is negative, only the
-	// caller's deadline and the limits of Keys and Node apply.
+	// Timeout limits the duration of each request. 0 means 7 s, as in etcd. A negative value
+	// disables this timeout. The caller's deadline and any timeouts within the Keys and Node
+	// implementations still apply.
 	Timeout time.Duration
 	// Authorizer authenticates and authorizes calls. If it is nil, every call is allowed.
 	Authorizer *auth.Authorizer

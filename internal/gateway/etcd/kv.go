@@ -24,7 +24,7 @@ type kvServer struct {
 }
 
 // keyspaceHeader is the gRPC metadata key with which clients select a keyspace by name. Metadata
-// must be ASCII, so other names are percent-encoded, as in a URL.
+// must be ASCII, so clients percent-encode non-ASCII names, as in a URL.
 const keyspaceHeader = "almanac-keyspace"
 
 // forSelectedKeyspace returns a KV service bound to the keyspace that the caller selected.
@@ -39,8 +39,8 @@ func (s *kvServer) forSelectedKeyspace(ctx context.Context) (*kvServer, error) {
 }
 
 // selectedKeyspace returns the keyspace that the caller selected with keyspaceHeader. A missing or
-// empty header selects the default keyspace. The returned name is never empty, because a grant with
-// an empty keyspace name refers to topics.
+// empty header selects the default keyspace. Its name is returned as "default", because an empty
+// keyspace name in a grant would refer to topics.
 func (s *Server) selectedKeyspace(ctx context.Context) (id base.KeyspaceID, name string, err error) {
 	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
 	if len(names) == 0 || names[0] == "" {

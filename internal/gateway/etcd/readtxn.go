@@ -15,9 +15,9 @@ func writes(txn *mvcc.Txn) bool {
 	return txn.Any(func(op *mvcc.Op) bool { return op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete })
 }
 
-// serializable reports whether the nearest replica may serve a read-only transaction. It may if the
-// transaction has at least one operation and every operation is a read with etcd's serializable
-// flag.
+// serializable reports whether the nearest replica may serve a read-only transaction. This requires
+// that every operation is a read with etcd's serializable flag. A transaction without operations
+// does not qualify.
 func serializable(r *pb.TxnRequest) bool {
 	for _, branch := range [...][]*pb.RequestOp{r.Success, r.Failure} {
 		for _, op := range branch {
@@ -30,8 +30,8 @@ func serializable(r *pb.TxnRequest) bool {
 }
 
 // readTxn evaluates a read-only transaction at one timestamp. It first reads the keys that the
-// compares need, and then runs only the selected branch. The transaction may therefore span ranges,
-// and the other branch costs nothing and cannot fail.
+// compares need, and then runs only the selected branch. The transaction may therefore span several
+// ranges. The branch that is not selected costs nothing and cannot cause an error.
 func (s *Server) readTxn(ctx context.Context, txn *mvcc.Txn, local bool) (*mvcc.TxnResult, base.Timestamp, error) {
 	var at base.Timestamp
 	read := func(reads []mvcc.Op) (results []mvcc.RangeResult, err error) {

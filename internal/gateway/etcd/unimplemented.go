@@ -31,10 +31,11 @@ var unimplemented = map[string]unimplementedMethod{
 	"Downgrade":       {purpose: "prepares the cluster for an older version"},
 }
 
-// unimplementedMethod describes a method for its error message. advice may be empty.
+// unimplementedMethod holds the texts for the error message of an unimplemented method. The field
+// advice may be empty.
 type unimplementedMethod struct{ purpose, advice string }
 
-// statusError returns the error that a call of the method fails with.
+// statusError returns the gRPC error for a call to the unimplemented method.
 func (m unimplementedMethod) statusError(name string) error {
 	text := fmt.Sprintf("%s (%s) is not implemented yet", name, m.purpose)
 	if m.advice != "" {
@@ -43,9 +44,9 @@ func (m unimplementedMethod) statusError(name string) error {
 	return status.Error(codes.Unimplemented, text)
 }
 
-// register adds a service to r. server embeds etcd's generated stub, whose methods all fail with
-// Unimplemented. For the methods listed in unimplemented, register replaces that generic error with
-// a descriptive one.
+// register adds a service to r. The service implementation embeds etcd's generated stub, whose
+// methods all fail with a generic Unimplemented error. For the methods in the map named
+// unimplemented, register substitutes a descriptive error.
 func register(r grpc.ServiceRegistrar, d grpc.ServiceDesc, server any) {
 	d.Methods, d.Streams = slices.Clone(d.Methods), slices.Clone(d.Streams)
 	for i, m := range d.Methods {

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// accounts reads and changes users, roles and tokens, and logs users in. The Access and Backups
-// services share it with the etcd and HTTP gateways.
+// accounts reads and changes users, roles and tokens, and logs users in. The Access service, the
+// Backups service, and the etcd and HTTP gateways all use the same instance.
 type accounts struct {
 	catalogue  Catalogue
 	node       Node
@@ -85,9 +85,9 @@ func (s *accounts) Access(ctx context.Context) (*rbac.Snapshot, error) {
 }
 
 // ChangeAccess changes users, roles, tokens or access control settings with an optimistic
-// read-modify-write. f receives the current state and adds its changes to the request. It is called
-// again if a concurrent change causes a conflict. The result pending describes the nodes that do
-// not enforce the change yet.
+// read-modify-write. The callback f receives the current state and adds its changes to the request.
+// If a concurrent change causes a conflict, f is called again. The returned string describes the
+// nodes that do not enforce the change yet.
 func (s *accounts) ChangeAccess(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (pending string, err error) {
@@ -99,8 +99,8 @@ func (s *accounts) ChangeAccess(
 		snapshot.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
 		to := &wire.ChangeAccess{Rules: snapshot.Rules}
 		to.Rules.Changes++
-		// Create the secret that signs login tokens with the first change, so that every node has
-		// the secret by the time it has a password.
+		// The first change also creates the secret that signs login tokens. Every node thus has the
+		// secret by the time it learns of any password.
 		if len(to.Rules.Secrets) == 0 {
 			to.Rules.Secrets = []rbac.Secret{newSecret(snapshot.AsOfMS)}
 		}
@@ -122,9 +122,9 @@ func (s *accounts) ChangeAccess(
 	}
 }
 
-// checkLockout rejects a change that its caller would not be permitted to undo, so that
-// administrators cannot permanently lock themselves out. Enabling access control is also allowed if
-// root has a password, because the caller can then undo it as root.
+// checkLockout prevents administrators from permanently locking themselves out. It rejects a change
+// that the caller would not be permitted to undo. As an exception, the caller may enable access
+// control if root has a password, because root can undo that change.
 func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to *wire.ChangeAccess) error {
 	if !to.Rules.On {
 		return nil
@@ -139,7 +139,8 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 	remedy := "authenticate as an administrator with a long-lived credential: create one with almanac token add " +
 		"roots root >FILE, then pass --token-file FILE"
 	was, _ := snapshot.User(rbac.Root)
-	if root, _ := after.User(rbac.Root); root.Since != was.Since { // the change would also revoke a new token of root
+	// If the change revokes root's credentials, a newly created token for root would not help.
+	if root, _ := after.User(rbac.Root); root.Since != was.Since {
 		remedy = "authenticate with a password (--user root), or as another user with the admin permission"
 	}
 	return fault.New(fault.PermissionDenied,
@@ -223,8 +224,8 @@ func (s *accessServer) AlterUser(
 	return &almanacv1.AlterUserResponse{User: userInfo(&u), Pending: pending}, err
 }
 
-// editGrants returns have without the grants in remove and with those in add. It fails if a grant
-// to remove does not exactly match an existing one.
+// editGrants removes some grants from a list, adds others, and returns the result. It fails if a
+// grant to be removed does not exactly match a grant in the list.
 func editGrants(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 	gone, err := rbac.ParseAll(remove)
 	if err != nil {
@@ -274,7 +275,7 @@ func (s *accessServer) ListUsers(
 	return &almanacv1.ListUsersResponse{Users: byName(b.Users, userInfo)}, nil
 }
 
-// byName converts all records with info, in the order of their names.
+// byName converts each record with the function info, and returns the results sorted by name.
 func byName[T, M any](all map[string]*T, info func(*T) *M) (list []*M) {
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		list = append(list, info(all[name]))

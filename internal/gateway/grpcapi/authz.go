@@ -18,7 +18,7 @@ import (
 // topicRequest is a request that has a topic field.
 type topicRequest interface{ GetTopic() string }
 
-// onTopic returns a rule that requires permission for action a on the request's topic.
+// onTopic returns a rule that requires permission for the given action on the request's topic.
 func onTopic(a rbac.Action) auth.Rule {
 	return auth.Needs(func(r topicRequest) ([]rbac.Grant, error) {
 		return []rbac.Grant{rbac.OnTopic(a, r.GetTopic())}, nil
@@ -35,8 +35,8 @@ func onNamedTopic(a rbac.Action) auth.Rule {
 	})
 }
 
-// onNamedKeyspace returns a rule that requires permission for action a on the keyspace in the
-// request's name field.
+// onNamedKeyspace returns a rule that requires permission for the given action on the keyspace in
+// the request's name field.
 func onNamedKeyspace(a rbac.Action) auth.Rule {
 	return auth.Needs(func(r namedRequest) ([]rbac.Grant, error) {
 		return []rbac.Grant{rbac.OnKeyspace(a, spaceName(r.GetName()))}, nil
@@ -88,7 +88,7 @@ var rules = map[string]auth.Rule{
 	almanacv1.Transactions_Begin_FullMethodName: auth.Authenticated,
 	almanacv1.Transactions_Turn_FullMethodName: auth.Needs(
 		func(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
-			// A reservation blocks other writers just as a write does, so it requires write
+			// A key reservation blocks other writers just as a write does, so it requires write
 			// permission.
 			for _, span := range r.GetSpans() {
 				grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
@@ -139,7 +139,7 @@ var rules = map[string]auth.Rule{
 	almanacv1.Events_AlterTopic_FullMethodName:    onNamedTopic(rbac.Manage),
 	almanacv1.Events_DeleteTopic_FullMethodName:   onNamedTopic(rbac.Manage),
 	almanacv1.Events_DescribeTopic_FullMethodName: onNamedTopic(rbac.See),
-	// the handler omits topics that the caller may not see
+	// ListTopics needs no permission, because its handler omits topics that the caller may not see.
 	almanacv1.Events_ListTopics_FullMethodName:  auth.Always(),
 	almanacv1.Events_Publish_FullMethodName:     auth.Needs(publishGrants),
 	almanacv1.Events_Cancel_FullMethodName:      onTopic(rbac.Publish),
@@ -173,7 +173,7 @@ var rules = map[string]auth.Rule{
 	almanacv1.Keyspaces_Delete_FullMethodName:   onNamedKeyspace(rbac.Manage),
 	almanacv1.Keyspaces_Compact_FullMethodName:  onNamedKeyspace(rbac.Manage),
 	almanacv1.Keyspaces_Describe_FullMethodName: onNamedKeyspace(rbac.See),
-	// the handler omits keyspaces that the caller may not see
+	// List needs no permission, because its handler omits keyspaces that the caller may not see.
 	almanacv1.Keyspaces_List_FullMethodName: auth.Always(),
 
 	almanacv1.Backups_Begin_FullMethodName:          needsAdmin,
@@ -227,9 +227,10 @@ var (
 	})
 )
 
-// routesRule is the authorization rule of Routes. Any authenticated caller receives the addresses
-// of all nodes, but only the ranges that it may see. A request for a specific keyspace reveals
-// whether that keyspace exists, so it requires permission to see the keyspace.
+// routesRule is the authorization rule of the Routes method. Any authenticated caller may call
+// Routes. The response has the addresses of all nodes, but only the ranges that the caller may see.
+// A request for a specific keyspace reveals whether that keyspace exists, so it requires permission
+// to see the keyspace.
 func routesRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	if name := request.(*almanacv1.RoutesRequest).GetKeyspace(); name != "" {
 		return []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}, nil
@@ -245,15 +246,16 @@ type keyNeeds struct {
 
 func needsOf(keyspace string) *keyNeeds { return &keyNeeds{keyspace: spaceName(keyspace)} }
 
-// add requires permission for action a on the request's span, and returns all grants so far.
+// add records that the request needs permission for an action on its key span. It returns all
+// grants collected so far.
 func (n *keyNeeds) add(a rbac.Action, r spanRequest) ([]rbac.Grant, error) {
 	span, err := requestSpan(r)
 	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, span))
 	return n.grants, err
 }
 
-// put adds the grants that a put requires. A conditional put, or one that returns the previous
-// version, reveals information about the key, so it also requires read permission.
+// put adds the grants that a put requires. A put also requires read permission if it is conditional
+// or returns the previous version, because the response then reveals information about the key.
 func (n *keyNeeds) put(r *almanacv1.PutRequest) []rbac.Grant {
 	n.grants = append(n.grants, onKey(rbac.Write, n.keyspace, r.GetKey()))
 	if r.GetPrevKv() || r.GetIfAbsent() || r.GetIfRevision() != 0 {
@@ -299,7 +301,8 @@ func (n *keyNeeds) txn(r *almanacv1.TxnRequest, depth int) ([]rbac.Grant, error)
 			}
 		}
 	}
-	if depth == 1 && len(n.grants) == 0 { // the response still reveals whether the keyspace exists
+	// The response to an empty transaction still reveals whether the keyspace exists.
+	if depth == 1 && len(n.grants) == 0 {
 		return []rbac.Grant{rbac.OnKeyspace(rbac.See, n.keyspace)}, nil
 	}
 	return n.grants, nil
@@ -314,8 +317,8 @@ func (s *kvServer) authorize(ctx context.Context, method string, request any) er
 	return s.authorizer.Authorize(ctx, method, rules[method], request)
 }
 
-// filterAuthorized returns the elements of all for which the caller has the grant that need
-// returns.
+// filterAuthorized returns the elements of a list that the caller is permitted to access. The
+// callback returns the grant that an element requires.
 func filterAuthorized[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T) rbac.Grant) []T {
 	if g.Open() {
 		return all
@@ -329,8 +332,8 @@ func filterAuthorized[T any](ctx context.Context, g *auth.Authorizer, all []T, n
 	return list
 }
 
-// visibleKey returns bound, a user key such as a range boundary, or nil if the caller may not read
-// that key.
+// visibleKey returns the given user key, such as a range boundary, if the caller may read that key.
+// Otherwise it returns nil.
 func (s *clusterServer) visibleKey(ctx context.Context, keyspace string, bound []byte) []byte {
 	if keyspace == "" || len(bound) == 0 || s.authorizer.May(ctx, onKey(rbac.Read, keyspace, bound)) {
 		return bound // the bounds of a topic's range are partition numbers, which are not secret
@@ -338,10 +341,10 @@ func (s *clusterServer) visibleKey(ctx context.Context, keyspace string, bound [
 	return nil
 }
 
-// visibleRoutes returns the routes that the caller is allowed to know. Range boundaries are user
-// keys. If the caller may not read a boundary, the route is narrowed to the part of the range that
-// the caller may read or write. The client sends calls for other keys to an arbitrary node, which
-// takes longer.
+// visibleRoutes returns the routes that the caller is allowed to see. The boundaries of a range are
+// user keys, so they may be confidential. If the caller may not read a boundary, the route is
+// narrowed to the keys that the caller may read or write. For keys without a route, the client
+// calls an arbitrary node, which takes longer.
 func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
 	c, err := s.authorizer.Caller(ctx)
 	if err != nil {
@@ -358,8 +361,8 @@ func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Rout
 	return list
 }
 
-// visibleRoute returns the part of a route that the caller is allowed to know, or nil if there is
-// none.
+// visibleRoute narrows a route to the keys that the caller is allowed to see. It returns nil if the
+// caller may see nothing of the route.
 func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *almanacv1.Route) *almanacv1.Route {
 	see := rbac.OnKeyspace(rbac.See, r.Keyspace)
 	if r.Topic != "" {
@@ -375,8 +378,9 @@ func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *alm
 	}
 	whole := base.Span{Start: r.Start, End: r.End}
 	part, ok := c.Part(rbac.OnKeys(rbac.Read, r.Keyspace, whole))
-	// Each bound of the writable part comes either from a grant or from the range. Use that part
-	// only if it reveals no hidden range boundary.
+	// Add the part of the range that the caller may write. Each end of that part comes either from
+	// a grant or from a range boundary. Skip the part if it would reveal a boundary that the caller
+	// may not read.
 	written, also := c.Part(rbac.OnKeys(rbac.Write, r.Keyspace, whole))
 	if also && !(startHidden && bytes.Equal(written.Start, r.Start)) &&
 		!(endHidden && bytes.Equal(written.End, r.End)) {

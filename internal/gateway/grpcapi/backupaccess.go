@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// addAccess adds the users and roles as of timestamp at to a backup. It includes deleted users,
-// because their records keep their certificates revoked. It omits tokens and the secrets that sign
-// login tokens.
+// addAccess adds the users and roles to a backup, as of the given timestamp. It includes deleted
+// users, so that their certificates stay revoked after a restore. It omits tokens and the secrets
+// that sign login tokens.
 func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *almanacv1.BackupsBeginResponse) error {
 	snapshot, err := s.backups.Access(ctx, at)
 	if err != nil {
@@ -33,9 +33,9 @@ func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *al
 	return nil
 }
 
-// restoreAccess creates the users and roles of a backup in one atomic change, or only validates
-// that change if r.Check is set. Users and roles that already exist must match the backup, which
-// makes it safe to run a restore again.
+// restoreAccess creates the users and roles of a backup in one atomic change. If r.Check is set, it
+// only validates the change. An existing user or role is accepted only if it matches the backup, so
+// a restore can safely be repeated.
 func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsLoadRequest) error {
 	var users []rbac.User
 	var roles []rbac.Role
@@ -81,9 +81,9 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 	return s.accounts.checkLockout(ctx, snapshot, to)
 }
 
-// restoreUsers adds the users of a backup to the change to. It never changes root, which belongs to
-// the target cluster. If the backup and the cluster both record a revocation for a user name, the
-// later revocation applies.
+// restoreUsers adds the users of a backup to a ChangeAccess request. It never changes the user
+// root, which belongs to the target cluster. A user's certificates may have been revoked both in
+// the backup and in the cluster. The later revocation then applies.
 func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) error {
 	var deleted []*rbac.User
 	for _, u := range users {
@@ -110,7 +110,8 @@ func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) er
 	return nil
 }
 
-// sameUser reports whether two records are equal apart from their revocations.
+// sameUser reports whether two user records are equal, ignoring when their credentials were last
+// revoked.
 func sameUser(a, b rbac.User) bool {
 	b.Since, b.SinceMS = a.Since, a.SinceMS
 	return bytes.Equal(catalogue.UserTable.Encode(&a), catalogue.UserTable.Encode(&b))

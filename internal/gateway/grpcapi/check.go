@@ -47,11 +47,12 @@ type spanRequest interface {
 	GetToEnd() bool
 }
 
-// span validates the span that a request selects, and encodes it as logical keys of the keyspace.
+// span validates the key span that a request selects, and returns the span with the keyspace prefix
+// added.
 func (s space) span(r spanRequest) (base.Span, error) {
 	for _, bound := range [...][]byte{r.GetKey(), r.GetEnd()} {
-		// The exclusive bound just after a key is that key plus a zero byte, so such a bound may
-		// exceed the key size limit by one byte.
+		// To end a span just after a key, a client appends a zero byte to that key. A bound that
+		// ends with a zero byte may therefore exceed the key size limit by one byte.
 		if len(bound) == s.limits.KeyBytes+1 && bound[len(bound)-1] == 0 {
 			continue
 		}
@@ -167,7 +168,8 @@ func readRequest(r readOptions) (req wire.ReadRequest, err error) {
 	return req, nil
 }
 
-// readInfo describes how a read was served. It returns nil if the request did not set explain.
+// readInfo describes how a read was served. It returns nil if the request did not set the field
+// "explain".
 func readInfo(req *wire.ReadRequest, i *wire.ReadInfo) *almanacv1.ReadInfo {
 	if i == nil {
 		return nil

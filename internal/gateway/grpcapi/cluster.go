@@ -142,7 +142,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	return resp, nil
 }
 
-// largest scans all ranges page by page, and returns the largest ones that match the request.
+// largest scans all ranges page by page, and returns the largest ranges that match the request.
 func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
 	if r.Largest > maxSortedRanges || len(r.RangeIds) > maxSortedRanges {
 		return nil, s.status(fault.New(fault.Invalid,
@@ -204,7 +204,8 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	}, nil
 }
 
-// splitKey returns the logical key at which the new range of a split starts.
+// splitKey returns the key at which the new range of a split starts, including the keyspace or
+// topic prefix.
 func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest) ([]byte, error) {
 	if r.Topic != "" {
 		if len(r.Key) > 0 || r.Keyspace != "" {
@@ -229,8 +230,8 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 	return keys.User(in.id, r.Key), s.limits.checkKey(r.Key)
 }
 
-// view is a snapshot of ranges, nodes, topics and keyspaces, built from the catalogue and from
-// placement's node reports.
+// view is a snapshot of the cluster's ranges, nodes, topics and keyspaces. It is built from the
+// catalogue and from the placement service's reports about the nodes.
 type view struct {
 	ranges  []base.RangeDescriptor // sorted by start key
 	next    []byte                 // end key of the last range if more ranges may follow, otherwise nil
@@ -239,7 +240,7 @@ type view struct {
 	owners
 }
 
-// owners indexes all topics and keyspaces by ID. Each range belongs to one of them.
+// owners indexes all topics and keyspaces by ID. Each range is owned by one topic or keyspace.
 type owners struct {
 	topics    map[base.TopicID]catalogue.Topic
 	keyspaces map[base.KeyspaceID]catalogue.Keyspace
@@ -255,8 +256,8 @@ type leaderReport struct {
 	nextDueMS int64
 }
 
-// view loads the ranges whose catalogue records are in the given span, with their leaders and
-// owners. It loads at most limit ranges; 0 means no limit.
+// view loads the ranges whose catalogue records are in the given span. It also loads their leaders,
+// and all topics and keyspaces. The last argument limits the number of ranges; 0 means no limit.
 func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
 	v := &view{leaders: make(map[base.RangeID]leaderReport)}
 	var err error
@@ -311,8 +312,8 @@ func keyspaceNamed(ctx context.Context, c Catalogue, name string) (*catalogue.Ke
 	return &all[i], nil
 }
 
-// addLeaders records the ranges that a live node leads, according to its report. If two nodes
-// briefly both claim a range, the one with the higher term wins.
+// addLeaders records the ranges that a live node reports leading. If two nodes briefly both claim
+// to lead a range, the node with the higher term wins.
 func (v *view) addLeaders(r *wire.NodeReport) {
 	if !r.Alive {
 		return

@@ -28,9 +28,9 @@ func (s *keyResolver) resolve(ctx context.Context, name string) (space, error) {
 	return space{s, id}, err
 }
 
-// resolveAt is like resolve, but fails with a conflict if the keyspace received its name after the
-// snapshot revision, for example because it was deleted and recreated. A snapshot of 0 disables the
-// check.
+// resolveAt is like resolve, but checks that the name already referred to the same keyspace at the
+// snapshot revision. If not, resolveAt fails with a conflict. This happens, for example, if the
+// keyspace was deleted and recreated. A snapshot of 0 disables the check.
 func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {
@@ -40,7 +40,8 @@ func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint6
 	return space{s, id}, err
 }
 
-// snapshotOf returns the revision at which the keyspace of a read must have existed, or 0.
+// snapshotOf returns the revision at which a read's keyspace must already have existed. It returns
+// 0, which disables that check, unless the request sets same_keyspace.
 func snapshotOf(r interface {
 	GetRevision() uint64
 	GetSameKeyspace() bool
@@ -67,7 +68,8 @@ func (s space) rangeOp(r *almanacv1.RangeRequest) (mvcc.Op, error) {
 	}}, nil
 }
 
-// putOp validates and converts a put. It ignores the conditions if_absent and if_revision.
+// putOp validates and converts a put. The caller must handle the conditions if_absent and
+// if_revision.
 func (s space) putOp(r *almanacv1.PutRequest) (mvcc.Op, error) {
 	if err := s.limits.checkKey(r.Key); err != nil {
 		return mvcc.Op{}, err
@@ -210,7 +212,7 @@ func fillKeyValue(to *almanacv1.KeyValue, kv *mvcc.KeyValue) {
 	to.Version, to.Lease = kv.Version, kv.Lease
 }
 
-// keyValues converts a list of versions with only two allocations.
+// keyValues converts a list of key versions to API messages, using only two allocations.
 func keyValues(kvs []mvcc.KeyValue) []*almanacv1.KeyValue {
 	if len(kvs) == 0 {
 		return nil

@@ -24,7 +24,8 @@ type deadLettersServer struct {
 func (s *deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream almanacv1.DeadLetters_ListServer) error {
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	// Reserve memory for one page of dead letters, both as it is read and as a response message.
+	// Reserve memory for one page of dead letters, and for the response message that is built from
+	// it.
 	if err := admitted.Hold(3 * timeline.MaxPageBytes); err != nil {
 		return s.status(err)
 	}
@@ -92,8 +93,8 @@ func (s *deadLettersServer) Purge(
 	})
 }
 
-// countLetters implements a dry run of Redrive or Purge. It counts the selected dead letters, and
-// reports the running total to progress as the real operation would.
+// countLetters implements a dry run of Redrive or Purge. It counts the selected dead letters. Like
+// the real operation, it reports the running total to the progress callback.
 func (s *deadLettersServer) countLetters(
 	ctx context.Context, l *events.DeadLetterSelection, progress func(uint64) error,
 ) error {
@@ -104,8 +105,8 @@ func (s *deadLettersServer) countLetters(
 	})
 }
 
-// withSelection validates a selection of dead letters and calls do with it. The context that do
-// receives is cancelled when the server stops.
+// withSelection validates a selection of dead letters and passes it to the callback. The callback's
+// context is cancelled when the server stops.
 func (s *deadLettersServer) withSelection(
 	ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.DeadLetterSelection) error,
 ) error {

@@ -26,29 +26,30 @@ type Keys interface {
 	// KeyspaceSince is like Keyspace, but also returns the timestamp at which the keyspace received
 	// its name.
 	KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error)
-	// KnownKeyspace is like Keyspace, but never blocks; ok is false if the ID is not cached on this
-	// node.
+	// KnownKeyspace is like Keyspace, but never blocks. It returns false if the ID is not cached on
+	// this node.
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
 	// KeyspaceName returns the name of a keyspace, or "" if it is not cached on this node.
 	KeyspaceName(id base.KeyspaceID) string
-	// GuardKeyspace is like Keyspace, for the keyspace that the guard of a new event reads. It
-	// fails if any node of the cluster does not support event guards.
+	// GuardKeyspace is like Keyspace, but is used when publishing an event with a guard (a
+	// condition on keys). It fails if any node of the cluster does not support event guards.
 	GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 	Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
-	// Compact raises the GC threshold of a keyspace to at, which discards older history. If at is
-	// 0, Compact uses the timestamp that it returns.
+	// Compact raises the GC threshold of a keyspace to the given timestamp, which discards older
+	// history. It returns a current timestamp. If the given timestamp is 0, the returned timestamp
+	// becomes the threshold.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (now base.Timestamp, err error)
 	Scan(
 		ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
 	) error
 	Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error)
 	// Commit atomically commits a transaction's key writes (u) and event operations (items). It
-	// fails with fault.Conflict if another writer has changed the read set, and with
+	// fails with fault.Conflict if another writer has changed the read set. It fails with
 	// fault.ItemRefused if an event operation is rejected.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
-	// Reserve reserves keys for a transaction, so that other writers wait for it.
-	// ReleaseReservation ends the reservation.
+	// Reserve reserves keys for a transaction, so that other writers of those keys wait for the
+	// transaction. ReleaseReservation ends the reservation.
 	Reserve(ctx context.Context, reservation *txn.Reservation) (base.Timestamp, error)
 	ReleaseReservation(ctx context.Context, reservation *txn.Reservation) error
 	BeginRead(ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error)) bool
@@ -67,8 +68,8 @@ type Events interface {
 	BeginPublish(ctx context.Context, timeout time.Duration, b events.Batch, done func([]events.Published, error)) bool
 	Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error)
 	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
-	// WithTxnItems resolves event operations to per-partition transaction items, preserving their
-	// order, and calls commit with those items.
+	// WithTxnItems converts a transaction's event operations to items that each address one
+	// partition. It then passes the items, in their original order, to the commit callback.
 	WithTxnItems(
 		ctx context.Context, by base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error,
 	) error
@@ -150,17 +151,18 @@ type Timeline interface {
 	Move(ctx context.Context, id base.RequestID, topic string, ref *events.Ref, m timeline.Move) (events.Changed, error)
 }
 
-// Catalogue is the part of the router that reads the system range and calls placement.
+// Catalogue is the part of the router that reads cluster metadata from the system range and calls
+// the placement service.
 type Catalogue interface {
 	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
 	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
-	// Successors maps keyspace IDs that occur in event guards but no longer exist to the restored
-	// keyspaces that those guards read instead.
+	// Successors maps old keyspace IDs to the IDs of the restored keyspaces that replace them. An
+	// event guard that refers to an old ID reads the restored keyspace instead.
 	Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error)
 	CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
-	// SplitAt splits ranges so that a range starts at each of the given logical keys, which must be
-	// sorted.
+	// SplitAt splits ranges so that a range starts at each of the given keys. The keys must be
+	// sorted and must include the keyspace prefix.
 	SplitAt(ctx context.Context, keys [][]byte) error
 	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
 	// Access returns the cluster's current users, roles, tokens and access control settings.

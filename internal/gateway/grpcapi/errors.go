@@ -81,7 +81,8 @@ var remedies = [...]string{
 	fault.ItemRefused:      "check the event's current state before you retry the transaction",
 }
 
-// remedy returns the suggested action for an error: its own, or else the default for its kind.
+// remedy returns the suggested action for an error. If the error has no remedy of its own, the
+// result is the default for the error's kind.
 func remedy(f *fault.Error) string {
 	if f.Remedy == "" && int(f.Kind) < len(remedies) {
 		return remedies[f.Kind]
@@ -90,7 +91,8 @@ func remedy(f *fault.Error) string {
 }
 
 // errorEncoder converts errors to gRPC statuses, and adds routing hints for the client. A nil
-// encoder adds no hints; nodes without a cluster use one.
+// *errorEncoder is valid and adds no hints. A node that has not joined a cluster uses a nil
+// encoder.
 type errorEncoder struct {
 	keyspaces interface{ KeyspaceName(base.KeyspaceID) string }
 	topics    interface {
@@ -100,9 +102,9 @@ type errorEncoder struct {
 	accessControl *auth.Authorizer
 }
 
-// message converts an error to a message that can be embedded in a response. The text may quote
-// client data that is not valid UTF-8, so invalid bytes are replaced. s is nil on a node that has
-// not joined a cluster.
+// message converts an error to a message that can be embedded in a response. It replaces invalid
+// UTF-8, because the error text may quote binary client data. The receiver is nil on a node that
+// has not joined a cluster.
 func (s *errorEncoder) message(err error) *almanacv1.Error {
 	f := apimsg.AsFault(err)
 	detail := &almanacv1.ErrorDetail{
@@ -150,16 +152,17 @@ func (s *errorEncoder) route(d *base.RangeDescriptor) *almanacv1.Route {
 	return r
 }
 
-// Some gRPC clients accept only 8 KiB of metadata, and lose the details of a larger error. A status
-// carries its message twice: as percent-encoded text, in which one byte can expand to three, and in
-// base64 together with the detail. These limits keep the total below 8 KiB.
+// These limits keep an encoded gRPC status below 8 KiB. Some gRPC clients accept only 8 KiB of
+// metadata, and lose the details of a larger error. The limits are much lower than 8 KiB, because a
+// status carries its message twice. One copy is percent-encoded, which can triple its size. The
+// other copy is in base64, together with the error detail.
 const (
 	maxMessageBytes = 1 << 10 // applies to the message and to the remedy separately
 	maxDetailBytes  = 2 << 10 // applies to the whole detail, including the remedy
 )
 
-// shorten truncates an error so that it fits into gRPC metadata. Routes are only hints that save
-// the client a lookup, so it drops those that do not fit.
+// shorten truncates an error so that it fits into gRPC metadata. It drops the routes that do not
+// fit, because routes are only hints that save the client a lookup.
 func shorten(m *almanacv1.Error) {
 	d := m.Detail
 	m.Message, d.Remedy = truncate(m.Message, maxMessageBytes), truncate(d.Remedy, maxMessageBytes)
@@ -182,8 +185,8 @@ func truncate(text string, bytes int) string {
 	return text[:end] + mark
 }
 
-// status converts an error to a gRPC status error. It returns nil and existing status errors
-// unchanged.
+// status converts an error to a gRPC status error. If err is nil or is already a status error, it
+// is returned unchanged.
 func (s *errorEncoder) status(err error) error {
 	if err == nil {
 		return nil

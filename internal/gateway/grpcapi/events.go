@@ -31,7 +31,7 @@ type eventValidator struct {
 	timeline   Timeline
 	catalogue  Catalogue
 	authorizer *auth.Authorizer
-	now        func() time.Time // the wall clock, to reject due times that are too far ahead
+	now        func() time.Time // wall clock, used to reject due times that are too far ahead
 }
 
 // eventsServer is the Events service.
@@ -49,7 +49,7 @@ type eventsServer struct {
 	tails       tails
 }
 
-// defaultPartitions is the number of partitions of a topic whose request does not specify one.
+// defaultPartitions is the partition count of a new topic if the request does not specify a count.
 const defaultPartitions = 8
 
 // CreateTopic implements almanacv1.EventsServer.
@@ -93,7 +93,8 @@ func (s *eventsServer) CreateTopic(
 	}, nil
 }
 
-// checkTopic validates a request locally, to reject early what placement would reject.
+// checkTopic validates a request to create a topic, so that an invalid request fails before it
+// reaches the placement service.
 func checkTopic(r *wire.CreateTopic) error {
 	if err := catalogue.CheckName("topic", r.Name); err != nil {
 		return err
@@ -110,14 +111,17 @@ func checkTopic(r *wire.CreateTopic) error {
 	return r.Domains.Check()
 }
 
-// dedupWindow converts a deduplication window from the API to its encoding in base.TopicPolicy,
-// where the API's 0 is base.WhilePending. It returns nil if the window is not set.
+// dedupWindow converts a deduplication window from the API to its encoding in base.TopicPolicy. In
+// the API, 0 means "only while the event is pending", which becomes base.WhilePending. dedupWindow
+// returns nil if the window is not set.
 func dedupWindow(ms *int64) *int64 {
 	if ms == nil || *ms > 0 {
 		return ms
 	}
 	if *ms < 0 {
-		return new(*ms - 1) // stays invalid, and cannot be mistaken for base.WhilePending (-1)
+		// Keep a negative window invalid, but make sure that it differs from base.WhilePending
+		// (-1).
+		return new(*ms - 1)
 	}
 	return new(int64(base.WhilePending))
 }
@@ -214,9 +218,9 @@ func (s *eventsServer) DeleteTopic(
 	return &almanacv1.DeleteTopicResponse{}, nil
 }
 
-// targetReplicas returns the replication factor of a range: replicas if it is set, and otherwise
-// the default for the number of nodes. It returns 0 if the default applies but nodes is 0
-// (unknown).
+// targetReplicas returns the replication factor of a range. A positive first argument is the
+// configured factor. Otherwise the default applies, which depends on the number of nodes. If that
+// number is unknown (0), the default is reported as 0.
 func targetReplicas(replicas, nodes int) uint32 {
 	if replicas > 0 {
 		return uint32(min(replicas, math.MaxInt32))
@@ -227,8 +231,8 @@ func targetReplicas(replicas, nodes int) uint32 {
 	return uint32(catalogue.DefaultReplicas(nodes))
 }
 
-// topicInfo converts a topic to its API message. If v is nil, the message has only the topic's
-// policy, without range counts and size.
+// topicInfo converts a topic to its API message. If the survey is nil, the message has only the
+// topic's policy, without range counts and size.
 func topicInfo(v *diagnosis.Survey, t *catalogue.Topic) *almanacv1.Topic {
 	l := &t.Limits
 	to := &almanacv1.Topic{
@@ -278,15 +282,15 @@ func (s *eventsServer) publish(ctx context.Context, r *almanacv1.PublishRequest)
 	return s.publishResponse(len(b.Events), results, err)
 }
 
-// beginPublish starts a publish without blocking. It later calls done exactly once with the
-// response; done must not block. If beginPublish returns false, nothing was started and the caller
-// must use publish.
+// beginPublish starts a publish without blocking. It later calls the callback done exactly once,
+// with the response. The callback must not block. If beginPublish returns false, nothing was
+// started, and the caller must use the blocking method eventsServer.publish.
 func (s *eventsServer) beginPublish(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PublishRequest,
 	done func(*almanacv1.PublishResponse, error),
 ) bool {
 	if slices.ContainsFunc(r.Events, func(e *almanacv1.NewEvent) bool { return e.GetOnlyIf() != nil }) {
-		return false // resolving the guard's keyspace may block
+		return false // looking up the keyspace of the event's guard may block
 	}
 	b, err := s.batch(ctx, r)
 	if err != nil || len(b.Events) == 0 {
@@ -320,7 +324,8 @@ func (s *eventsServer) batch(ctx context.Context, r *almanacv1.PublishRequest) (
 	return b, err
 }
 
-// publishResponse builds the response to a publish request that had count events.
+// publishResponse builds the response to a publish request. The first argument is the number of
+// events in the request.
 func (s *eventsServer) publishResponse(
 	count int, results []events.Published, err error,
 ) (*almanacv1.PublishResponse, error) {
@@ -352,8 +357,9 @@ func (s *eventsServer) publishResponse(
 	return resp, nil
 }
 
-// newEvents validates the events of a request and adds them to b. An invalid event is rejected
-// individually, in b.Rejected, unless the batch is atomic; then the whole request fails.
+// newEvents validates the events of a request and adds them to the batch b. If the batch is atomic,
+// an invalid event fails the whole request. Otherwise, only that event is rejected, and its error
+// is stored in b.Rejected.
 func (s *eventValidator) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *events.Batch) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return err

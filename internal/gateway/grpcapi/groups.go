@@ -167,8 +167,8 @@ func startOf(m *almanacv1.GroupStart) (timeline.Start, error) {
 		rule).WithRemedy("use earliest or latest")
 }
 
-// checkPolicy rejects limits that are explicitly set to 0, because a stored policy interprets 0 as
-// "use the default".
+// checkPolicy rejects a consumer group policy that explicitly sets a limit to 0. Once stored, the 0
+// would mean "use the default".
 func checkPolicy(m *almanacv1.GroupPolicy) error {
 	if m == nil {
 		return nil

@@ -26,13 +26,13 @@ type Node interface {
 	diagnosis.Node
 	// ClientAddress returns the client address of a node, or "" if it is unknown.
 	ClientAddress(base.NodeID) string
-	// GroupHour returns a group's activity on a node during the last hour. An empty group name
-	// selects all groups of the topic.
+	// GroupHour returns a consumer group's activity on a node during the last hour. An empty group
+	// name selects all groups of the topic.
 	GroupHour(context.Context, base.NodeID, *wire.GroupHourRequest) (*wire.GroupHour, error)
 }
 
 // Bootstrapper makes a node a member of a cluster. Both methods return the cluster ID and the
-// node's ID. They also succeed if the node is already a member of that cluster.
+// node's ID. Both are idempotent: they succeed if the node is already a member of the cluster.
 type Bootstrapper interface {
 	// Init forms a new cluster from the nodes that list each other as peers.
 	Init(context.Context) (base.ClusterID, base.NodeID, error)
@@ -46,14 +46,20 @@ type Limits struct {
 	KeyBytes     int // size of a key; default 4 KiB
 	RequestBytes int // size of a request; default 16 MiB
 
-	PayloadBytes     int           // size of an event's payload, and of all its headers; default 4 MiB
+	// PayloadBytes limits the size of an event's payload. The same limit applies separately to the
+	// total size of the event's headers. The default is 4 MiB.
+	PayloadBytes     int
 	PublishEvents    int           // events per publish request; default 10,000
 	MaxScheduleAhead time.Duration // how far ahead an event may be scheduled; default 100 years
 
 	StreamCalls int // calls in flight on one KV stream; default 1,024
 	StreamBytes int // bytes of requests and replies buffered per KV stream; default 64 MiB
-	Credits     int // deliveries in flight per subscriber, above which credits are held back; default 10,000
-	PendingAcks int // events per subscriber whose acks await a response; default 100,000
+	// Credits limits the deliveries in flight per subscriber. If a client grants more credits, the
+	// server keeps the excess for later. The default is 10,000.
+	Credits int
+	// PendingAcks limits the number of events per subscriber whose acks are waiting for a response.
+	// The default is 100,000.
+	PendingAcks int
 }
 
 func (l *Limits) setDefaults() {
@@ -92,8 +98,9 @@ type Options struct {
 	MemoryLimiter *admission.MemoryLimiter
 	// Authorizer authenticates and authorizes calls. If it is nil, all calls are allowed.
 	Authorizer *auth.Authorizer
-	// LargeEventDelay is how long a stream must survive its first large event before the server
-	// assumes that the client accepts such events. The default is one second.
+	// LargeEventDelay is how long the server waits after it sends a stream's first event above
+	// gRPC's default size limit. If the stream is then still open, the server assumes that the
+	// client accepts large events. The default is one second.
 	LargeEventDelay time.Duration
 }
 
@@ -199,8 +206,8 @@ func New(o Options) *Server {
 }
 
 // Stop ends all streams, which clients would otherwise keep open. Each stream first responds to the
-// calls and acks that the server has received. It then ends with the reason `stopped`, from which
-// the client can conclude that its remaining requests were not executed.
+// calls and acks that the server has received, and then ends with the error reason `stopped`. From
+// that reason, the client can conclude that its remaining requests were not executed.
 func (s *Server) Stop() {
 	s.stop(errStopping())
 	s.events.receivers.end()

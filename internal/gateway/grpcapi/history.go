@@ -15,8 +15,8 @@ const (
 	// defaultHistoryVersions is the limit if the request sets none.
 	maxHistoryVersions     = 1000
 	defaultHistoryVersions = 100
-	// maxHistoryBytes is the size at which a response is truncated. It is well below the 4 MiB that
-	// clients accept by default, because a single version may be large.
+	// maxHistoryBytes is the size at which a History response is truncated. It is well below the 4
+	// MiB that clients accept by default, to leave room for one large version.
 	maxHistoryBytes = 1 << 20
 )
 
@@ -62,7 +62,9 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 			Revision: uint64(kv.ModRevision), WrittenMs: kv.ModRevision.Millis(), Deleted: kv.Version == 0,
 		}
 		if v.Deleted && i == len(res.KVs)-1 && !res.More && kv.ModRevision > reply.GCThreshold {
-			break // the oldest version is a tombstone: a delete of a key that never existed
+			// The oldest version is a tombstone, left by deleting a key that never existed. Omit
+			// it.
+			break
 		}
 		if !v.Deleted {
 			v.Kv = keyValue(kv)

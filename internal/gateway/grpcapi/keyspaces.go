@@ -67,8 +67,8 @@ func protocolOf(name string) (base.Protocol, error) {
 	return 0, fault.New(fault.Invalid, "unknown replication protocol %q", name).WithRemedy("use raft or chain")
 }
 
-// optionalProtocol parses the protocol of an alter request. It returns 0, which means no change, if
-// name is nil.
+// optionalProtocol parses the replication protocol in a request to alter a keyspace or topic. If
+// the protocol is not set, the result is 0, which means no change.
 func optionalProtocol(name *string) (base.Protocol, error) {
 	if name == nil {
 		return 0, nil
@@ -203,8 +203,9 @@ func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspac
 	}
 }
 
-// splitKeys returns the sorted keys at which to pre-split a keyspace: either the explicit keys in
-// at, or keys that divide the space of all possible keys evenly into n ranges.
+// splitKeys returns the sorted keys at which to pre-split a keyspace. A request gives either
+// explicit split keys or a number of ranges, n. In the second case, the returned keys divide all
+// possible keys evenly into n ranges.
 func (s *keyspacesServer) splitKeys(n uint32, at [][]byte) ([][]byte, error) {
 	switch {
 	case n > 0 && len(at) > 0:

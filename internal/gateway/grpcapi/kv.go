@@ -14,8 +14,8 @@ import (
 )
 
 // kvServer is the KV service. It embeds UnsafeKVServer rather than UnimplementedKVServer, so that
-// the compiler reports missing methods when the API grows. Unary calls and the stream share its
-// unexported methods, which return *fault.Error values instead of gRPC statuses.
+// the compiler reports missing methods when the API grows. The unexported methods of kvServer serve
+// both unary calls and calls on a stream. They return *fault.Error values instead of gRPC statuses.
 type kvServer struct {
 	almanacv1.UnsafeKVServer
 	*errorEncoder
@@ -24,7 +24,7 @@ type kvServer struct {
 	authorizer *auth.Authorizer
 	memory     *admission.MemoryLimiter
 	stopping   context.Context
-	// A KV stream also multiplexes publishes and transactions.
+	// A KV stream also carries publish and transaction calls, which these services handle.
 	publisher *eventsServer
 	txns      *transactionsServer
 }
@@ -88,8 +88,9 @@ func getResponse(req *wire.ReadRequest, reply *wire.ReadReply, err error) (*alma
 	return resp, nil
 }
 
-// beginGet starts a get without blocking. It later calls done exactly once with the response; done
-// must not block. If beginGet returns false, nothing was started and the caller must use get.
+// beginGet starts a get without blocking. It later calls the callback done exactly once, with the
+// response. The callback must not block. If beginGet returns false, nothing was started, and the
+// caller must use the blocking method kvServer.get.
 func (s *kvServer) beginGet(
 	ctx context.Context, timeout time.Duration, r *almanacv1.GetRequest, done func(*almanacv1.GetResponse, error),
 ) bool {
@@ -123,9 +124,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	req.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
 	reply, err := s.keys.Read(ctx, req)
 	if err == nil && req.Newest && reply.At < max(1, reply.GCThreshold) {
-		// The range's last write is below its GC threshold, so further reads at the reply's
-		// revision would fail. Read again at a fresh timestamp, to return a revision that the
-		// caller can use.
+		// The reply's revision is that of the range's last write, which is below the GC threshold.
+		// The caller could not use that revision for further reads. Read again at a fresh
+		// timestamp, to return a usable revision.
 		req.Newest, req.Age, req.Behind = false, 0, 0
 		reply, err = s.keys.Read(ctx, req)
 	}
@@ -138,9 +139,10 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	return resp, nil
 }
 
-// singleResult returns the result of the only read in a reply, and the revision at which it was
-// read. A read of the newest versions fetches no timestamp. Its revision is the range's last
-// timestamp, or the revision of the newest version found if that is higher.
+// singleResult returns the result of the only read in a reply, and the revision of that read. A
+// read of the newest versions does not fetch a timestamp from the oracle. Its revision is therefore
+// the higher of two values: the range's last timestamp, and the revision of the newest version
+// found.
 func singleResult(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
 	if err != nil {
 		return mvcc.RangeResult{}, 0, err
@@ -212,7 +214,8 @@ func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.RequestAttempt, 
 	return txn, by, nil
 }
 
-// attemptOf converts a request ID from the API. The ID is optional, so nil gives the zero value.
+// attemptOf converts a request ID from the API. The ID is optional; for nil, attemptOf returns the
+// zero value.
 func attemptOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
 	if id == nil {
 		return base.RequestAttempt{}, nil
@@ -295,8 +298,8 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 	return txnResponse(res, revision)
 }
 
-// isReadOnly reports whether a transaction contains only unconditional reads. The server can serve
-// those at a single timestamp, without writing to the log.
+// isReadOnly reports whether a transaction contains only unconditional reads. The server can run a
+// read-only transaction at a single timestamp, without writing to the log.
 func isReadOnly(txn *mvcc.Txn) bool {
 	if len(txn.Compares) > 0 {
 		return false
@@ -309,7 +312,7 @@ func isReadOnly(txn *mvcc.Txn) bool {
 	return true
 }
 
-// commit commits a transaction and checks that the result matches it.
+// commit commits a transaction, and checks that the result has one entry per executed operation.
 func (s *kvServer) commit(
 	ctx context.Context, id *almanacv1.RequestId, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {

@@ -24,12 +24,12 @@ const (
 	// longest that a client can request.
 	defaultLoginLifetime = time.Hour
 	maxLoginLifetime     = 8 * time.Hour
-	// secretRotationInterval is how long a secret is used to sign login tokens. Those tokens expire
-	// long before the secret has been rotated twice.
+	// secretRotationInterval is how long one secret is used to sign login tokens. A token expires
+	// long before the second rotation after it was signed.
 	secretRotationInterval = 24 * time.Hour
 
-	// renewTimeout bounds how long a login waits for a new secret. Placement would otherwise wait
-	// up to a minute for a node that is down.
+	// renewTimeout bounds how long a login waits for a new signing secret. Without this timeout,
+	// the placement service would wait up to a minute for a node that is down.
 	renewTimeout = 1500 * time.Millisecond
 
 	// maxPasswordBytes is bcrypt's input limit. bcrypt ignores further bytes when it compares.
@@ -45,8 +45,8 @@ const (
 // bcrypt operations at a time, because bcrypt is deliberately CPU-intensive.
 type passwords struct {
 	slots chan struct{}
-	// dummyHash returns the hash of a random password. Logins of unknown users are compared with
-	// it, so that they take as long as those of existing users.
+	// dummyHash returns the hash of a random password. If a user does not exist, the login is
+	// checked against this hash, so that the response time does not reveal which users exist.
 	dummyHash func() []byte
 
 	mu       sync.Mutex
@@ -137,8 +137,8 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, pas
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
-	// Release 2026-12-25 included the byte order mark of a password file in the password, whereas
-	// the current command line strips it. Accept hashes of both forms.
+	// The command-line tool strips the byte order mark from a password file. In release 2026-12-25,
+	// it kept that mark as part of the password. Accept a stored hash with or without the mark.
 	wrong := !matches(hash, password) && !matches(hash, "\uFEFF"+password)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -172,7 +172,7 @@ func wrongPassword(user string) error {
 
 // Login implements almanacv1.AccessServer.
 func (s *accessServer) Login(ctx context.Context, r *almanacv1.LoginRequest) (*almanacv1.LoginResponse, error) {
-	// compare in milliseconds, because a Duration could overflow
+	// Compare in milliseconds, because converting to a Duration could overflow.
 	if r.LastsMs < 0 || r.LastsMs > maxLoginLifetime.Milliseconds() {
 		return nil, s.status(fault.New(fault.Invalid, "a login lifetime of %d ms is out of range", r.LastsMs).
 			WithRemedy("request a positive lifetime of up to %v", maxLoginLifetime))
@@ -182,8 +182,8 @@ func (s *accessServer) Login(ctx context.Context, r *almanacv1.LoginRequest) (*a
 	return &almanacv1.LoginResponse{Token: token, LastsMs: lifetime.Milliseconds()}, s.status(err)
 }
 
-// LogInForAnHour calls LogIn with the default lifetime, for APIs in which clients cannot request
-// one.
+// LogInForAnHour calls LogIn with the default token lifetime. It is for APIs such as etcd's, in
+// which clients cannot request a lifetime.
 func (s *accounts) LogInForAnHour(ctx context.Context, user, password string) (string, error) {
 	return s.LogIn(ctx, user, password, defaultLoginLifetime)
 }
@@ -213,8 +213,8 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 		return "", err
 	}
 	now := cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
-	// Sign against the records that were checked. If the password has changed in the meantime, the
-	// token is then invalid too.
+	// Sign the token using the same records against which the password was checked. If the password
+	// has changed in the meantime, the token is then invalid, like the old password.
 	checked := *snapshot
 	if checked.Rules.Secrets, err = s.loginSecrets(ctx, snapshot.Rules, now); err != nil {
 		return "", err
@@ -222,9 +222,10 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 	return auth.Sign(&checked, user, now, lifetime)
 }
 
-// loginRecords returns the records against which to check a password. While access control is
-// enabled, it uses the node's own copy: root can then log in without a quorum, and an
-// unauthenticated caller cannot make the cluster read all records.
+// loginRecords returns the access control records against which to check a password. While access
+// control is enabled, it returns the node's local copy of the records. This lets root log in
+// without a quorum. It also prevents an unauthenticated caller from making the cluster read all
+// records.
 func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	if s.authorizer.Open() {
 		return s.catalogue.Access(ctx)
@@ -232,9 +233,10 @@ func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapsho
 	return s.authorizer.Records(ctx, user)
 }
 
-// loginSecrets returns the secrets for auth.Sign, and rotates the cluster's signing secret if that
-// is due. This login is still signed with the old secret, because other nodes may not have the new
-// one yet. A failed rotation is therefore harmless, and the next login retries it.
+// loginSecrets returns the secrets for auth.Sign. If the cluster's signing secret is older than
+// secretRotationInterval, loginSecrets also rotates it. The current login is still signed with the
+// old secret, because other nodes may not have the new secret yet. A failed rotation is therefore
+// harmless, and the next login retries the rotation.
 func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) ([]rbac.Secret, error) {
 	old := rules.Secrets
 	if len(old) > 0 && now-old[0].MadeMS <= secretRotationInterval.Milliseconds() {
@@ -249,8 +251,8 @@ func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64
 	if len(old) > 0 {
 		return old, nil
 	}
-	// There was no secret: the passwords were stored by an earlier release, and this is the
-	// cluster's first login.
+	// The cluster had no signing secret. This happens at the first login if an earlier release,
+	// which created no secret, stored the passwords.
 	if err == nil {
 		return to.Rules.Secrets, nil
 	}

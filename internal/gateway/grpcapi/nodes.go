@@ -48,7 +48,8 @@ func (s *clusterServer) Leave(ctx context.Context, r *almanacv1.LeaveRequest) (*
 	return &almanacv1.LeaveResponse{Node: n}, err
 }
 
-// changeNode asks placement to drain, undrain or remove a node, and returns the node's new state.
+// changeNode asks the placement service to drain, undrain or remove a node, and returns the node's
+// new state.
 func (s *clusterServer) changeNode(ctx context.Context, id uint64, do wire.NodeVerb) (*almanacv1.Node, error) {
 	reply, err := s.catalogue.CallPlacement(ctx,
 		&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: base.NodeID(id), Do: do}})

@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// onlyIf validates the guard of a new event, and returns it in the encoding that is stored with the
-// event.
+// onlyIf validates the guard (a condition on keys) of a new event. It returns the guard in the
+// encoding that is stored with the event.
 func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
 	switch n := len(r.GetCompares()); {
 	case n == 0:
@@ -44,8 +44,9 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 	return g.Append(nil), nil
 }
 
-// publishGrants returns the grants that a publish requires: permission to publish to the topic, and
-// to read every key that the events' guards compare.
+// publishGrants returns the grants that a publish requires. The caller needs permission to publish
+// to the topic. If events have guards (conditions on keys), the caller also needs permission to
+// read those keys.
 func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	grants := []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}
 	for _, e := range r.GetEvents() {
@@ -63,8 +64,9 @@ func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	return grants, nil
 }
 
-// storedEvents converts events and their guards to API messages. A guard contains keys and values,
-// so it is returned empty unless the caller may read all of its keys.
+// storedEvents converts events and their guards (conditions on keys) to API messages. A guard
+// reveals keys and values. The caller therefore receives an empty guard unless it may read all of
+// the guard's keys.
 func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
 	list, names := make([]*almanacv1.StoredEvent, len(found)), make(map[base.KeyspaceID]string)
 	for i := range found {
@@ -84,7 +86,8 @@ func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Liste
 		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
 		denied := func(need rbac.Grant) bool { return !s.authorizer.May(ctx, need) }
 		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
-			// do not reveal the length of the guard's values either
+			// Subtract the guard from the event's size, which would otherwise reveal the length of
+			// the guard's values.
 			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf)))
 			continue
 		}
@@ -96,7 +99,7 @@ func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Liste
 	return list, nil
 }
 
-// readNeeds returns the grants that are needed to read the keys of a stored guard.
+// readNeeds returns the grants that are needed to read the keys that a stored event guard compares.
 func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 	needs := make([]rbac.Grant, len(compares))
 	for i := range compares {
@@ -106,9 +109,10 @@ func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 	return needs
 }
 
-// authorizeMove denies rescheduling an event to a caller who may not read the keys of its guard.
-// Rescheduling determines when the guard is evaluated, so it requires the same permissions as
-// publishing the guard. method is the gRPC method to record in the audit log.
+// authorizeMove checks that the caller may reschedule an event that has a guard (a condition on
+// keys). Rescheduling determines when the guard is evaluated, so the caller must be permitted to
+// read the guard's keys, as a publisher must. The method argument is the gRPC method to record in
+// the audit log.
 func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
 	if s.authorizer.Open() {
 		return nil
@@ -127,16 +131,17 @@ func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string
 	}
 	err = s.authorizer.Authorize(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
 	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
-		// Replace the original error, because the missing grant that it names reveals a key of the
-		// guard.
+		// Replace the original error. It names the missing grant, and would thus reveal one of the
+		// guard's keys.
 		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").
 			WithRemedy("ask an administrator for that permission, or publish a replacement for the event")
 	}
 	return err
 }
 
-// nameOf returns the name of the keyspace that a guard with this keyspace ID reads. If that
-// keyspace is deleted or not yet restored, nameOf returns a description instead.
+// nameOf returns the name of the keyspace that an event guard reads, given the keyspace ID stored
+// in the guard. If that keyspace is deleted or not yet restored, nameOf returns a description such
+// as "deleted keyspace 7".
 func (s *eventValidator) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
 	if name := s.keys.KeyspaceName(id); name != "" {
 		return name, nil

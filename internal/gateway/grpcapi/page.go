@@ -16,8 +16,8 @@ type listRequest interface {
 	GetLimit() uint32
 }
 
-// paginate returns the requested page of list, filtered and sorted by name, and the total number of
-// matching items on all pages.
+// paginate filters and sorts a list by name, and returns the requested page. It also returns the
+// total number of matching items on all pages.
 func paginate[T any](r listRequest, list []T, name func(*T) string) (page []T, total uint32) {
 	part := strings.ToLower(r.GetContains())
 	page = slices.DeleteFunc(slices.Clone(list), func(x T) bool {
@@ -31,8 +31,8 @@ func paginate[T any](r listRequest, list []T, name func(*T) string) (page []T, t
 	return apimsg.First(page, r.GetLimit()), total
 }
 
-// itemsAfter returns the items of a sorted list whose keys are greater than key. The list does not
-// need to contain key itself.
+// itemsAfter returns the items of a sorted list that come after the given key. The list does not
+// need to contain that key.
 func itemsAfter[T any, K cmp.Ordered](list []T, key K, of func(*T) K) []T {
 	i, found := slices.BinarySearchFunc(list, key, func(x T, key K) int { return cmp.Compare(of(&x), key) })
 	if found {

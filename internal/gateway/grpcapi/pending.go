@@ -142,7 +142,8 @@ func (s *eventsServer) list(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	// Reserve memory for a page of events as it is read, merged and converted to a message.
+	// Reserve memory for one page of events in all its forms: as read, as merged, and as a response
+	// message.
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil {
 		return err
 	}
@@ -185,8 +186,8 @@ func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
 	return to, nil
 }
 
-// resumeToken encodes the token with which a client resumes a listing at m. It returns nil at the
-// end of the list.
+// resumeToken encodes a position in a list of events as a token, with which a client can resume the
+// listing. It returns nil at the end of the list.
 func resumeToken(m events.Mark) []byte {
 	if m.Place == timeline.EndOfList {
 		return nil
@@ -293,7 +294,7 @@ func (s *eventsServer) cancelWhere(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page, as in list
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page of events
 		return err
 	}
 	return s.timeline.CancelWhere(ctx, r.Topic, from, filter, r.DryRun, func(n events.Cancels, next events.Mark) error {
@@ -303,8 +304,8 @@ func (s *eventsServer) cancelWhere(
 	})
 }
 
-// eventChange converts the result of a cancel or reschedule. The result codes have the same numeric
-// values in the API.
+// eventChange converts the result of cancelling or rescheduling an event. It casts the result code
+// directly, because the API uses the same numeric values.
 func eventChange(c *events.Changed) *almanacv1.EventChange {
 	to := &almanacv1.EventChange{Answer: almanacv1.EventAnswer(c.Result), Partition: uint32(c.Partition)}
 	if c.Position != (base.Position{}) {

@@ -22,8 +22,8 @@ const (
 	// maxReceiveWait is the longest wait that a client can request.
 	defaultReceiveWait = 20 * time.Second
 	maxReceiveWait     = time.Minute
-	// receiveLingerDelay is how long Receive waits for more events once it has one, because the
-	// ranges of a topic do not all respond at the same time.
+	// receiveLingerDelay is how long Receive waits for further events after some have arrived. The
+	// delay is needed because the ranges of a topic do not all respond at the same time.
 	receiveLingerDelay = 20 * time.Millisecond
 )
 
@@ -31,8 +31,8 @@ const (
 type membership struct{ topic, group string }
 
 // receivers pools the subscriptions of clients that poll with Receive instead of keeping a stream
-// open. A subscription is idle between calls, but it must stay open because closing it would return
-// its unacked deliveries to the group. It is closed only after the ack deadline of its last
+// open. A subscription must stay open between calls, because closing it would return its unacked
+// deliveries to the group. An idle subscription is closed only after the ack deadline of its last
 // deliveries has passed.
 type receivers struct {
 	mu    sync.Mutex
@@ -71,8 +71,8 @@ func (x *receivers) remove(m membership, r *receiver) bool {
 	return true
 }
 
-// put returns a subscription to the pool. Unless another call takes it first, it is closed shortly
-// after the ack deadline of its deliveries.
+// put returns a subscription to the pool. If no other call reuses the subscription, it is closed
+// shortly after the ack deadline of its deliveries.
 func (x *receivers) put(m membership, r *receiver) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -94,7 +94,8 @@ func (x *receivers) put(m membership, r *receiver) {
 	})
 }
 
-// end closes all idle subscriptions, and makes put close those that are returned later.
+// end closes all idle subscriptions. A subscription that is returned to the pool afterwards is
+// closed immediately.
 func (x *receivers) end() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -113,7 +114,9 @@ func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 	ctx, done := s.authorizer.Watch(ctx, almanacv1.Events_Receive_FullMethodName,
 		rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
 	resp, err := s.receive(ctx, r)
-	if denied := done(); denied != nil { // events that were already taken are redelivered after their ack deadline
+	// If the caller lost its permission during the call, drop the collected events. They are
+	// redelivered after their ack deadline.
+	if denied := done(); denied != nil {
 		return nil, s.status(denied)
 	}
 	return resp, s.status(err)
@@ -148,7 +151,7 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 		}
 		member.Close()
 		// NotFound from a pooled subscription means that its topic or group was deleted after the
-		// last call. Only in that case, retry with a new subscription.
+		// last call. In that case, retry with a new subscription. Return any other error.
 		if fresh || fault.KindOf(err) != fault.NotFound {
 			return nil, err
 		}
@@ -156,8 +159,8 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 	}
 }
 
-// collect waits for up to limit deliveries to a group member. The deliveries that it returns count
-// as taken by the client, so their ack deadlines have started.
+// collect waits for deliveries to a group member, up to the given limit. It starts the ack
+// deadlines of the deliveries that it returns.
 func (s *eventsServer) collect(
 	ctx context.Context, member *receiver, limit int, wait time.Duration,
 ) (batch []wire.Delivery, err error) {
@@ -191,8 +194,8 @@ func (s *eventsServer) collect(
 	return batch, nil
 }
 
-// receiveResponse converts deliveries to a response, and gives each the ID by which the client
-// settles it.
+// receiveResponse converts deliveries to a response. Each delivery gets an ID with which the client
+// can ack or nack it.
 func receiveResponse(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
 	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
 	for i := range list {

@@ -11,8 +11,8 @@ import (
 )
 
 // sizeLimitRegistrar wraps services to enforce the receive limit that a client declares in
-// apimsg.RecvLimitHeader. It replaces oversized responses of unary and server-streaming calls by an
-// error. Bidirectional streams enforce the limit themselves.
+// apimsg.RecvLimitHeader. For unary and server-streaming calls, it replaces an oversized response
+// with an error. Bidirectional streams enforce the limit themselves.
 type sizeLimitRegistrar struct {
 	grpc.ServiceRegistrar
 	status func(error) error

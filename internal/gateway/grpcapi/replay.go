@@ -32,7 +32,7 @@ func (s *eventsServer) replay(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page, as in list
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page of events
 		return err
 	}
 	if r.Group != "" {

@@ -15,9 +15,10 @@ import (
 const (
 	// routePollInterval is how often a Routes stream checks for changed routes.
 	routePollInterval = time.Second
-	// refreshDelayPerRange scales the minimum time between two refreshes of the route table with
-	// the number of ranges. Each refresh, on every node, makes the leader of the system range send
-	// about 120 bytes per range. A stale route only costs the client a hop through another node.
+	// refreshDelayPerRange, multiplied by the number of ranges, is the minimum time between two
+	// refreshes of the route table. Refreshes are expensive in a large cluster: the leader of the
+	// system range sends about 120 bytes per range to each node that refreshes. A stale route only
+	// costs the client an extra hop through another node.
 	refreshDelayPerRange = time.Millisecond
 	// maxRoutesPerResponse limits the number of routes in a response, and maxRouteKeyBytes is the
 	// approximate limit on the total size of their boundary keys.
@@ -31,8 +32,8 @@ type routeTable struct {
 	mu       sync.Mutex
 	loadedAt time.Time
 	err      error // error of the last refresh
-	// routes is sorted by key, and nodes by ID. A refresh reuses unchanged routes and unchanged
-	// slices, so that watchers can detect changes by comparing pointers.
+	// The routes are sorted by key, and the nodes by ID. A refresh reuses unchanged routes and
+	// unchanged slices, so that watchers can detect changes by comparing pointers.
 	routes []*almanacv1.Route
 	nodes  []*almanacv1.Node
 }
@@ -46,7 +47,8 @@ func (t *routeTable) load(ctx context.Context, s *clusterServer) ([]*almanacv1.R
 		return t.routes, t.nodes, t.err
 	}
 	v, err := s.view(ctx, catalogue.RangesSpan(), 0)
-	// Cache the result, even an error, unless only this caller's context was cancelled.
+	// Cache the result, even if it is an error. The exception is a cancelled context, which
+	// concerns only this caller.
 	if t.err = err; ctx.Err() == nil {
 		t.loadedAt = time.Now()
 	}
@@ -102,8 +104,8 @@ func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Clus
 		if err != nil && watcher.nodes == nil {
 			return s.status(err)
 		}
-		// A later error means that the system range has no leader. The client then keeps using the
-		// routes that it already has.
+		// Ignore errors after the first response. They mean that the system range has no leader,
+		// and the client can keep using the routes that it already has.
 		if err == nil {
 			if err := watcher.sendChanges(s.visibleRoutes(stream.Context(), routes), nodes, stream.Send); err != nil {
 				return err
@@ -124,7 +126,7 @@ type routeWatcher struct {
 	keyspace string                      // send only the routes of this keyspace; empty means all routes
 	known    map[uint64]*almanacv1.Route // routes that were sent to the client, by range ID
 	nodes    []*almanacv1.Node
-	routes   []*almanacv1.Route // the table from which known was computed
+	routes   []*almanacv1.Route // the route table that sendChanges last processed
 }
 
 // sendChanges sends the difference between the current table and the routes that the client has.
@@ -144,7 +146,7 @@ func (f *routeWatcher) sendChanges(
 			}
 			there[r.RangeId] = true
 			// A route that was narrowed to the client's permissions is a new object each time, so
-			// compare its contents too.
+			// comparing pointers is not enough. Compare the contents too.
 			if old := f.known[r.RangeId]; old == r || proto.Equal(old, r) {
 				continue
 			}

@@ -31,8 +31,7 @@ func (s *kvServer) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer
 	return s.status(err)
 }
 
-// scanAll streams the result of a scan. It is pipelined: it reads the next chunk while it sends the
-// previous one.
+// scanAll streams the result of a scan. It reads the next chunk while it sends the previous chunk.
 func (s *kvServer) scanAll(
 	ctx context.Context, r *almanacv1.ScanRequest, send func(*almanacv1.ScanResponse) error,
 ) error {
@@ -46,7 +45,7 @@ func (s *kvServer) scanAll(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	// Reserve memory for two chunks, each both as it is read and as a message.
+	// Reserve memory for two chunks, and for the response message that is built from each.
 	if err := admitted.Hold(4 * chunk); err != nil {
 		return err
 	}
@@ -68,8 +67,9 @@ func (s *kvServer) scanAll(
 	})
 	group.Go(func() error {
 		for c := range chunks {
-			// A chunk ends with the key that reaches the chunk size, so it can overshoot. If it
-			// exceeds the default receive limit of clients, send that key in a separate message.
+			// A chunk can exceed the target size, because its last key-value pair may be large. If
+			// the chunk exceeds the default receive limit of clients, send the last pair in a
+			// separate message.
 			if last := len(c.kvs) - 1; last > 0 && c.size() > apimsg.DefaultRecvLimit {
 				if err := send(scanChunk{c.at, c.kvs[:last]}.response()); err != nil {
 					return err
@@ -100,9 +100,9 @@ func (p scanChunk) size() int {
 	return size
 }
 
-// response builds the chunk's message. It encodes the key-value pairs by hand and attaches them as
-// unknown fields, which are identical on the wire. Converting them to messages for gRPC to encode
-// would take several times as long.
+// response builds the chunk's message. For speed, it encodes the key-value pairs directly and
+// attaches the bytes as unknown protobuf fields. The client receives the same bytes as for regular
+// fields. Building KeyValue messages for gRPC to encode would take several times as long.
 func (p scanChunk) response() *almanacv1.ScanResponse {
 	b := make([]byte, 0, p.size())
 	for i := range p.kvs {

@@ -17,7 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// deliveryID identifies a delivery completely, so that any node can accept its ack or nack.
+// deliveryID identifies one delivery of an event. It holds everything that is needed to ack or nack
+// the delivery, so any node can accept the ack or nack.
 type deliveryID struct {
 	partition  base.PartitionID
 	group      base.GroupID
@@ -119,7 +120,7 @@ type settleBatchKey struct {
 
 type settledBatch struct {
 	timeline.SettleBatch
-	indexes []int // index in the request of each settlement in the batch
+	indexes []int // for each ack or nack in the batch, its index in the request
 }
 
 func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {

@@ -19,31 +19,33 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// These constants limit the number and total size of the replies in one frame.
+// These constants limit the number and total size of the replies in one frame (stream message).
 const (
 	maxFrameReplies = 512
 	maxFrameBytes   = 1 << 20
 )
 
-// maxCallsPerBatch is the maximum number of calls that the reader starts before it flushes the
-// replies of those that have completed.
+// maxCallsPerBatch is the maximum number of calls that a stream's reader goroutine starts in a row.
+// The reader then sends the replies of all completed calls.
 const maxCallsPerBatch = 64
 
 // kvStream multiplexes many calls over one KV.Stream RPC. Each stream message, called a frame,
 // carries a batch of calls or replies.
 //
-// A reader goroutine receives the frames. It starts calls that cannot block, such as most gets and
-// puts, directly, and passes the others to worker goroutines. There are never more workers than
-// calls in flight. Workers are reused, because their stacks have already grown.
+// A reader goroutine receives the frames. The reader itself starts the calls that cannot block,
+// such as most gets and puts. It passes all other calls to worker goroutines. There are never more
+// workers than calls in flight. Workers are reused, which avoids growing a new stack for each call.
 //
-// A call is in flight until its reply has been sent. If too many calls are in flight, or they use
-// too much memory, the reader stops reading, and gRPC flow control applies backpressure to the
+// A call is in flight until its reply has been sent. The reader stops reading while the calls in
+// flight are too many or use too much memory. gRPC flow control then applies backpressure to the
 // client.
 //
-// There is no dedicated sender. A goroutine that queues a reply while no other goroutine is sending
-// becomes the sender, and also sends all replies that are queued in the meantime. Sending may
-// block. While the reader starts the calls of a frame, it holds back all replies, so that calls
-// that complete immediately share one reply frame.
+// There is no dedicated sender goroutine. When a goroutine queues a reply and no send is in
+// progress, that goroutine becomes the sender. The sender also sends all replies that are queued in
+// the meantime. Sending may block.
+//
+// While the reader starts the calls of a frame, it holds back all replies. Calls that complete
+// immediately thus share one reply frame.
 type kvStream struct {
 	kv            *kvServer
 	stream        almanacv1.KV_StreamServer
@@ -52,7 +54,7 @@ type kvStream struct {
 	maxReplyBytes int // the client's receive limit
 
 	mu       sync.Mutex
-	changed  sync.Cond // signalled when calls or bytes decreases, or err or ending is set
+	changed  sync.Cond // signalled when k.calls or k.bytes decreases, or k.err or k.ending is set
 	replies  []reply   // replies waiting to be sent
 	oracleMS int64     // oracle time to send in the next frame; 0 if there is none
 	sending  bool
@@ -112,8 +114,8 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	}
 }
 
-// sendOracleTime sends the oracle's time to the client, which needs it to generate request IDs. It
-// returns the delay until the next update.
+// sendOracleTime sends the timestamp oracle's current time to the client, which needs that time to
+// generate request IDs. It returns the delay until the next update.
 func (k *kvStream) sendOracleTime() time.Duration {
 	now := k.kv.oracle.OracleTime()
 	if now == 0 { // the node has just started, or the system range has no leader
@@ -129,8 +131,8 @@ func (k *kvStream) sendOracleTime() time.Duration {
 	return 10 * time.Second
 }
 
-// drain stops starting new calls, and waits until the replies of all calls in flight have been
-// sent, or dropped because the stream is broken.
+// drain stops the stream from starting new calls, and waits for the calls in flight. A call ends
+// when its reply has been sent, or has been dropped because the stream is broken.
 func (k *kvStream) drain() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -161,7 +163,8 @@ func (k *kvStream) read() error {
 	}
 }
 
-// start starts a batch of calls, and then sends the replies of those that have completed.
+// start starts a batch of calls, and then sends the replies of the calls that have already
+// completed.
 func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 	ctx := k.kv.authorizer.WithCaller(k.stream.Context()) // may block, so call it before locking mu
 	k.mu.Lock()
@@ -185,8 +188,8 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 	return nil
 }
 
-// release sends one frame of the replies that the reader has held back. It leaves any further
-// replies to a new goroutine, so that the reader can continue. The caller must hold mu.
+// release sends one frame of the replies that the reader goroutine has held back. If more replies
+// remain, a new goroutine sends them, so that the reader can continue. The caller must hold mu.
 func (k *kvStream) release() {
 	k.holding = false
 	if k.sending || !k.hasPending() {
@@ -259,7 +262,7 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 	return begun
 }
 
-// complete queues the reply to a call that begin started. It does not block.
+// complete queues the reply to a call that was started by kvStream.begin. It does not block.
 func (k *kvStream) complete(call *almanacv1.StreamCall, admitted *admission.Call, m *almanacv1.StreamReply, err error) {
 	if err != nil {
 		m.Response = &almanacv1.StreamReply_Error{Error: k.kv.message(err)}
@@ -293,8 +296,8 @@ func (k *kvStream) serve() {
 	}
 }
 
-// finish queues the reply of a worker and sends all queued replies, unless another goroutine is
-// sending.
+// finish queues the reply to a call that a worker has executed. If no other goroutine is sending,
+// finish then sends all queued replies.
 func (k *kvStream) finish(call *almanacv1.StreamCall, admitted *admission.Call, m *almanacv1.StreamReply) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -304,8 +307,8 @@ func (k *kvStream) finish(call *almanacv1.StreamCall, admitted *admission.Call, 
 	k.idle++
 }
 
-// queue adds a reply to the send queue. If it returns true, the caller has become the sender and
-// must call send. The caller must hold mu.
+// queue adds a reply to the send queue. If queue returns true, the calling goroutine has become the
+// sender and must call k.send. The caller must hold mu.
 func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m *almanacv1.StreamReply) bool {
 	m.Id = call.GetId()
 	own := replyWeight(m)
@@ -331,8 +334,9 @@ func (k *kvStream) sendLater() {
 	k.send()
 }
 
-// send sends replies until none are left or the reader holds them back. The caller must hold mu,
-// and must be the goroutine that set k.sending.
+// send sends the queued replies. It stops when the queue is empty, or when the reader goroutine
+// starts to hold replies back. The caller must hold mu, and must be the goroutine that set
+// k.sending.
 func (k *kvStream) send() {
 	k.mu.Unlock()
 	runtime.Gosched() // yield, so that calls that are about to finish can join this frame
@@ -399,8 +403,8 @@ func (k *kvStream) failure() error {
 	return k.err
 }
 
-// maxTimeout is the longest timeout of a call. It prevents an overflow when milliseconds are
-// converted to a Duration.
+// maxTimeout is the longest timeout that a call can have. The limit prevents an overflow when
+// milliseconds are converted to a Duration.
 const maxTimeout = 24 * time.Hour
 
 // callTimeout returns how long a call may take.

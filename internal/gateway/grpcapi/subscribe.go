@@ -37,7 +37,8 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	return s.status(subscriber.Serve(s.subscribers, stream, open, limit, sub))
 }
 
-// receiveOpen receives and validates the first message of a Subscribe stream, which must be open.
+// receiveOpen receives and validates the first message of a Subscribe stream. That message must set
+// the field "open".
 func receiveOpen(stream almanacv1.Events_SubscribeServer) (*almanacv1.SubscribeOpen, timeline.StartRule, error) {
 	first, err := stream.Recv()
 	if errors.Is(err, io.EOF) {

@@ -15,46 +15,46 @@ import (
 
 const (
 	// minPollInterval and maxPollInterval bound the pause between two polls for due events. Within
-	// these bounds, the pause grows with the duration of the last poll, because a slow poll is
-	// expensive.
+	// these bounds, a slow poll is followed by a longer pause, to limit the cost of polling.
 	minPollInterval = 100 * time.Millisecond
 	maxPollInterval = time.Second
-	// keepaliveInterval is the time after which a client receives an empty response if no events
-	// fall due.
+	// keepaliveInterval is the longest time without a response to a client that follows a topic. If
+	// no events fall due in that time, the client receives an empty response.
 	keepaliveInterval = 10 * time.Second
 )
 
-// tails has one tail per followed topic, so that all clients that follow a topic on this node share
-// its polls.
+// tails has one poller, called a tail, for each topic that clients follow through this node. All
+// clients that follow the same topic share one tail.
 type tails struct {
 	mu      sync.Mutex
 	byTopic map[base.TopicID]*tail
 }
 
-// tail polls a topic for due events as long as clients follow it. It never waits for a client, and
-// keeps only the result of the last poll. A client that has missed a result polls by itself, from
-// its own position, until it has caught up.
+// tail polls a topic for due events as long as any client follows the topic. It never waits for a
+// client, and keeps only the result of the last poll. A client that has missed a result gets
+// separate polls, from its own position in the topic, until it has caught up.
 type tail struct {
 	clients int // guarded by tails.mu
 	stop    context.CancelFunc
 	last    atomic.Pointer[pollResult]
 }
 
-// pollResult has all events of a topic that fell due between the positions from and next.
+// pollResult is the result of one poll. It has all events of the topic from pollResult.from up to
+// pollResult.next.
 type pollResult struct {
 	from, next events.Mark
 	due        []timeline.Listed
-	bytes      int           // total size of the events in due
+	bytes      int           // total size of the events
 	err        error         // set if the poll failed, which ends the tail
 	superseded chan struct{} // closed when a newer result is available
 }
 
-// errCountReached stops following once the client has received the number of events that it
-// requested.
+// errCountReached ends a stream that follows a topic, once the client has received the number of
+// events that it requested.
 var errCountReached = errors.New("the requested number of events has been sent")
 
-// follow streams events as they fall due, until ctx is cancelled or an error occurs. It returns
-// errCountReached once it has sent what.Count events, if that is set.
+// follow streams events as they fall due, until ctx is cancelled or an error occurs. If the request
+// limits the number of events, follow returns errCountReached when it reaches that limit.
 func (s *eventsServer) follow(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	send func(*almanacv1.EventsReplayResponse) error,
@@ -101,8 +101,8 @@ func (s *eventsServer) follow(
 		case from.Place.Compare(last.next.Place) < 0:
 			err = s.forwardPoll(last, from, &what, pass)
 		}
-		// Send a keepalive. This also fires in the first iteration, so that the client has a resume
-		// token before any event falls due.
+		// Send a keepalive if the stream has been idle. The condition also holds if nothing has
+		// been sent yet, so the client gets a resume token before any event falls due.
 		if err == nil && time.Since(lastSent) >= keepaliveInterval {
 			err = sendEvents(nil, from)
 		}
@@ -117,23 +117,24 @@ func (s *eventsServer) follow(
 	}
 }
 
-// pollDue calls found with the events of a topic that have fallen due since from. It reserves
-// memory only for the duration of the call.
+// pollDue reads the due events of a topic, starting at the given position, and passes them to the
+// callback. It holds a memory reservation only until it returns.
 func (s *eventsServer) pollDue(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	found func([]timeline.Listed, events.Mark) error,
 ) error {
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page, as in list
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page of events
 		return err
 	}
 	_, err := s.timeline.Follow(ctx, topic, from, what, found)
 	return err
 }
 
-// forwardPoll calls found with the events of a shared poll result that match one client's position,
-// filter and remaining count.
+// forwardPoll passes the events of a shared poll result to one client's callback. It skips events
+// that precede the client's position or do not match the client's filter. It passes no more events
+// than the client still wants.
 func (s *eventsServer) forwardPoll(
 	l *pollResult, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error,
 ) error {
@@ -151,7 +152,8 @@ func (s *eventsServer) forwardPoll(
 		}
 		wanted = append(wanted, *e)
 	}
-	if len(wanted) > 0 { // a slow client keeps the events in memory, so account for them
+	// A slow client keeps these events in memory, so reserve memory for them.
+	if len(wanted) > 0 {
 		admitted := s.memory.Begin()
 		defer admitted.Leave()
 		if err := admitted.Hold(l.bytes); err != nil {
@@ -161,16 +163,17 @@ func (s *eventsServer) forwardPoll(
 	return found(wanted, next)
 }
 
-// joinTail registers a client with the tail of a topic, and starts the tail at from if there is
-// none. The client must call leave when it stops following.
+// joinTail registers a client with a topic's shared poller (its tail). If the topic has no tail
+// yet, joinTail starts one at the client's position. The client must call the returned function
+// when it stops following the topic.
 func (s *eventsServer) joinTail(topic string, from events.Mark) (t *tail, leave func()) {
 	s.tails.mu.Lock()
 	defer s.tails.mu.Unlock()
 	if t = s.tails.byTopic[from.Topic]; t == nil {
 		ctx, stop := context.WithCancel(s.stopping)
 		t = &tail{stop: stop}
-		// The client may be waiting for a future position. The tail is shared, so it must not start
-		// after the current time.
+		// The client's position may be in the future. Other clients will share the tail, so the
+		// tail must start no later than the current time.
 		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 {
 			from.Place = reached
 		}
@@ -192,15 +195,16 @@ func (s *eventsServer) joinTail(topic string, from events.Mark) (t *tail, leave 
 	}
 }
 
-// remove unregisters a tail, so that the next client of the topic starts a new one. The caller must
-// hold t.mu.
+// remove unregisters a topic's poller, so that the next client of the topic starts a new poller.
+// The caller must hold t.mu.
 func (t *tails) remove(id base.TopicID, ended *tail) {
 	if t.byTopic[id] == ended {
 		delete(t.byTopic, id)
 	}
 }
 
-// runTail polls a topic and publishes each result, until ctx is cancelled or a poll fails.
+// runTail polls a topic and makes each result available to the clients that follow the topic. It
+// runs until ctx is cancelled or a poll fails.
 func (s *eventsServer) runTail(ctx context.Context, topic string, t *tail) {
 	publish := func(l pollResult) {
 		l.superseded = make(chan struct{})

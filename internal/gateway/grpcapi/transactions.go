@@ -78,9 +78,9 @@ func (s *transactionsServer) commitTxn(
 	return resp, explainRejection(eventItems, err)
 }
 
-// errOutcomeUnknown returns the error for a retried commit whose keyspace, topic or group was
-// deleted. An earlier attempt may have committed before the deletion, so the client must neither
-// run the transaction again nor conclude that nothing was written.
+// errOutcomeUnknown returns the error for a retried commit that refers to a deleted keyspace, topic
+// or group. An earlier attempt may have committed before the deletion. The client must therefore
+// neither run the transaction again nor conclude that nothing was written.
 func errOutcomeUnknown(cause error) error {
 	return fault.Wrap(fault.UnknownOutcome, cause, "an earlier attempt of the transaction may have committed").
 		WithRemedy("read the data to check whether the transaction took effect")
@@ -138,14 +138,14 @@ func (s *transactionsServer) updateOf(
 	return u, eventItems, mvcc.ValidateUpdate(u)
 }
 
-// spans converts range requests to spans of logical keys.
+// spans converts range requests to key spans that include the keyspace prefix.
 func (s *transactionsServer) spans(ctx context.Context, all []*almanacv1.RangeRequest) ([]base.Span, error) {
 	return s.readSet(ctx, all, 0)
 }
 
-// readSet returns the logical spans that a transaction has read at a snapshot. It fails with a
-// conflict if one of their keyspaces was recreated since, because validation would then check keys
-// other than those that were read.
+// readSet returns the key spans that a transaction has read at its snapshot. It fails with a
+// conflict if a keyspace was recreated after the snapshot. Commit validation would otherwise check
+// the new keyspace, which the transaction never read.
 func (s *transactionsServer) readSet(
 	ctx context.Context, all []*almanacv1.RangeRequest, snapshot base.Timestamp,
 ) ([]base.Span, error) {

@@ -19,12 +19,14 @@ import (
 // eventItem is a transaction item that publishes, cancels, reschedules or acks events.
 type eventItem struct {
 	events.Op
-	item       int                // index of the item in the request
-	resultName func(uint8) string // converts a result code to its enum name in the non-transactional call
+	item int // index of the item in the request
+	// resultName converts a result code to the enum name that the same operation reports outside a
+	// transaction.
+	resultName func(uint8) string
 }
 
-// eventItemOf validates and converts a transaction item that operates on events. number is the
-// item's index in the request.
+// eventItemOf validates and converts a transaction item that operates on events. The second
+// argument is the item's index in the request.
 func (s *transactionsServer) eventItemOf(
 	ctx context.Context, number int, item *almanacv1.TxnItem,
 ) (a eventItem, err error) {
@@ -65,8 +67,9 @@ func (s *transactionsServer) eventItemOf(
 
 func changeResultName(n uint8) string { return almanacv1.EventAnswer(n).String() }
 
-// eventName identifies the item's nth event in error messages: by its message ID if it has one, and
-// otherwise by its index (for a publish) or position.
+// eventName returns the name of the item's nth event for error messages. The name is the event's
+// message ID, if it has one. Otherwise, a new event is named by its index, and an existing event by
+// its position in the partition.
 func (a *eventItem) eventName(n int) string {
 	var ref timeline.Ref
 	switch {
@@ -125,8 +128,9 @@ func (r *itemRejection) Error() string { return r.cause.Error() }
 // Unwrap returns the underlying error.
 func (r *itemRejection) Unwrap() error { return r.cause }
 
-// explainRejection adds the request item and event that caused a transaction to be rejected to err.
-// It returns errors of other kinds unchanged.
+// explainRejection extends the error of a transaction that failed because an event operation was
+// rejected. The new error identifies the request item and the event at fault. Any other error is
+// returned unchanged.
 func explainRejection(eventItems []eventItem, err error) error {
 	var cause *fault.Error
 	if !errors.As(err, &cause) || cause.Item == nil {

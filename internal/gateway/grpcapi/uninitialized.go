@@ -18,16 +18,16 @@ import (
 type Uninitialized struct {
 	// Node describes this node; it may be nil. Set it before you call Register.
 	Node Node
-	// Authorizer authorizes the calls that this server supports. Set it before you call Register;
-	// the default allows all callers.
+	// Authorizer authorizes the calls that this server supports. The default allows all callers. To
+	// use a different authorizer, set this field before you call Register.
 	Authorizer *auth.Authorizer
 
 	bootstrapper Bootstrapper
 	address      string
 }
 
-// NewUninitialized returns a server for a node without a cluster. address is the node's client
-// address, which appears in the remedies of its errors.
+// NewUninitialized returns a server for a node that has not joined a cluster. The second argument
+// is the node's client address, which appears in the commands that errors suggest.
 func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
 	return &Uninitialized{bootstrapper: f, address: address, Authorizer: auth.New(auth.Options{})}
 }
@@ -79,7 +79,8 @@ func (u *Uninitialized) fault() *fault.Error {
 }
 
 // Reject rejects calls to services that are not registered; use it with grpc.UnknownServiceHandler.
-// Clients of other APIs, such as etcd's, show only the message, so the message includes the remedy.
+// It appends the remedy to the error message, because clients of other APIs, such as etcd's, show
+// only the message.
 func (u *Uninitialized) Reject(any, grpc.ServerStream) error {
 	f := u.fault()
 	f.Text += "; " + f.Remedy

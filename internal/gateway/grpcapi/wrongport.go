@@ -6,9 +6,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// WrongPort returns a handler that rejects clients that call a node's peer port; use it with
-// grpc.UnknownServiceHandler. address is the node's client address. Clients of other APIs show only
-// the message, so the message includes that address too.
+// WrongPort returns a handler for clients that connect to a node's peer port by mistake; use it
+// with grpc.UnknownServiceHandler. The handler rejects every call and names the node's client
+// address. The address appears in the error message as well as in the remedy, because clients of
+// other APIs show only the message.
 func WrongPort(address string) grpc.StreamHandler {
 	f := fault.New(fault.Unimplemented, "this is the peer port of a node; clients use %s", address).
 		WithRemedy("connect to the client address, %s", address)

@@ -29,18 +29,19 @@ type ackItem struct {
 	err  error // set if the value could not be parsed as a settlement
 }
 
-// ackResult is the line of the response for an item that succeeded.
+// ackResult is the response line for an ack or nack that succeeded.
 type ackResult struct {
 	Line    int    `json:"line"`
 	ID      string `json:"id"`
 	Outcome string `json:"outcome"`
 }
 
-// ackItemBytes is the approximate memory needed for one item and its response line.
+// ackItemBytes is the approximate memory needed for one ack or nack and its response line.
 const ackItemBytes = 512
 
-// settle acks and nacks deliveries, and responds with one line for each. An item that fails does
-// not affect the others. If all items fail, the response has the status of the first error.
+// settle serves a request with a list of acks and nacks, and responds with one line per item. An
+// item that fails does not affect the other items. If all items fail, the response has the HTTP
+// status of the first error.
 func (x *exchange) settle(topic, group string) error {
 	if err := x.allow(http.MethodPost); err != nil {
 		return err
@@ -100,9 +101,9 @@ func (x *exchange) settle(topic, group string) error {
 	return nil
 }
 
-// parseAcks returns the items in a sequence of JSON objects, or of arrays of them, in any layout.
-// If the body has a syntax error, it parses each line separately, so that only the broken lines
-// fail.
+// parseAcks returns the acks and nacks in a request body. The body is a sequence of JSON values,
+// separated by any whitespace. Each value is an object or an array of objects. If the body has a
+// syntax error, parseAcks parses each line separately, so that only the broken lines fail.
 func parseAcks(body []byte) iter.Seq[ackItem] {
 	return func(yield func(ackItem) bool) {
 		pieces := bytes.Lines(body)
@@ -135,8 +136,8 @@ func syntaxError(text []byte) error {
 	return parseValues(text, func(int, []byte) bool { return true })
 }
 
-// parseValues calls visit with each JSON value in text and its offset, until visit returns false.
-// It visits the elements of a top-level array instead of the array.
+// parseValues calls the function visit with the offset and bytes of each JSON value in the input,
+// until visit returns false. For a top-level array, it calls visit once per element.
 func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	var value json.RawMessage
@@ -161,8 +162,8 @@ func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
 	}
 }
 
-// parseSettlement parses one JSON value. It rejects unknown fields, because a misspelled error or
-// delay_ms would turn a nack into an ack.
+// parseSettlement parses one ack or nack. It rejects unknown fields, because misspelling the field
+// "error" or "delay_ms" would otherwise turn a nack into an ack.
 func parseSettlement(value []byte) (s settlement, err error) {
 	decoder := json.NewDecoder(bytes.NewReader(value))
 	decoder.DisallowUnknownFields()

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// maxBody is the size limit of an HTTP body. It is the highest request size limit that a node
-	// can be configured with, plus the overhead of base64.
+	// maxBody is the size limit of an HTTP body. It allows for the largest request that any node
+	// configuration accepts, plus the overhead of base64.
 	maxBody = 34 << 20
 	// chunkBytes is the amount of data that a client must send or receive within Options.MaxWait.
 	chunkBytes = 64 << 10
@@ -22,8 +22,8 @@ const (
 // byteOrderMark starts the UTF-8 files of some Windows editors.
 var byteOrderMark = []byte("\ufeff")
 
-// body reads a body that encodes a request message. The encoding may be larger than the message
-// itself.
+// body reads an HTTP body that contains an encoded request message. The body may be larger than the
+// request size limit, because the encoding adds overhead.
 func (x *exchange) body() ([]byte, error) {
 	return x.bodyUpTo(maxBody, func() error {
 		return fault.New(fault.TooLarge, "the request is above the limit of %d bytes", x.opts.RequestBytes).
@@ -31,8 +31,8 @@ func (x *exchange) body() ([]byte, error) {
 	})
 }
 
-// content reads a body that is a raw value or payload of at most limit bytes. kind names it in
-// errors.
+// content reads an HTTP body that contains a raw value or event payload, up to the given size limit
+// in bytes. The argument kind is "value" or "payload", and appears in errors.
 func (x *exchange) content(kind string, limit int) ([]byte, error) {
 	return x.bodyUpTo(int64(limit), func() error {
 		return fault.New(fault.TooLarge, "the %s is above the limit of %d bytes", kind, limit).
@@ -40,9 +40,9 @@ func (x *exchange) content(kind string, limit int) ([]byte, error) {
 	})
 }
 
-// bodyUpTo reads a body of at most limit bytes, and reserves memory for it as it arrives. It reads
-// and discards a larger body, up to maxBody, because many clients miss a response that arrives
-// while they are still sending.
+// bodyUpTo reads an HTTP body up to the given size limit, and reserves memory as the data arrives.
+// If the body exceeds the limit, bodyUpTo still reads and discards up to maxBody bytes before it
+// fails. Many clients would miss an error response that arrives while they are still sending.
 func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
 	size := x.r.ContentLength // -1 if unknown
 	if size > maxBody {

@@ -38,9 +38,9 @@ func unmarshalJSON(b []byte, m proto.Message) error {
 	return protojson.Unmarshal(bytes.TrimPrefix(b, byteOrderMark), m)
 }
 
-// connect serves a call in the Connect protocol (https://connectrpc.com/docs/protocol). Server
-// streams use a simpler format than Connect's, so that programs without a Connect client can read
-// them.
+// connect serves a call in the Connect protocol (https://connectrpc.com/docs/protocol). Streaming
+// responses use a simpler format than Connect specifies, so that programs without a Connect client
+// can read them.
 func (x *exchange) connect() error {
 	method, h := x.r.URL.Path, x.r.Header
 	if s, ok := x.streams[method]; ok && !s.clientStreams {
@@ -106,8 +106,8 @@ func (x *exchange) connect() error {
 	return nil
 }
 
-// unknownMethodError returns the error for a method that does not exist or cannot be called in this
-// way.
+// unknownMethodError returns the error for a method that does not exist, or for a streaming method
+// that this HTTP request cannot call.
 func (x *exchange) unknownMethodError(method string) error {
 	f := fault.New(fault.Unimplemented, "unknown method %s",
 		method).WithRemedy("see the .proto files in api/almanac/v1")

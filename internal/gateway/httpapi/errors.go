@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// httpError wraps an error to override the HTTP status that its kind would map to.
+// httpError attaches an explicit HTTP status to an error. The status overrides the default for the
+// error's kind.
 type httpError struct {
 	status int
 	error
@@ -21,7 +22,8 @@ type httpError struct {
 // Unwrap returns the wrapped error.
 func (r httpError) Unwrap() error { return r.error }
 
-// code is a gRPC status code's name in the Connect protocol, and its HTTP status.
+// code describes a gRPC status code: its name in the Connect protocol, and the corresponding HTTP
+// status.
 type code struct {
 	name string
 	http int

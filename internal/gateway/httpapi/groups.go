@@ -12,8 +12,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// receive is a long poll by a member of a consumer group. It responds with due events, one per
-// line, or with an empty body if no event arrives in time.
+// receive serves a long poll from a member of a consumer group. It responds with due events, one
+// per line. If no event arrives in time, the response body is empty.
 func (x *exchange) receive(topic, group string) error {
 	if err := x.allow(http.MethodGet); err != nil {
 		return err

@@ -2,9 +2,9 @@
 // protocol, and receive server streams as JSON lines or as server-sent events. REST-style paths
 // under /v1/ make keys, topics and the cluster overview easy to use with curl.
 //
-// Every request reaches the same handlers that the services register with gRPC, so admission
-// control, metrics and errors are the same. Apart from the REST-style paths, the package does not
-// interpret the calls.
+// Every request reaches the handlers that the services register with gRPC, so admission control,
+// metrics and errors are the same as over gRPC. The package interprets only requests for the
+// REST-style paths, and forwards all other calls as they are.
 package httpapi
 
 import (
@@ -39,22 +39,25 @@ type Options struct {
 	Status func(context.Context, error) error
 	// Unary is the interceptor that wraps every handler.
 	Unary grpc.UnaryServerInterceptor
-	// Local is set if the server is reachable only from this machine. The server then rejects
-	// requests that name another host, as a defence against DNS rebinding.
+	// Local is set if the server is reachable only from this machine. As a defence against DNS
+	// rebinding, the server then rejects requests whose Host header names another host.
 	Local bool
-	// Authenticates reports whether access control is enabled. Nil means that it is not.
+	// Authenticates reports whether access control is enabled. A nil function means that access
+	// control is disabled.
 	Authenticates func() bool
 	// Streams is the maximum number of concurrent streaming responses. Each stream occupies a
-	// connection while it lasts, and the limit leaves connections for other requests.
+	// connection until it ends, so the limit keeps some connections free for other requests.
 	Streams int
-	// RequestBytes and PayloadBytes are the limits that the services enforce for a request and for
-	// an event's payload. The server does not keep a body that exceeds them. 0 means maxBody.
+	// RequestBytes and PayloadBytes are the size limits that the services enforce for a request and
+	// for an event's payload. The server discards an oversized body instead of buffering it. 0
+	// means maxBody.
 	RequestBytes, PayloadBytes int
 	// MaxWait is how long a client may stall while it sends its request or reads its response.
 	MaxWait time.Duration
 }
 
-// Server serves the registered services. It is safe for concurrent use once they are registered.
+// Server serves gRPC services over HTTP. It is safe for concurrent use once all services are
+// registered.
 type Server struct {
 	opts        Options
 	calls       map[string]call   // unary methods, by path
@@ -102,8 +105,8 @@ func (s *Server) RegisterService(d *grpc.ServiceDesc, service any) {
 	}
 }
 
-// Stop rejects new requests and waits for those in flight. When ctx is done, it cancels them. Call
-// it only once.
+// Stop rejects new requests and waits for the requests in flight. When ctx is done, Stop cancels
+// the remaining requests. Call Stop only once.
 func (s *Server) Stop(ctx context.Context) {
 	defer context.AfterFunc(ctx, s.cancelRequests)()
 	s.inFlight.Lock()
@@ -165,8 +168,9 @@ type exchange struct {
 	bodyStarted bool   // part of the response body has been sent
 }
 
-// admitAndServe calls serve if the request passes the origin check, the server has not stopped, and
-// admission control admits the request.
+// admitAndServe runs three checks, and calls serve if all pass. The request must pass
+// checkOriginAndHost, the server must not have stopped, and admission control must admit the
+// request.
 func (x *exchange) admitAndServe(serve func() error) error {
 	if err := x.checkOriginAndHost(x.r); err != nil {
 		return err
@@ -184,13 +188,13 @@ func (x *exchange) admitAndServe(serve func() error) error {
 	}
 	defer x.memory.Leave()
 	x.r = x.r.WithContext(auth.WithHeader(ctx, x.r.Header))
-	// Clear the server's read timeout, because a call may run for longer than that.
+	// Clear the read deadline, because a call may run for longer than the server's read timeout.
 	_ = x.control.SetReadDeadline(time.Time{})
 	return serve()
 }
 
-// checkOriginAndHost rejects cross-site requests and DNS rebinding, by which a web page could make
-// a browser on this machine call the API.
+// checkOriginAndHost rejects cross-site requests and DNS rebinding attacks. A web page could use
+// both techniques to make a browser on this machine call the API.
 func (s *Server) checkOriginAndHost(r *http.Request) error {
 	// Reconstruct the request as the browser sent it, before any reverse proxy. X-Forwarded-Host is
 	// safe to use here, because a page cannot set it in a cross-site request.
@@ -217,15 +221,15 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 				WithRemedy(
 					"use localhost or an IP address in the URL; behind a reverse proxy, run `almanac access on` first")}
 	case r.URL.Path == loginPath || auth.Token(auth.WithHeader(r.Context(), r.Header)) != "":
-		// A reverse proxy has forwarded the Host header. This is safe, because a page that uses DNS
-		// rebinding has no valid token.
+		// The foreign host name probably comes from a reverse proxy. Accepting it is safe, because
+		// a page that uses DNS rebinding has no valid token.
 		return nil
 	}
 	return fault.New(fault.Unauthenticated, "a request for the host %q requires a token", host).
 		WithRemedy("log in, or send the header Authorization: Bearer TOKEN")
 }
 
-// call invokes a unary method. fill populates the request message.
+// call invokes a unary method. The callback fill populates the request message.
 func (x *exchange) call(method string, fill func(proto.Message) error) (proto.Message, error) {
 	c, ctx := x.calls[method], admission.With(x.r.Context(), x.memory)
 	reply, err := c.handle(c.service, ctx, func(to any) error {

@@ -187,8 +187,8 @@ func copyRequest(q proto.Message) func(proto.Message) error {
 	}
 }
 
-// parameters parses the URL's query parameters. read maps each allowed parameter to the function
-// that parses its value.
+// parameters parses the URL's query parameters. Its argument maps the name of each allowed
+// parameter to the function that parses the value.
 func (x *exchange) parameters(read map[string]func(string) error) error {
 	given, err := url.ParseQuery(x.r.URL.RawQuery)
 	if err != nil {
@@ -218,8 +218,9 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 	return nil
 }
 
-// invalidValueError returns the error for a value that cannot be parsed. what names the parameter
-// or header in the message, and parameter selects the remedy.
+// invalidValueError returns the error for a parameter or header value that cannot be parsed. The
+// first argument names the parameter or header in the error message. The last argument is the key
+// of the remedy in the remedies map.
 func invalidValueError(what, value, parameter string) error {
 	return fault.New(fault.Invalid, "the %s has the invalid value %q", what, value).WithRemedy("%s",
 		remedies[parameter])
@@ -246,7 +247,7 @@ var remedies = map[string]string{
 	"replace":     "use true or false",
 }
 
-// failJSON responds with an error, in the same JSON format as the command line prints.
+// failJSON responds with an error, in the JSON format that the command-line tool also uses.
 func (x *exchange) failJSON(err error) {
 	line, status := x.errorLine(err)
 	x.respond("application/json", status, line)

@@ -52,9 +52,9 @@ func (x *exchange) list(keyspace string) error {
 	})
 }
 
-// key is the JSON form of a key and its value, the same as the command line prints. Bytes that are
-// not valid UTF-8 are encoded in base64. Revisions also appear as strings, because many JSON
-// parsers round large integers.
+// key is the JSON form of a key and its value, in the format that the command-line tool also uses.
+// Bytes that are not valid UTF-8 are encoded in base64. Revisions also appear as strings, because
+// many JSON parsers round large integers.
 type key struct {
 	Key               string  `json:"key,omitempty"`
 	KeyBase64         []byte  `json:"key_base64,omitempty"`

@@ -19,9 +19,9 @@ const loginPath = "/v1/login"
 // sessionDuration is how long a browser stays logged in.
 const sessionDuration = 8 * time.Hour
 
-// login exchanges a user name and password for a session cookie on POST, and clears the cookie on
-// DELETE. The cookie is HttpOnly and SameSite=Strict, so scripts cannot read it and other sites
-// cannot use it.
+// login serves loginPath. POST exchanges a user name and password for a session cookie, and DELETE
+// clears the cookie. The cookie is HttpOnly and SameSite=Strict, so scripts cannot read it and
+// other sites cannot use it.
 func (x *exchange) login() error {
 	if err := x.allow(http.MethodPost, http.MethodDelete); err != nil {
 		return err
@@ -50,9 +50,9 @@ func (x *exchange) login() error {
 	return nil
 }
 
-// overTLS reports whether the browser uses TLS, to this node or to a reverse proxy in front of it.
-// The headers do not have to be trustworthy: a forged header only marks the sender's own cookie as
-// Secure.
+// overTLS reports whether the browser connects with TLS, either to this node or to a reverse proxy.
+// It relies on request headers that a client could forge. That is harmless, because a forged header
+// only marks the sender's own cookie as Secure.
 func overTLS(r *http.Request) bool {
 	if p, ok := peer.FromContext(r.Context()); ok {
 		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {

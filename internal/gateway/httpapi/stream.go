@@ -30,8 +30,8 @@ func acceptedStreamType(accept string) string {
 	return ""
 }
 
-// serveStream invokes a streaming method and flushes each message to the client as it arrives.
-// encode converts a message to the bytes to send.
+// serveStream invokes a streaming method and flushes each message to the client as it arrives. The
+// callback encode converts a message to the bytes to send.
 func (x *exchange) serveStream(
 	method string, fill func(proto.Message) error, encode func(proto.Message) ([]byte, error),
 ) error {
@@ -58,8 +58,8 @@ func (x *exchange) serveStream(
 	})
 }
 
-// proxied reports whether the request appears to have come through a reverse proxy. By default,
-// nginx adds no header, but it uses HTTP/1.0.
+// proxied reports whether the request appears to have come through a reverse proxy. An HTTP/1.0
+// request counts as proxied, because nginx by default uses HTTP/1.0 and adds no forwarding header.
 func (x *exchange) proxied() bool {
 	h := x.r.Header
 	return !x.r.ProtoAtLeast(1, 1) || h.Get("X-Forwarded-For") != "" || h.Get("Forwarded") != "" || h.Get("Via") != ""
@@ -71,8 +71,9 @@ func (x *exchange) encodeStreamMessage(m proto.Message) ([]byte, error) {
 	return x.frame("", line), err
 }
 
-// acquireStreamSlot reserves one of the Options.Streams slots for requests that hold their
-// connection for a long time. The caller must call release when the request ends.
+// acquireStreamSlot reserves a slot for a request that holds its connection for a long time.
+// Options.Streams sets the number of slots. The caller must call the returned function when the
+// request ends.
 func (x *exchange) acquireStreamSlot() (release func(), err error) {
 	release = func() { x.openStreams.Add(-1) }
 	if x.openStreams.Add(1) > int64(x.opts.Streams) {
@@ -84,8 +85,8 @@ func (x *exchange) acquireStreamSlot() (release func(), err error) {
 	return release, nil
 }
 
-// frame formats a line of JSON for the stream's media type. For server-sent events, event is the
-// optional event name.
+// frame formats a line of JSON for the stream's media type. The first argument is an optional event
+// name, which is used only for server-sent events.
 func (x *exchange) frame(event string, line []byte) []byte {
 	line = printable.JSON(line)
 	if x.streamType != eventsType {
@@ -100,8 +101,8 @@ func (x *exchange) frame(event string, line []byte) []byte {
 // errLimitReached ends a stream once the client has received as many items as it requested.
 var errLimitReached = errors.New("the stream has sent the requested number of items")
 
-// stream invokes a server-streaming method. fill populates the request, and send is called for each
-// response message.
+// stream invokes a server-streaming method. The callback fill populates the request, and the
+// callback send receives each response message.
 func (x *exchange) stream(method string, fill, send func(proto.Message) error) error {
 	s := x.streams[method]
 	to := &responseStream{exchange: x, fill: fill, send: send}
@@ -152,8 +153,8 @@ func (a *responseStream) SendMsg(m any) error {
 	return err
 }
 
-// decode re-encodes and decodes a message so that all its fields are accessible. This is necessary
-// because a service may store some fields in already encoded form.
+// decode encodes a message and decodes it again, so that all its fields are accessible. This is
+// necessary because a service may attach some fields as raw protobuf bytes.
 func decode(m proto.Message) (proto.Message, error) {
 	b, err := proto.Marshal(m)
 	if err != nil {

@@ -16,9 +16,10 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// tail streams the events of a topic as they become due, as JSON lines or server-sent events, until
-// the client disconnects. The id of each event is a resume token that is valid on any node. A
-// browser that reconnects sends it in the Last-Event-ID header to continue after that event.
+// tail streams the events of a topic as they become due, until the client disconnects. The format
+// is JSON lines or server-sent events. The "id" field of each event is a resume token that is valid
+// on any node. A browser that reconnects sends the last token in the Last-Event-ID header, to
+// continue after that event.
 func (x *exchange) tail(topic string) error {
 	if err := x.allow(http.MethodGet); err != nil {
 		return err
@@ -32,7 +33,8 @@ func (x *exchange) tail(topic string) error {
 		"after": after,
 		"from_ms": func(v string) (err error) {
 			q.Filter.FromMs, err = strconv.ParseInt(v, 10, 64)
-			// Smaller numbers, such as 1, are the usual way to start with the oldest event.
+			// Accept values below minEpochSeconds, because clients commonly pass a number such as 1
+			// to start at the oldest event.
 			return cmp.Or(err, checkMillis("from_ms", q.Filter.FromMs, minEpochSeconds))
 		},
 		"count": func(v string) error {

@@ -125,26 +125,28 @@ func parseDelay(v string) (ms int64, err error) {
 	return d.Milliseconds(), err
 }
 
-// parseInstant parses an RFC 3339 time or a Unix time in milliseconds, and returns the latter. A
-// node does not know the time zone of its clients, so an RFC 3339 time must include an offset.
+// parseInstant parses an RFC 3339 time or a Unix time in milliseconds, and returns Unix
+// milliseconds. An RFC 3339 time must include a UTC offset, because a node does not know the time
+// zone of its clients.
 func parseInstant(v string) (ms int64, err error) {
 	if ms, err = strconv.ParseInt(v, 10, 64); err == nil {
 		return ms, checkMillis("at", ms, 1)
 	}
-	// A URL turns the + of an offset into a space unless the client has percent-encoded it.
+	// URL decoding turns the "+" of a UTC offset into a space, unless the client percent-encoded
+	// it. Restore the "+".
 	t, err := time.Parse(time.RFC3339, strings.Replace(v, " ", "+", 1))
 	return t.UnixMilli(), err
 }
 
-// These bounds detect Unix times that were given in seconds by mistake. As milliseconds, they are
-// times in 1970 and 1973. As seconds, they are times in 2001 and 5138.
+// A Unix time between these bounds was probably given in seconds by mistake. Read as seconds, the
+// bounds are in the years 2001 and 5138. Read as milliseconds, they are in 1970 and 1973.
 const (
 	minEpochSeconds = 1e9
 	maxEpochSeconds = 1e11
 )
 
 // checkMillis rejects a Unix time in milliseconds that is so small that the client must have meant
-// seconds. Values below lowest are exempt from the check.
+// seconds. The last argument is the lowest value to reject; smaller values are accepted.
 func checkMillis(parameter string, ms, lowest int64) error {
 	if ms < lowest || ms >= maxEpochSeconds {
 		return nil

@@ -12,14 +12,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// maxProposalEvents is the approximate maximum number of events that one proposal acks or nacks.
+// maxProposalEvents is the approximate maximum number of events that are acked or nacked in one
+// proposal to a range's log.
 const maxProposalEvents = 20_000
 
 // acker commits a subscriber's acks and nacks, batched by range. While a proposal for a range is in
 // flight, later acks for that range queue up and form the next proposal.
 //
-// The number of events whose acks await a response is limited to Options.MaxPendingAcks. At the
-// limit, add blocks, which applies backpressure to the client's stream.
+// Options.MaxPendingAcks limits the number of events whose acks await a response. At the limit,
+// acker.add blocks, which applies backpressure to the client's stream.
 type acker struct {
 	ctx        context.Context
 	subscriber *subscriber
@@ -29,9 +30,9 @@ type acker struct {
 	acks coalesce.Queue[base.RangeID, ack]
 
 	mu      sync.Mutex
-	changed sync.Cond // signalled when pending decreases or closed is set
+	changed sync.Cond // signalled when a.pending decreases or a.closed is set
 	pending int       // events whose acks await a response; an empty ack counts as one
-	closed  bool      // finish has been called
+	closed  bool      // acker.finish has been called
 }
 
 // ack is an ack or a nack from the client.
@@ -55,7 +56,7 @@ func newAcker(ctx context.Context, to *subscriber) *acker {
 	return a
 }
 
-// finish waits until every ack has received its response. Do not call add afterwards.
+// finish waits until every ack has received its response. Do not call acker.add afterwards.
 func (a *acker) finish() {
 	a.mu.Lock()
 	a.closed = true
@@ -128,8 +129,8 @@ func (a *acker) add(one ack, partition uint32) error {
 	return nil
 }
 
-// restoreUnsettled returns the events that a cumulative (up_to) ack failed to settle to the set of
-// unacked deliveries, so that the client can retry the ack.
+// restoreUnsettled handles a cumulative ack (up_to) that failed for some or all of its events. It
+// puts those events back into the set of unacked deliveries, so that the client can retry the ack.
 func (a *acker) restoreUnsettled(one *ack, outcomes []timeline.Outcome) {
 	if one.upTo {
 		a.subscriber.unacked.restore(&one.batch, outcomes)
@@ -148,8 +149,8 @@ func (a *acker) commit(where base.RangeID) {
 		for i := range batch {
 			events += batch[i].weight()
 		}
-		// A send error can be ignored: the receiving goroutine detects a broken stream, and until
-		// then acks must still be committed.
+		// Ignore a send error. The receiving goroutine will detect the broken stream, and the
+		// queued acks must be committed in the meantime.
 		_ = a.respond(results)
 		a.mu.Lock()
 		a.pending -= events
@@ -199,8 +200,8 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 	return results
 }
 
-// ackOutcomes converts outcomes to their API values. If all are equal, it returns a single value
-// that applies to every event.
+// ackOutcomes converts ack outcomes to their API values. If all outcomes are equal, it returns a
+// single value that applies to every event.
 func ackOutcomes(from []timeline.Outcome) []almanacv1.AckOutcome {
 	same := true
 	for _, o := range from {

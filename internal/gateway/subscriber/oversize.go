@@ -17,23 +17,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SizeLimit tracks the receive limit of a subscriber's client. An event cannot be split into
-// several messages, and a gRPC client closes the stream when a message exceeds its limit.
+// SizeLimit tracks the largest message that a subscriber's client accepts. An event cannot be split
+// into several messages, and a gRPC client closes the stream when a message exceeds its limit.
 //
-// If the client has not declared its limit, the server probes it by sending the first large event.
-// It delivers nothing else during the probe, so that no other event is lost with the stream. If the
-// client closes the stream, the server remembers that for the whole connection.
+// If the client has not declared its limit, the server sends the first large event as a probe. The
+// server delivers nothing else during the probe, so that no other event is lost if the stream
+// closes. If the client does close the stream, the server sends no more large events on that
+// connection.
 type SizeLimit struct {
-	bytes        int          // message size that the client is known to accept
-	declared     bool         // the client declared bytes as its limit
-	rejectsLarge *atomic.Bool // the client has closed a stream on this connection after a larger message
+	bytes    int  // message size that the client is known to accept
+	declared bool // the field bytes holds a limit that the client declared
+	// rejectsLarge is set once the client has closed a stream on this connection after receiving a
+	// message above gRPC's default limit.
+	rejectsLarge *atomic.Bool
 }
 
 // DefaultLargeEventDelay is the default of Options.LargeEventDelay.
 const DefaultLargeEventDelay = time.Second
 
-// limitedAddr is a peer address that carries a per-connection flag, which records that the client
-// has closed a stream because a message was too large.
+// limitedAddr is a peer address that carries a flag for its connection. The flag records that the
+// client has closed a stream because a message was too large.
 type limitedAddr interface{ Limited() *atomic.Bool }
 
 // SizeLimitOf returns the initial SizeLimit of the stream with context ctx. It uses the limit that
@@ -52,8 +55,8 @@ func SizeLimitOf(ctx context.Context) (SizeLimit, error) {
 	return l, err
 }
 
-// sendOne sends a large delivery in a message of its own. It rejects the delivery instead if the
-// client is known not to accept a message of that size.
+// sendOne sends a large delivery in a message of its own. If the message is known to exceed the
+// client's receive limit, sendOne nacks the delivery instead.
 func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	m := apimsg.Deliveries([]wire.Delivery{*d})
 	size := proto.Size(m)
@@ -74,8 +77,8 @@ func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 		case <-ctx.Done():
 		}
 	}
-	// The client closed the stream without acking or nacking the event, so assume that the event
-	// was too large for it.
+	// If the client closed the stream without acking or nacking the event, assume that the event
+	// exceeded the client's receive limit.
 	if errors.Is(c.stream.Context().Err(), context.Canceled) && c.unacked.has(d) {
 		c.sizeLimit.rejectsLarge.Store(true)
 		c.nackDelivery(ctx, d, apimsg.TooLarge("the client closed its stream on an event that", size,
@@ -94,8 +97,8 @@ func (c *subscriber) rejectDelivery(ctx context.Context, d *wire.Delivery, cause
 }
 
 // nackDelivery records a failed delivery, as a nack from the client would. Other group members may
-// then receive the event. If none accepts it, it moves to the dead-letter queue, with cause as its
-// error.
+// then receive the event. If no member accepts the event, it moves to the dead-letter queue, which
+// records the given error.
 func (c *subscriber) nackDelivery(ctx context.Context, d *wire.Delivery, cause *fault.Error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()

@@ -31,21 +31,23 @@ type Options struct {
 	Events Events
 	// Message converts an error for use inside a response.
 	Message func(error) *almanacv1.Error
-	// Stopping is cancelled when the node shuts down. Streams then end with its cause as their
-	// error.
+	// Stopping is cancelled when the node shuts down. Streams then end with the error
+	// context.Cause(Stopping).
 	Stopping context.Context
-	// MaxCredits limits the deliveries in flight on a stream. Further credits are held back.
+	// MaxCredits limits the deliveries in flight on a stream. If a client grants more credits, the
+	// server keeps the excess for later.
 	MaxCredits int
-	// MaxPendingAcks limits the events whose acks have no response yet.
+	// MaxPendingAcks limits the number of events on a stream whose acks are waiting for a response.
 	MaxPendingAcks int
-	// LargeEventDelay is how long a stream must survive its first large event before the server
-	// assumes that the client accepts such events.
+	// LargeEventDelay is how long the server waits after it sends a stream's first event above
+	// gRPC's default size limit. If the stream is then still open, the server assumes that the
+	// client accepts large events.
 	LargeEventDelay time.Duration
 }
 
-// Serve delivers the events of sub on a Subscribe stream, and closes sub before it returns. The
-// caller has already received the stream's first message, open. Serve returns nil if the client
-// half-closes the stream.
+// Serve delivers the events of a subscription on a Subscribe stream, and closes the subscription
+// before it returns. The caller must have received the stream's first message, the SubscribeOpen.
+// Serve returns nil if the client half-closes the stream.
 func Serve(
 	o Options, stream almanacv1.Events_SubscribeServer, open *almanacv1.SubscribeOpen, limit SizeLimit,
 	sub Subscription,
@@ -68,27 +70,27 @@ type Subscription interface {
 	// SetDemand allows Next to return at most n more deliveries in total, replacing the previous
 	// allowance. Clients that poll for each batch use it instead of Grant.
 	SetDemand(n int)
-	// Next waits for at least one delivery and returns as many as the credits allow. It returns an
-	// empty batch when the result of Pause has changed.
+	// Next waits for at least one delivery, and returns as many deliveries as the credits allow. It
+	// returns an empty batch to signal that the result of the Pause method has changed.
 	Next(ctx context.Context) ([]wire.Delivery, error)
-	// Pause returns the reason why the group receives no new events from some partition, if any.
+	// Pause reports whether a partition has stopped delivering new events to the group, and why.
 	Pause() wire.Pause
-	// Taken reports that the client's application has taken the next n deliveries that Next
-	// returned. This starts their ack deadlines.
+	// Taken reports that the client library has passed n more deliveries to the application, in the
+	// order in which Next returned them. The ack deadlines of those deliveries start at this call.
 	Taken(n int)
-	// AssumeTaken declares that the client does not report which deliveries its application takes.
-	// The ack deadline of a delivery then starts as soon as Next returns it.
+	// AssumeTaken declares that the client does not report when it passes deliveries to the
+	// application. The ack deadline of a delivery then starts as soon as Next returns the delivery.
 	AssumeTaken()
 	// Extend extends the ack deadlines of deliveries in one partition.
 	Extend(p base.Partition, positions []base.Position, by time.Duration)
-	// Close immediately returns all unacked deliveries to the group. Deliveries that the
-	// application has not taken do not count as delivery attempts.
+	// Close immediately returns all unacked deliveries to the group. A delivery that never reached
+	// the client's application does not count as a delivery attempt.
 	Close()
 }
 
-// subscriber is the state of one Subscribe stream. The handler's goroutine delivers events, a
-// second goroutine receives messages, and each range with acks in flight has one more. All of them
-// hold the mutex sending while they send a message.
+// subscriber is the state of one Subscribe stream. Several goroutines use it. The gRPC handler's
+// goroutine delivers events, and a second goroutine receives messages. Each range with acks in
+// flight has one more goroutine. A goroutine must lock subscriber.sending to send a message.
 type subscriber struct {
 	Options
 	stream    almanacv1.Events_SubscribeServer
@@ -98,16 +100,17 @@ type subscriber struct {
 	sizeLimit SizeLimit // used only by the handler's goroutine
 
 	sending sync.Mutex
-	ended   bool // the handler is about to return; guarded by sending
+	ended   bool // the handler is about to return; guarded by the mutex c.sending
 
 	mu           sync.Mutex
 	surplus      uint64 // credits from the client that are held back because of MaxCredits
 	granted      int    // unused credits that have been forwarded to the subscription
-	reportsTaken bool   // the client reports the deliveries that its application has taken
+	reportsTaken bool   // the client reports when it passes deliveries to the application
 	sent         uint64 // number of deliveries sent
-	taken        uint64 // number of sent deliveries that the application has taken
-	// skips has an entry for each rejected oversized delivery that has not yet been reported to the
-	// subscription as taken. The entry is the number of deliveries that were sent before it.
+	taken        uint64 // number of deliveries that the client has passed to the application
+	// skips tracks the deliveries that were not sent because they were too large for the client.
+	// Each entry is the number of deliveries that were sent before the skipped delivery. An entry
+	// is removed when advanceTaken reports the skipped delivery to Subscription.Taken.
 	skips []uint64
 }
 
@@ -206,8 +209,8 @@ func (c *subscriber) extend(m *almanacv1.SubscribeExtend) error {
 	return nil
 }
 
-// grant adds credits from the client. It forwards only as many to the subscription as MaxCredits
-// allows.
+// grant adds n credits from the client. It forwards credits to the subscription up to the limit
+// MaxCredits, and keeps the rest for later.
 func (c *subscriber) grant(n uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -220,8 +223,9 @@ func (c *subscriber) consumeCredits(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sent += uint64(n)
-	// The subscription tracks each delivery until it is reported as taken. If the client sends no
-	// such reports, report all but the last MaxCredits deliveries, to bound the memory use.
+	// The subscription tracks each delivery until Subscription.Taken is called for it. If the
+	// client does not report its progress, that memory would grow without bound. So treat all but
+	// the last MaxCredits deliveries as passed to the application.
 	if known := uint64(c.MaxCredits); !c.reportsTaken && c.sent > known {
 		c.advanceTaken(c.sent - known)
 	}
@@ -229,7 +233,8 @@ func (c *subscriber) consumeCredits(n int) {
 	c.forwardCredits()
 }
 
-// reportTaken handles the client's report that its application has taken n deliveries in total.
+// reportTaken handles the client's report that it has passed a total of n deliveries to the
+// application.
 func (c *subscriber) reportTaken(n uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -238,9 +243,9 @@ func (c *subscriber) reportTaken(n uint64) {
 	}
 }
 
-// advanceTaken raises the total number of deliveries that the application has taken, and reports
-// the increase to the subscription. A rejected oversized delivery counts as taken once all earlier
-// deliveries are. The caller must hold mu.
+// advanceTaken raises the count of deliveries that have reached the client's application, and
+// reports the increase to the subscription. A delivery that was skipped as too large is reported as
+// soon as all earlier deliveries have been reported. The caller must hold mu.
 func (c *subscriber) advanceTaken(taken uint64) {
 	more := 0
 	if taken > c.taken {
@@ -267,9 +272,9 @@ func (c *subscriber) refundCredit() {
 	c.advanceTaken(c.taken)
 }
 
-// markFirstUnackedTaken counts the first unacked delivery as taken. It is called when the client
-// disconnects abruptly, because that event may have crashed the client before it could report the
-// event as taken.
+// markFirstUnackedTaken records that the oldest unacked delivery reached the client's application,
+// so that it counts as a delivery attempt. It is called when the client disconnects abruptly. The
+// event may have crashed the client before the client could report receiving it.
 func (c *subscriber) markFirstUnackedTaken() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -326,7 +331,8 @@ func (c *subscriber) sendDeliveries(ctx context.Context, batch []wire.Delivery) 
 	return c.send(apimsg.Deliveries(batch))
 }
 
-// pauseNotices has the notice to send for each reason why a group receives no new events.
+// pauseNotices maps each reason why a group receives no new events to the notice that the client is
+// sent.
 var pauseNotices = map[wire.Pause]*fault.Error{
 	wire.Paused: fault.New(fault.Unavailable, "the group is paused").
 		WithRemedy("resume it with `almanac group resume`"),
@@ -340,8 +346,8 @@ var pauseNotices = map[wire.Pause]*fault.Error{
 		WithRemedy("ack events sooner, prefetch fewer, or give the nodes more --memory"),
 }
 
-// deliveriesIn returns how many leading deliveries of batch fit into one message. The batch must
-// not be empty, and the result is at least 1.
+// deliveriesIn returns how many deliveries from the start of a batch fit into one message. The
+// batch must not be empty, and the result is at least 1.
 func deliveriesIn(batch []wire.Delivery) int {
 	n, size := 0, 0
 	for n < len(batch) && n < apimsg.MaxDeliveries {

@@ -30,7 +30,8 @@ type unackedDelivery struct {
 	number     uint64 // index of the delivery in the stream, starting at 0
 }
 
-// first returns the stream index of the oldest unacked delivery; ok is false if there is none.
+// first returns the index, within the stream, of the oldest unacked delivery. It returns false if
+// there is no unacked delivery.
 func (h *unackedSet) first() (number uint64, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -93,8 +94,8 @@ func indexOf(list []unackedDelivery, p base.Position) int {
 	return slices.IndexFunc(list, func(e unackedDelivery) bool { return e.position == p })
 }
 
-// setList replaces the list of a partition, whose previous length was before. The caller must hold
-// h.mu.
+// setList replaces the list of a partition and updates the total count. The last argument is the
+// length of the old list. The caller must hold h.mu.
 func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before int) {
 	h.n += len(list) - before
 	if len(list) == 0 {
@@ -105,8 +106,8 @@ func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before in
 }
 
 // upTo removes the deliveries that a cumulative ack (up_to) covers, and returns them as an explicit
-// list of acks. If the set does not contain the up_to position, because the client has already
-// settled that event or received it on another stream, the ack covers only that event.
+// list of acks. The event that up_to names may be missing from the set, because the client has
+// already settled it or received it on another stream. The ack then covers only that one event.
 func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -119,8 +120,8 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	}
 	batch := timeline.SettleBatch{Generation: list[end-1].generation}
 	for _, e := range list[:end] {
-		// Skip deliveries of other generations: the group was reset, so it will receive those
-		// events again.
+		// Skip deliveries from another generation of the group. A new generation starts when the
+		// group is reset, so the group will receive those events again.
 		if e.generation == batch.Generation {
 			batch.Acks, batch.Attempts = append(batch.Acks, e.position), append(batch.Attempts, e.attempt)
 		}
@@ -129,8 +130,9 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	return batch
 }
 
-// restore puts back the deliveries that a cumulative ack (up_to) did not settle, so that the client
-// can retry the ack. If outcomes is nil, the ack failed entirely and all of them are put back.
+// restore puts back the deliveries for which a cumulative ack (up_to) failed, so that the client
+// can retry the ack. A nil outcomes slice means that the whole ack failed, so all its deliveries
+// are put back.
 func (h *unackedSet) restore(b *timeline.SettleBatch, outcomes []timeline.Outcome) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -10,7 +10,8 @@ import (
 )
 
 // Form waits until all nodes of a new cluster accept connections, and then initializes the cluster.
-// It returns a client, opened with dial, that retries long enough to outlast leader elections.
+// It calls dial to open a client, and returns that client. The client retries long enough to
+// outlast a leader election.
 func (c *Cluster) Form(
 	ctx context.Context, dial func(context.Context, client.Options) (*client.Client, error),
 ) (*client.Client, error) {
@@ -40,8 +41,8 @@ func (c *Cluster) Form(
 	return cl, nil
 }
 
-// Until polls ok until it returns true or an error, or until ctx is done. The argument what
-// describes the awaited condition in the timeout error.
+// Until calls the function ok repeatedly until ok returns true or an error, or until ctx is done.
+// The string argument describes the awaited condition for the timeout error.
 func Until(ctx context.Context, what string, ok func() (bool, error)) error {
 	for {
 		done, err := ok()

@@ -28,8 +28,8 @@ type Options struct {
 	// ports, and each further node's ports are 10 higher. If BasePort is 0 or a port is taken,
 	// New chooses free ports.
 	BasePort int
-	// Hosts lists one address per node, on which that node listens at the default ports. If Hosts
-	// is empty, all nodes listen on the loopback address and use BasePort.
+	// Hosts lists the host address of each node. Each node then listens on the default ports. If
+	// Hosts is empty, all nodes listen on the loopback address, on ports derived from BasePort.
 	Hosts []string
 }
 
@@ -90,8 +90,8 @@ func (c *Cluster) addNode(host string, ports []int) *Node {
 	return n
 }
 
-// Add adds a node, without starting it, whose --join flag lists the other nodes. It must not be
-// called concurrently with other methods.
+// Add adds a node to the cluster but does not start it. The new node's --join flag lists the other
+// nodes. Add must not be called concurrently with other methods.
 func (c *Cluster) Add() (*Node, error) {
 	base := 0
 	if c.opts.BasePort != 0 && !c.Moved {
@@ -104,8 +104,8 @@ func (c *Cluster) Add() (*Node, error) {
 	return c.addNode(loopback, ports), nil
 }
 
-// choosePorts returns three ports for each node. It derives them from base if base is not 0 and all
-// those ports are free, and picks random free ports otherwise.
+// choosePorts returns three ports for each node, numbered from the port base. If base is 0 or one
+// of those ports is in use, choosePorts picks random free ports instead.
 func choosePorts(base, nodes int) (ports []int, moved bool, err error) {
 	if base != 0 {
 		for i := range nodes {
@@ -121,18 +121,18 @@ func choosePorts(base, nodes int) (ports []int, moved bool, err error) {
 	return ports, base != 0, err
 }
 
-// reservedPorts prevents FreePorts from returning a port twice, even in different processes. A port
-// can look free although it is assigned, because its node has not started listening or is
-// temporarily down. FreePorts therefore binds a UDP socket to each port number until this process
-// exits. That does not affect nodes, which use TCP.
+// reservedPorts prevents FreePorts from returning a port twice, even in different processes. An
+// assigned port can appear free while its node is starting or temporarily down. FreePorts therefore
+// reserves each port number by binding a UDP socket to it until this process exits. The UDP sockets
+// do not affect the nodes, which use TCP.
 var reservedPorts struct {
 	sync.Mutex
 	sockets []net.PacketConn
 }
 
-// FreePorts returns n distinct free ports on the loopback address. They lie below the operating
-// system's ephemeral port range, so an outgoing connection cannot take one before the caller
-// listens on it.
+// FreePorts returns n distinct free ports on the loopback address. The ports are below the
+// operating system's ephemeral port range, so no outgoing connection can occupy them before the
+// caller starts listening.
 func FreePorts(n int) ([]int, error) {
 	reservedPorts.Lock()
 	defer reservedPorts.Unlock()

@@ -10,8 +10,9 @@ import (
 	"syscall"
 )
 
-// Process is a child process that can be started, stopped and killed repeatedly. On Linux, it exits
-// when its parent does, even if the parent is killed. It is safe for concurrent use.
+// Process is a child process that can be started, stopped and killed repeatedly. On Linux, the
+// child never outlives its parent, even if the parent is killed. Process is safe for concurrent
+// use.
 type Process struct {
 	// Command returns the program and its arguments.
 	Command func() (program string, args []string)
@@ -72,8 +73,8 @@ func (p *Process) PID() int {
 	return p.cmd.Process.Pid
 }
 
-// ExitError returns the result of the process's last exit. That is nil if it exited with status 0,
-// is running or never ran, and an *exec.ExitError otherwise.
+// ExitError returns an *exec.ExitError if the process's last run failed. It returns nil if the
+// process exited with status 0, is running, or never ran.
 func (p *Process) ExitError() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// OnlyAt returns a dial option that restricts a client to the node at address. Without it, the
-// client also sends calls directly to the leaders of ranges.
+// OnlyAt returns a dial option that restricts a client to the node at the given address. By
+// default, a client also sends calls directly to the leaders of ranges.
 func OnlyAt(address string) grpc.DialOption {
 	return grpc.WithContextDialer(func(ctx context.Context, to string) (net.Conn, error) {
 		if to != address {

@@ -16,8 +16,8 @@ import (
 // gracePeriod is how long a workload waits for its last events after their due time.
 const gracePeriod = 30 * time.Second
 
-// publishesPerSecond is a conservative estimate of the publish rate. Fire uses it to choose a first
-// due time by which all events will have been published.
+// publishesPerSecond is a conservative estimate of the publish rate. Events.Fire uses it to
+// schedule the first event late enough that publishing finishes before any event is due.
 const publishesPerSecond = 20_000
 
 // Events is an event workload on a dedicated topic. The first 8 bytes of each payload hold the
@@ -26,15 +26,16 @@ type Events struct {
 	Topic       string
 	Publishers  []*client.Client // assigned round-robin to the workload's clients
 	Subscriber  *client.Client
-	Payloads    Filler       // payloads must be at least 8 bytes long
-	IDs         bool         // give each event a 16-byte message ID
-	Groups      int          // consumer groups, each receiving all events; 0 means 1
-	Members     int          // members per group; 0 means 1
-	NackPercent int          // percentage of events that are nacked on every delivery
-	Held        int          // events whose acks each group's first member delays by HoldTime
-	Keys        int          // ordering keys, assigned round-robin; 0 means none
-	Ordered     bool         // put the groups in ordered mode
-	Conflicts   atomic.Int64 // counts the transaction retries of Handle
+	Payloads    Filler // payloads must be at least 8 bytes long
+	IDs         bool   // give each event a 16-byte message ID
+	Groups      int    // consumer groups, each receiving all events; 0 means 1
+	Members     int    // members per group; 0 means 1
+	NackPercent int    // percentage of events that are nacked on every delivery
+	// Held is the number of events that the first member of each group acks late, after HoldTime.
+	Held      int
+	Keys      int          // number of ordering keys, assigned round-robin; 0 means none
+	Ordered   bool         // put the groups in ordered mode
+	Conflicts atomic.Int64 // counts the transactions that Events.Handle retries
 
 	next atomic.Int64
 }
@@ -42,8 +43,9 @@ type Events struct {
 // AtOnce is a due-time function for Publish that makes every event due immediately.
 func AtOnce(int64) time.Time { return time.Time{} }
 
-// Publish returns a value for Load.Request that publishes numbered events. due returns the due time
-// of the nth event, where the zero time means immediately.
+// Publish returns a function for Load.Request that publishes numbered events. Its argument is a
+// function that returns the due time of the nth event. The zero time means that the event is due
+// immediately.
 func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 	return func(i int) Request {
 		c := e.Publishers[i%len(e.Publishers)]
@@ -110,9 +112,9 @@ func (e *Events) Consume(ctx context.Context, published int64, duration time.Dur
 	return t, err
 }
 
-// PublishAndConsume measures end-to-end throughput: it publishes events as l specifies, and
-// receives them concurrently. The result counts the events that the groups received, and its
-// latencies run from an event's due time to its receipt.
+// PublishAndConsume measures end-to-end throughput. It publishes events according to the given
+// Load, and receives them concurrently. The result counts the events that the groups received.
+// Latency is measured from an event's due time to its receipt.
 func (e *Events) PublishAndConsume(ctx context.Context, l Load, w io.Writer) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
@@ -135,8 +137,8 @@ func (e *Events) PublishAndConsume(ctx context.Context, l Load, w io.Writer) (Ta
 	return t, err
 }
 
-// Fired is the result of a timer workload, in which events fall due while a subscriber is waiting.
-// Its latencies run from an event's due time to its receipt.
+// Fired is the result of a workload in which scheduled events fall due while a subscriber is
+// waiting. Latency is measured from an event's due time to its receipt.
 type Fired struct {
 	Tally
 	Early   int64         // events received before their due time
@@ -152,8 +154,8 @@ func NewLateness() *Lateness {
 	return &Lateness{Fired{Tally: Tally{Latencies: newHistogram()}, Soonest: gracePeriod}}
 }
 
-// Observe records an event that was received late after its due time. A negative value means that
-// the event arrived early.
+// Observe records the lateness of one event: the time from its due time to its receipt. A negative
+// duration means that the event arrived early.
 func (l *Lateness) Observe(late time.Duration) {
 	if late < 0 {
 		l.f.Early++
@@ -163,11 +165,12 @@ func (l *Lateness) Observe(late time.Duration) {
 	observe(l.f.Latencies, late)
 }
 
-// Fired returns the result so far. It does not set Missing.
+// Fired returns the result so far. It leaves Fired.Missing at 0, because a Lateness does not know
+// how many events were published.
 func (l *Lateness) Fired() Fired { return l.f }
 
-// Fire publishes l.Count events whose due times are spread evenly across the duration over, and
-// measures how late each one is received.
+// Fire publishes l.Count events, and measures how late each event is received. The due times are
+// spread evenly across the given duration.
 func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writer) (Fired, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
@@ -208,15 +211,16 @@ func FireLead(l Load) time.Duration {
 	return 2*time.Second + time.Duration(float64(l.Count)/rate*float64(time.Second))
 }
 
-// FireTimes returns a due-time function that spreads count events evenly across the duration over,
-// beginning at start.
+// FireTimes returns a function that computes the due time of the nth event. The due times are
+// spread evenly across the given duration, from the given start time.
 func FireTimes(start time.Time, count int64, over time.Duration) func(n int64) time.Time {
 	return func(n int64) time.Time {
 		return start.Add(time.Duration(float64(over) * float64(n) / float64(count)))
 	}
 }
 
-// PendTimes returns a due-time function that spreads events across the second after start.
+// PendTimes returns a function that computes the due time of the nth event. The due times are
+// spread across one second, from the given start time.
 func PendTimes(start time.Time) func(n int64) time.Time {
 	return func(n int64) time.Time { return start.Add(time.Duration(n%1000) * time.Millisecond) }
 }

@@ -12,10 +12,10 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Handle measures transactional event processing. It first publishes events. The clients of l then
-// join one consumer group and process l.Count of them. Each transaction acks a batch and, for every
-// event in it, writes a key and publishes a follow-up event. A latency covers receiving one batch
-// and committing its transaction.
+// Handle measures transactional event processing. It first publishes events. The load's clients
+// then join one consumer group and process l.Count events in batches, one transaction per batch.
+// For every event, the transaction writes a key, publishes a follow-up event and acks the original
+// event. Latency is the time to receive one batch and commit its transaction.
 func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Writer) (Tally, error) {
 	fmt.Fprintln(w, "publishing the events")
 	// Publish extra events, because members that have finished still hold prefetched events, which

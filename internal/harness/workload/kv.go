@@ -16,8 +16,8 @@ import (
 type Store interface {
 	Put(ctx context.Context, keys [][]byte, value []byte) error
 	Get(ctx context.Context, keys [][]byte) error
-	// Update reads keys and then writes them in one transaction, which it retries until it commits
-	// without a conflict. It calls onAttempt at the start of each attempt.
+	// Update reads the keys and then writes them, in one transaction. It retries the transaction
+	// after each conflict, and calls onAttempt at the start of each attempt.
 	Update(ctx context.Context, keys [][]byte, value []byte, onAttempt func()) error
 	// Scan reads the keys and values in [first, end) at a single revision, and returns the number
 	// of keys.
@@ -28,9 +28,12 @@ type Store interface {
 // Op selects the operation that a key-value workload performs.
 type Op string
 
-// These are the operations. Mixed is half gets and half puts. Scan reads all keys of the workload,
-// and counts each key as one operation. Transfer updates one key from each half of the key set in a
-// transaction, so it can span two ranges. Contend makes all clients update the same key.
+// These are the operations of a key-value workload. Besides Put and Get, there are:
+//   - Mixed, which is half gets and half puts.
+//   - Scan, which reads all keys of the workload and counts each key as one operation.
+//   - Transfer, which updates two keys in a transaction. It picks one key from each half of the key
+//     set, so the transaction can span two ranges.
+//   - Contend, which makes all clients update the same key.
 const (
 	Put      Op = "put"
 	Get      Op = "get"
@@ -45,7 +48,7 @@ type Keys struct {
 	Stores []Store
 	Op     Op
 	Number int // number of distinct keys
-	Hot    int // if not 0, gets and puts use only the first Hot keys
+	Hot    int // if not 0, gets and puts are limited to this many keys
 	Values Filler
 	// Timeout limits each request.
 	Timeout time.Duration
@@ -54,8 +57,8 @@ type Keys struct {
 	Conflicts *atomic.Int64
 }
 
-// conflictCounter returns a function for a transaction to call at the start of each attempt. It
-// adds every attempt after the first to n, unless n is nil.
+// conflictCounter returns a function that counts the retries of one transaction in n. The
+// transaction must call the function at the start of each attempt. If n is nil, nothing is counted.
 func conflictCounter(n *atomic.Int64) (onAttempt func()) {
 	isRetry := false
 	return func() {
@@ -97,8 +100,8 @@ func (k Keys) Request(client int) Request {
 	}
 }
 
-// Fill writes every key once, with batch keys per request, so that reads find data. For a Scan
-// workload, it writes nothing if all keys already exist.
+// Fill writes every key once, so that reads find data. The argument batch is the number of keys per
+// request. For a Scan workload, Fill writes nothing if all keys already exist.
 func (k Keys) Fill(ctx context.Context, clients, batch int, w io.Writer) error {
 	if k.Op == Scan {
 		if n, err := k.Stores[0].Scan(ctx, Key(0), Key(k.Number)); err != nil || n == k.Number {
@@ -127,8 +130,9 @@ func Key(i int) []byte {
 	return strconv.AppendInt([]byte("bench/"), int64(1_000_000_000+i), 10)
 }
 
-// randomKeys returns n distinct keys, because a transaction must not write a key twice. n must not
-// exceed keys.
+// randomKeys picks n of the workload's keys, starting at a random key. The picked keys are
+// distinct, because a transaction must not write a key twice. n must not exceed the total number of
+// keys.
 func randomKeys(random *rand.Rand, keys, n int) [][]byte {
 	picked := make([][]byte, 0, n)
 	if n == 1 {

@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// HoldTime is how long a member delays the acks of the events that it holds (see Events.Held).
+// HoldTime is how long a group member waits before it acks a deliberately delayed event.
+// Events.Held sets the number of delayed events.
 const HoldTime = 30 * time.Second
 
 // receiver runs the members of one or more consumer groups, and counts the distinct events that
@@ -38,8 +39,8 @@ type member struct {
 // expect sets the number of events that each group should receive.
 func (r *receiver) expect(events int64) { r.want = events * r.groups }
 
-// run receives events until all have arrived or the deadline until expires. It then closes the
-// subscriptions.
+// run receives events until all expected events have arrived or the given deadline passes. It then
+// closes the subscriptions.
 func (r *receiver) run(ctx context.Context, until time.Time) error {
 	timed, cancel := context.WithDeadline(ctx, until)
 	defer cancel()
@@ -50,9 +51,9 @@ func (r *receiver) run(ctx context.Context, until time.Time) error {
 	return r.leave(ctx, err)
 }
 
-// follow receives events while they are still being published. The channel published delivers their
-// total once publishing has finished. follow then continues until all events have arrived, or for
-// at most gracePeriod.
+// follow receives events while they are still being published. When publishing finishes, the caller
+// sends the total number of events on the channel. follow then waits up to gracePeriod for the
+// remaining events.
 func (r *receiver) follow(ctx context.Context, published <-chan int64) error {
 	r.want = 1<<63 - 1
 	first, cancel := context.WithCancel(ctx)

@@ -1,7 +1,8 @@
 // Package workload generates load against Almanac's or etcd's API, and measures throughput and
 // latency. By default it runs a closed loop, in which each client waits for a response before it
-// sends its next request. With Load.Rate it runs an open loop. Benchmarks of different systems
-// share this code, so that their results are comparable. Callers parse flags and start the servers.
+// sends its next request. If Load.Rate is set, it runs an open loop, which sends requests on a
+// fixed schedule. Benchmarks of different systems share this code, so that their results are
+// comparable. Callers parse flags and start the servers.
 package workload
 
 import (
@@ -21,7 +22,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Request sends one request of n operations, and returns the number that the server completed.
+// Request sends one request with n operations, and returns the number of operations that the server
+// completed.
 type Request func(ctx context.Context, random *rand.Rand, n int) (ops int, err error)
 
 // Load specifies the requests to send. A run ends after Count operations or after Duration,
@@ -30,14 +32,15 @@ type Load struct {
 	Clients, Batch int           // concurrent clients, and operations per request
 	Count          int64         // total operations; 0 means no limit
 	Duration       time.Duration // 0 means no limit
-	// Warmup is how long the load runs before Duration begins. If it is set, only responses that
-	// arrive within Duration are measured, which excludes ramp-up and ramp-down.
+	// Warmup is how long the load runs before the measured period, Duration, begins. If Warmup is
+	// set, only responses that arrive during the measured period count. The results then exclude
+	// ramp-up and ramp-down.
 	Warmup            time.Duration
 	OnMeasureBoundary func() // if set, Run calls it at the start and at the end of Duration
-	// Rate is the target number of operations per second across all clients. Requests are then sent
-	// on a fixed schedule, without waiting for responses, as long as fewer than Clients are in
-	// flight. Latency is measured from the scheduled time, which avoids coordinated omission. 0
-	// selects a closed loop.
+	// Rate is the target number of operations per second across all clients. If Rate is set,
+	// requests are sent on a fixed schedule, without waiting for responses. The field Clients then
+	// limits the number of requests in flight. Latency is measured from the scheduled time, which
+	// avoids coordinated omission. A Rate of 0 selects a closed loop.
 	Rate    float64
 	Seed    uint64 // seeds all random choices
 	Request func(client int) Request
@@ -170,8 +173,8 @@ func (r *run) over(ctx context.Context) bool {
 	return ctx.Err() != nil || r.Duration > 0 && time.Since(r.start) >= r.Warmup+r.Duration
 }
 
-// take claims the operations of the next request and returns their number, which is 0 or less once
-// Count has been reached.
+// take claims a share of Load.Count for the next request, and returns the number of operations
+// claimed. The result is 0 or negative once all operations have been claimed.
 func (r *run) take() int {
 	if r.Count == 0 {
 		return r.Batch
@@ -182,14 +185,15 @@ func (r *run) take() int {
 
 func (l Load) hasWarmup() bool { return l.Warmup > 0 && l.Duration > 0 }
 
-// inMeasuredPeriod reports whether a response that arrives this long after the start of the run is
-// included in the results.
+// inMeasuredPeriod reports whether a response is included in the results. Its argument is the time
+// from the start of the run to the arrival of the response.
 func (l Load) inMeasuredPeriod(after time.Duration) bool {
 	return !l.hasWarmup() || after >= l.Warmup && after < l.Warmup+l.Duration
 }
 
-// schedule waits until the nth request is due and returns its due time. Without a rate, every
-// request is due immediately. It returns false if the load ends first.
+// schedule waits until the nth request is due, and returns the due time. If Load.Rate is not set,
+// every request is due immediately. schedule returns false if the load ends before the request is
+// due.
 func (l Load) schedule(ctx context.Context, start time.Time, nth int64) (time.Time, bool) {
 	if l.Rate <= 0 {
 		return time.Now(), true
@@ -242,7 +246,7 @@ func progress(w io.Writer, line func(since time.Duration) string) (stop func()) 
 	}
 }
 
-// Filler supplies random values, which are incompressible both individually and in sequence.
+// Filler supplies random values. Neither a single value nor a sequence of values can be compressed.
 type Filler struct {
 	size int
 	pool []byte // the values, concatenated
