@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// ReadEvents executes a linearizable query on the events of one range. The local replica serves it
-// if there is one and it is not lagging; otherwise the leader does. ReadEvents fails with
-// WrongRange if the partitions are in several ranges.
+// ReadEvents executes a linearizable query on the events of one range. If this node has an
+// up-to-date replica of the range, that replica serves the query. Otherwise the leader serves it.
+// ReadEvents fails with WrongRange if the partitions are in several ranges.
 func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.EventReadReply, error) {
 	timeout, attempt := r.opts.Timeout, r.opts.Attempt
 	if req.Count != nil && req.Count.Exact {
@@ -28,8 +28,8 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 			q.handleError(err)
 			return
 		}
-		// The read met a lock. Pin it to a timestamp, so that it waits for this transaction but not
-		// for later ones.
+		// The read ran into a lock. Retry it at a fixed timestamp, so that it waits for the
+		// transaction that holds the lock, but not for later transactions.
 		q.state.Store(waiting)
 		r.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, failed error) {
 			q.step(func() {
@@ -87,9 +87,9 @@ func (r *Router) serveEvents(q *Request, req *wire.EventRead) (*wire.EventReadRe
 // exactCountTimeout is the timeout of an exact count, which scans every event.
 const exactCountTimeout = time.Minute
 
-// DeliveryStatuses asks the leader of one range for the progress of a consumer group's members, or
-// for the members to which an event is currently delivered. It fails with WrongRange if the
-// partitions are in several ranges.
+// DeliveryStatuses asks the leader of one range about deliveries. Depending on req, the reply holds
+// the progress of a consumer group's members, or the members that are currently processing an
+// event. DeliveryStatuses fails with WrongRange if the partitions are in several ranges.
 func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
 	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()

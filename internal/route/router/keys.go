@@ -16,13 +16,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Range executes reads at one timestamp and returns that timestamp. A read that sets its own
-// Range.At is executed at exactly that timestamp, and the others at `at`.
+// Range executes reads at the timestamp `at`, and returns the timestamp that it used. A read that
+// sets its own Range.At is executed at that timestamp instead. A timestamp that the oracle has not
+// issued fails with FutureRevision (K5).
 //
-// If at is 0, the reads are linearizable and use a fresh timestamp. If local is also set, they use
-// the last timestamp that the local replica has applied instead (K9). A local read at the timestamp
-// of an earlier local read contacts no other node, because the replica has already applied that
-// far. A timestamp that the oracle has not issued fails with FutureRevision (K5).
+// If `at` is 0, the reads are linearizable and use a fresh timestamp.
+//
+// If local is true and `at` is 0, the reads use the last timestamp that the local replica has
+// applied (K9). Passing that timestamp to a later local read contacts no other node, because the
+// replica already has the data.
 func (r *Router) Range(
 	ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool,
 ) ([]mvcc.RangeResult, base.Timestamp, error) {
@@ -39,8 +41,8 @@ func (r *Router) Range(
 		into = append(into, i)
 	}
 	if len(reads) == 0 || (newest != 0 && at == 0) {
-		// A fresh timestamp is higher than all timestamps issued before it, so any higher timestamp
-		// lies in the future.
+		// No issued timestamp is higher than a fresh one, so a fresh timestamp reveals reads that
+		// ask for a future revision.
 		fresh, err := r.FreshTimestamp(ctx)
 		if err != nil {
 			return nil, 0, err
@@ -79,9 +81,9 @@ func futureRevision(revision, newest base.Timestamp) *fault.Error {
 		WithRemedy("use a revision that a read or write returned")
 }
 
-// readLocalAt reads the nearest replica at a timestamp, without a read index. If the reply's At is
-// below that timestamp, the replica has not applied that far, which happens if the timestamp came
-// from another replica. The caller must then discard the reply.
+// readLocalAt reads from the nearest replica at the given timestamp, without a read index. The
+// caller must discard the reply if reply.At is below that timestamp, because the replica has not
+// caught up to it. This can happen if the timestamp came from another replica.
 func (r *Router) readLocalAt(ctx context.Context, reads []wire.Read, at base.Timestamp) (wire.ReadReply, error) {
 	reads = slices.Clone(reads)
 	for i := range reads {
@@ -108,9 +110,10 @@ func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 	return fresh, err
 }
 
-// Compact raises the GC threshold of a keyspace to at, or to a fresh timestamp if at is 0. It
-// returns the fresh timestamp once every range of the keyspace has applied the threshold and the
-// catalogue has recorded it (K8). It is safe to retry after a failure.
+// Compact raises the GC threshold of a keyspace to the timestamp `at`, or to the current time if
+// `at` is 0. It returns after every range of the keyspace has applied the threshold and the
+// catalogue has recorded it (K8). The result is the fresh timestamp that Compact fetched when it
+// started. It is safe to retry after a failure.
 func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (base.Timestamp, error) {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {
@@ -134,8 +137,8 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	if err != nil {
 		return fresh, err
 	}
-	// The command carries the fresh timestamp, which first advances each range's clock. A range
-	// rejects a GC threshold above its clock.
+	// A range rejects a GC threshold above its clock. The command therefore carries the fresh
+	// timestamp, which advances each range's clock first.
 	raise := command.Header{Kind: command.KindSetGCThreshold, Time: fresh}
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
 		return &command.SetGCThreshold{Span: part, GCThreshold: at}
@@ -146,9 +149,9 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	return fresh, fault.Partial(err, "the history of some ranges may be compacted", "retry the compaction")
 }
 
-// lowestGCThreshold returns the lowest GC threshold among the ranges of a span. It stops early at
-// the first threshold that is not above at. The thresholds can differ, because the keyspace's
-// history policy raises each range's threshold separately.
+// lowestGCThreshold returns the lowest GC threshold among the ranges of a span. It stops early if
+// it finds a threshold at or below the timestamp `at`. The thresholds can differ, because automatic
+// compaction raises each range's threshold separately.
 func (r *Router) lowestGCThreshold(
 	ctx context.Context, span base.Span, at base.Timestamp,
 ) (lowest base.Timestamp, err error) {

@@ -11,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// keyspaceNames resolves keyspace names to IDs, and caches them until the catalogue changes. A
-// stale entry is harmless: IDs are never reused, so no range holds keys of a deleted keyspace's ID.
+// keyspaceNames resolves keyspace names to IDs, and caches the IDs until the catalogue changes. A
+// stale entry is harmless. IDs are never reused, so a request with the ID of a deleted keyspace
+// finds no range.
 type keyspaceNames struct {
 	router *Router
 
@@ -27,8 +28,8 @@ type namedKeyspace struct {
 	since base.Timestamp // when the keyspace got this name
 }
 
-// invalidate clears the cache if asOf, the time of the latest catalogue change, is newer than the
-// cache.
+// invalidate clears the cache if the catalogue has changed since the cache was last cleared. asOf
+// is the time of the latest catalogue change.
 func (c *keyspaceNames) invalidate(asOf base.Timestamp) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -109,7 +110,8 @@ func (c *keyspaceNames) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, er
 }
 
 // load reads keyspaces from the catalogue, and returns them both decoded and as raw records. It
-// caches all except the system keyspace, unless the cache was invalidated during the read.
+// also adds them to the cache, except for the system keyspace. Nothing is cached if the cache was
+// invalidated during the read.
 func (c *keyspaceNames) load(
 	ctx context.Context, span base.Span, mustExist bool,
 ) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {

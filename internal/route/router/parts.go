@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// maxParallelReads is the maximum number of concurrent requests in one call of each.
+// maxParallelReads is the maximum number of requests that one call of the function `each` runs
+// concurrently.
 const maxParallelReads = 16
 
 // readParts reads spans that lie in several ranges, all at one timestamp. It uses a fresh timestamp

@@ -46,8 +46,9 @@ func (p *proposal) ordered(res command.Result, err error) {
 	p.HandleResponse(Verdict(res, err))
 }
 
-// Verdict converts the result of a command into the error to pass to Request.HandleResponse. It
-// marks a rejection by the state machine as final for the request, unless a retry could succeed.
+// Verdict converts the result of a command into the error to pass to Request.HandleResponse. If the
+// state machine rejected the command and no retry could succeed, Verdict marks the error as final
+// for all attempts of the request.
 func Verdict(res command.Result, err error) error {
 	if err = res.Outcome(err); res.Rejection == nil || safeToRetry(err) || res.Rejection.Kind == fault.Locked ||
 		res.Rejection.Kind == fault.Busy {
@@ -66,8 +67,8 @@ func (p *proposal) Done(err error) {
 }
 
 // Order proposes a command to the range's leader, as one attempt of a request. The command carries
-// the span epoch of the attempt's route, so the range rejects it if its span has changed since.
-// done is called once, within timeout, and must not block.
+// the span epoch from the cached route, so the range rejects the command if its boundaries have
+// changed. done is called once, within timeout, and must not block.
 func (r *Router) Order(
 	q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
 ) {
@@ -112,10 +113,10 @@ func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, 
 	return p.result, nil
 }
 
-// ProposeEach proposes a command to each range that overlaps a span, one range after another. body
-// builds the command for the part of the span in one range. Set repeatable if the command is
-// idempotent. The router's timeout applies to each range separately, because there may be
-// thousands.
+// ProposeEach proposes a command to each range that overlaps a span, one range after another. The
+// function body builds the command for the part of the span in one range. Set repeatable if the
+// command is idempotent. The router's timeout applies to each range separately, because there may
+// be thousands of ranges.
 func (r *Router) ProposeEach(
 	ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any,
 ) error {
@@ -146,7 +147,7 @@ func (r *Router) ProposeEach(
 
 // Txn commits a transaction in one log entry and returns its result and commit timestamp. It
 // retries after an unknown outcome, which is safe because the range deduplicates by request ID
-// (K10). A client that retries passes its request ID in by.
+// (K10). If the client supplied its own request ID, the caller passes it in by.Request.
 func (r *Router) Txn(
 	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
@@ -228,8 +229,8 @@ func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok 
 	return newIdempotent(command.KindTxn, by, txn, &h), true
 }
 
-// newIdempotent returns a proposal for the range that holds h. The command has a request ID, so it
-// is safe to retry.
+// newIdempotent returns a proposal for the range that holds h.span. The command has a request ID,
+// so it is safe to retry.
 func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *proposal {
 	p := newProposal(h.span, command.Header{Kind: k, RequestAttempt: by}, body)
 	p.Idempotent, p.Last = true, h.last
@@ -241,15 +242,15 @@ func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *p
 
 var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier attempt of the write may or may not take effect")
 
-// maxRequestTimeLead is how far the time in a request ID may be ahead of the oracle. Some lead is
-// legitimate, because a new oracle may start behind the previous one. Such a request is retried
-// until the oracle has caught up.
+// maxRequestTimeLead is how far the time in a request ID may be ahead of the timestamp oracle. A
+// small lead is legitimate, because after a failover the new oracle's time may be behind the old
+// oracle's. A request within this limit is retried until the oracle has caught up.
 const maxRequestTimeLead = 5 * time.Second
 
-// AssignRequestID generates a request ID if the client supplied none. It returns false if this
-// node's estimate of the oracle's time is not sufficient to generate the ID, or to confirm that the
-// time in the ID is not too far ahead. The caller must then call CheckRequest, which asks the
-// oracle.
+// AssignRequestID generates a request ID if the client supplied none. If the client supplied an ID,
+// AssignRequestID checks that the time in the ID is not too far ahead. Both steps use this node's
+// estimate of the oracle's time. A result of false means that the estimate is missing or may be too
+// old. The caller must then call CheckRequest, which asks the oracle.
 func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
 		*id = r.store.Timestamps().NewRequest()
@@ -258,8 +259,9 @@ func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+maxRequestTimeLead.Milliseconds()
 }
 
-// CheckRequest fetches a timestamp, and rejects a request ID whose embedded time is too far ahead
-// of it. After CheckRequest has succeeded, AssignRequestID returns true.
+// CheckRequest fetches a fresh timestamp from the oracle. It rejects the request ID if the time in
+// the ID is too far ahead of that timestamp. After CheckRequest has succeeded, AssignRequestID
+// returns true.
 func (r *Router) CheckRequest(ctx context.Context, id base.RequestID) error {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err == nil && id.Since().Millis() > fresh.Millis()+maxRequestTimeLead.Milliseconds() {
@@ -288,7 +290,8 @@ type hull struct {
 	nonEmpty bool
 }
 
-// add extends the hull to contain s. named is the key by which the request refers to that span.
+// add extends the hull to contain s. The parameter named is the key that the request used to
+// specify s.
 func (h *hull) add(s base.Span, named []byte) {
 	if h.nonEmpty {
 		s = Join(h.span, s)

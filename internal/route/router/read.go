@@ -14,22 +14,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// readTask is a Task that reads from one range. It uses the local replica if there is one and it is
-// not lagging, and a remote replica otherwise.
+// readTask is a Task that reads from one range. It uses the local replica if this node has one that
+// is not lagging. Otherwise it uses a remote replica.
 type readTask struct {
 	Request
 	req          wire.ReadRequest
 	mustExist    bool          // an empty result means that the catalogue is not written yet; retry
-	path         wire.ReadPath // see replica.Visible.AtOnce
+	path         wire.ReadPath // how the local replica can serve the read alone; see replica.Visible.LocalPath
 	reply        wire.ReadReply
 	done         func(wire.ReadReply, error) // callback of an asynchronous read
 	ownTimestamp bool                        // req.At was chosen by retryAtFixedTimestamp, not by the caller
 	final        *finalReplica               // shared with earlier reads at the same timestamp; may be nil
 }
 
-// finalReplica identifies a local replica that has already obtained a read index for a span at some
-// timestamp (K4). Its state in that span can no longer change at or below the timestamp, so later
-// reads within the span at the same timestamp need no read index.
+// finalReplica identifies a local replica that has already obtained a read index for a span and a
+// timestamp (K4). The replica's data in that span can no longer change at or below the timestamp.
+// Later reads of the span at the same timestamp therefore need no read index.
 type finalReplica struct {
 	id        base.RangeID
 	replica   base.ReplicaID
@@ -49,9 +49,9 @@ func newReadTask(req wire.ReadRequest) *readTask {
 	return t
 }
 
-// Read reads spans, all at one timestamp. If they lie in several ranges, the read is always
-// linearizable unless it specifies a timestamp. A timestamp that the oracle has not issued fails
-// with FutureRevision (K5).
+// Read reads several spans at one timestamp. If the spans lie in several ranges and req.At is 0,
+// the read is linearizable, even if req allows stale data. A timestamp that the oracle has not
+// issued fails with FutureRevision (K5).
 func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
 	if all := r.store.Level(); req.Reads[0].Options.History && all < command.HistoryLevel {
 		return wire.ReadReply{}, fault.New(fault.Unavailable,
@@ -109,8 +109,9 @@ func (t *readTask) await(ctx context.Context, r *Router) (wire.ReadReply, error)
 func (r *Router) BeginRead(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error),
 ) bool {
-	// The read may have to wait for a read index request that is already in flight, and then for
-	// its own. No timer enforces its deadline, so the timeout must be long enough for both.
+	// The read may have to wait for two read index requests: one that is already in flight, and
+	// then its own. No timer enforces the read's deadline, so the timeout must be long enough for
+	// both requests.
 	if withCallerMargin(timeout) < 2*r.opts.Attempt+MinAsyncTimeout/2 {
 		return false
 	}
@@ -120,7 +121,7 @@ func (r *Router) BeginRead(
 }
 
 // BeginReadAt starts an asynchronous read of one range, at a timestamp that the oracle has already
-// issued. The read fails with Locked once it has run into a lock maxLockRetries times. done is
+// issued. The read fails with Locked after maxLockRetries attempts have run into locks. done is
 // called once, within timeout, and must not block. timeout must be at least MinAsyncTimeout.
 func (r *Router) BeginReadAt(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, maxLockRetries int,
@@ -148,7 +149,7 @@ func (t *readTask) Send(*Request) {
 		t.serveLocal(0, nil)
 	case v.Behind() && t.Only == 0:
 		t.serveRemote()
-	case t.req.At != 0: // a read at its own timestamp cannot share a read index
+	case t.req.At != 0: // a read with an explicit timestamp cannot share a read index
 		r.allow(&t.Request, replica.ReadIndex{At: t.req.At, Spans: t.req.Spans()}, t.deadline,
 			func(at base.Timestamp, err error) {
 				t.step(func() {
@@ -163,15 +164,16 @@ func (t *readTask) Send(*Request) {
 	}
 }
 
-// orphaned reports whether the range has abandoned the data of the local replica. Such a replica
-// must not serve even stale reads.
+// orphaned reports whether the range has recovered without the local replica and abandoned that
+// replica's data. Such a replica must not serve even stale reads.
 func (t *readTask) orphaned() bool {
 	own, _ := t.route.Desc.ReplicaOn(t.router.store.Node())
 	return own.Role == base.RoleOrphan
 }
 
-// serveLocal reads from the local replica after the read index has been applied; err is set if that
-// failed. For a synchronous request it runs on the caller's goroutine.
+// serveLocal reads from the local replica once it has caught up to the read index. If obtaining the
+// read index failed, err holds the error. For a synchronous request, serveLocal runs on the
+// caller's goroutine.
 func (t *readTask) serveLocal(at base.Timestamp, err error) {
 	if err == nil {
 		t.reply, err = t.serve(at)
@@ -179,8 +181,9 @@ func (t *readTask) serveLocal(at base.Timestamp, err error) {
 	t.handleResult(err)
 }
 
-// serve reads from the local replica. Only synchronous scans wait for a scan slot. Asynchronous
-// reads must not block, and need no such limit because they share a small number of goroutines.
+// serve reads from the local replica. A synchronous scan first waits for a slot, which limits the
+// number of concurrent scans. Asynchronous reads skip that wait, because they must not block. They
+// are already limited by the small number of goroutines that run them.
 func (t *readTask) serve(at base.Timestamp) (wire.ReadReply, error) {
 	s, id := t.router.store, t.route.Desc.Range
 	if t.steps != nil && t.req.Scans() {
@@ -225,9 +228,10 @@ func (t *readTask) retryAtFixedTimestamp(cause error) {
 	})
 }
 
-// serveRemote forwards the read to another node. That is the node named in the request if there is
-// one, otherwise the nearest replica that can serve the read without the leader, otherwise the
-// leader.
+// serveRemote forwards the read to another node. In order of preference, it chooses:
+//  1. The node that the request names.
+//  2. The nearest replica that can serve the read without the leader.
+//  3. The leader.
 func (t *readTask) serveRemote() {
 	r, req, began := t.router, t.req, t.router.store.Clock().Coarse()
 	if req.From == 0 && t.attempt == 0 {
@@ -272,8 +276,8 @@ type readIndexKey struct {
 	newest bool
 }
 
-// shareReadIndex requests a read index for t. If a request for the range is already in flight, t
-// joins the batch for the next one.
+// shareReadIndex requests a read index for t. If a read index request for the range is already in
+// flight, t waits, and shares the next request with the other waiting reads.
 func (r *Router) shareReadIndex(t *readTask) {
 	b := readIndexKey{t.route.Desc.Range, t.req.Newest}
 	if r.readIndexes.Add(b, t) {
@@ -304,9 +308,9 @@ func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 		})
 }
 
-// allowed resumes a batch of reads after its read index request has completed. Each synchronous
-// read continues on its caller's goroutine, and the asynchronous reads run one after another in the
-// background. allowed overwrites batch.
+// allowed resumes a batch of reads after their read index request has completed. Each synchronous
+// read continues on its caller's goroutine. The asynchronous reads run one after another in the
+// background. The contents of the batch slice are overwritten.
 func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 	begun := batch[:0]
 	for _, t := range batch {

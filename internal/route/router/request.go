@@ -14,10 +14,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Request is a request to one range, with its retry state. Each attempt finds the range by key,
-// passes admission control and sends. The response either ends the request or causes another
-// attempt, which starts from the key again. A range that has moved or split therefore costs a retry
-// instead of causing an error.
+// Request is a request to one range, with its retry state. Each attempt looks up the range by key,
+// passes admission control, and sends the request. The response either ends the request or causes
+// another attempt, which looks up the range again. If the range has moved or split, the request is
+// therefore retried instead of failing.
 //
 // An asynchronous request (Begin) has no goroutine of its own: each step runs on the goroutine that
 // delivered the preceding response or timer. A synchronous request (Do) runs its steps on the
@@ -25,17 +25,18 @@ import (
 type Request struct {
 	Span base.Span // must lie entirely within one range
 	Task Task
-	// Gated subjects the request to the range's admission control. It keeps its slot until it ends.
+	// Gated subjects the request to the range's admission control. The request keeps its admission
+	// slot across retries, until it ends.
 	Gated bool
 	// Writes is set if an attempt may take effect even when its response is lost.
 	Writes bool
 	// Idempotent is set if the request is idempotent, so that it is retried even after an unknown
 	// outcome.
 	Idempotent bool
-	// Last is the highest key that a transaction names, and nil for other requests. It selects the
-	// error for a Span that lies in several ranges. A transaction fails with CrossRange, and
-	// package txn takes over. Any other request fails with WrongRange, and its caller divides it by
-	// range.
+	// Last is the highest key that a transaction names, and is nil for other requests. It
+	// determines the error if Span lies in several ranges. If Last is set, the request fails with
+	// CrossRange, and package txn runs a two-phase commit instead. If Last is nil, the request
+	// fails with WrongRange, and the caller splits it by range.
 	Last []byte
 	// Only is the node whose replica must serve the request, or 0 if any node may.
 	Only base.NodeID
@@ -47,8 +48,8 @@ type Request struct {
 	ctx      context.Context
 	deadline clock.Mono
 	steps    chan func() // steps for Do to run on the caller's goroutine; nil if asynchronous
-	over     bool        // tells Do that the request has ended
-	err      error       // the result of Do, once over is set
+	over     bool        // set when the request has ended, so that Do returns
+	err      error       // the error that Do returns after the request has ended
 
 	route        *Route      // nil until the range has been found
 	target       base.NodeID // the node that the last attempt was sent to
@@ -57,7 +58,7 @@ type Request struct {
 	avoidUntil   clock.Mono  // attempts skip the unresponsive node until this time
 	attempt      int
 	lockRetries  int          // how many attempts ran into a lock
-	lockAt       clock.Mono   // when the first of them did
+	lockAt       clock.Mono   // when an attempt first ran into a lock
 	fresh        bool         // the route was read from the catalogue for this attempt
 	admittedTo   base.RangeID // the range whose admission slot the request holds; 0 if none
 	lastErr      error        // the error that caused the last retry
@@ -96,9 +97,9 @@ const (
 // Route returns the route of the current attempt.
 func (q *Request) Route() *Route { return q.route }
 
-// Leader returns the node to which the current attempt should be sent. A node on which an attempt
-// timed out may be hung, so it is skipped for a while rather than allowed to use up another
-// timeout. The other replicas usually elect a new leader in that time.
+// Leader returns the node to which the current attempt should be sent. If an earlier attempt timed
+// out on a node, that node may be hung, so Leader skips it for a while. The other replicas usually
+// elect a new leader in that time.
 func (q *Request) Leader() base.NodeID {
 	q.target = q.router.pickLeader(q.route, q.attempt)
 	if q.target == q.unresponsive && q.sentAt < q.avoidUntil {
@@ -113,9 +114,9 @@ func (q *Request) TimeLeft() time.Duration {
 	return withResponseMargin(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
-// AttemptTimeout returns the timeout for the current attempt of a write. For an idempotent write it
-// leaves time for a retry. The timeout is still generous, because a range that is slow under load
-// must not receive every write twice.
+// AttemptTimeout returns the timeout for the current attempt of a write. An idempotent write gets
+// less than the remaining time, to leave room for a retry. It still gets at least half, because
+// short timeouts would make an overloaded range receive every write twice.
 func (q *Request) AttemptTimeout() time.Duration {
 	left := q.TimeLeft()
 	if !q.Idempotent {
@@ -144,8 +145,9 @@ func (q *Request) HandleResponse(err error) {
 	}
 }
 
-// step runs f, the continuation after a response: on the caller's goroutine for a synchronous
-// request, and immediately for an asynchronous one that has not expired.
+// step runs f, which continues the request after a response. For a synchronous request, f runs on
+// the caller's goroutine. For an asynchronous request, f runs immediately, or not at all if the
+// request has expired.
 func (q *Request) step(f func()) {
 	if q.steps != nil {
 		q.steps <- f
@@ -183,7 +185,7 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 	return true
 }
 
-// Do executes a request and blocks until it ends. ctx must have a deadline; see Bound.
+// Do executes a request and blocks until it ends. ctx must have a deadline; see WithTimeout.
 func (r *Router) Do(ctx context.Context, q *Request) error {
 	at, _ := ctx.Deadline()
 	return r.await(ctx, time.Until(at), q)
@@ -295,8 +297,8 @@ func serves(rt *Route, node base.NodeID) bool {
 	return ok && own.Role.Reads()
 }
 
-// failWrongNode ends a request that is restricted to a node without a readable replica. The cached
-// route may be stale, so it first repeats the attempt with a route from the catalogue.
+// failWrongNode fails a request whose required node (q.Only) has no readable replica of the range.
+// The cached route may be stale, so the request is first repeated with a route from the catalogue.
 func (q *Request) failWrongNode(rt *Route) {
 	if !q.fresh {
 		q.lookUp(q.Span.Start)
@@ -399,8 +401,8 @@ func (q *Request) handleError(err error) {
 	}
 }
 
-// maxPause caps the backoff between two attempts. On average, backoff therefore adds about half of
-// this to the latency of a request that waits for a failover.
+// maxPause caps the backoff between two attempts. A request that waits for a failover is therefore
+// delayed by about maxPause/2 on average, in addition to the failover itself.
 const maxPause = 100 * time.Millisecond
 
 // retry schedules another attempt with exponential backoff. The first retry is immediate if the
@@ -411,8 +413,9 @@ func (q *Request) retry(cause error) {
 	q.scheduleAttempt(d, atOnce, cause)
 }
 
-// retryAfterLock schedules another attempt on the same node, for a time when the transaction that
-// holds the lock has probably finished. Most transactions take two rounds of replication.
+// retryAfterLock schedules another attempt on the same node. The delay is chosen so that the
+// transaction that holds the lock has probably finished. Most transactions take two rounds of
+// replication.
 func (q *Request) retryAfterLock(cause error) {
 	d := 2 * time.Millisecond << min(q.lockRetries, 6)
 	if q.lockRetries++; q.lockRetries == 1 {
@@ -421,8 +424,8 @@ func (q *Request) retryAfterLock(cause error) {
 	q.scheduleAttempt(d, false, cause)
 }
 
-// scheduleAttempt starts another attempt, immediately if atOnce is set and otherwise after d with
-// random jitter.
+// scheduleAttempt starts another attempt after the delay d, with random jitter. If atOnce is set,
+// there is no delay.
 func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	q.lastErr = cause
 	d = min(d, maxPause)
@@ -450,9 +453,9 @@ func correctsRoute(err error) bool {
 	return f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound || f.Kind == fault.NotLeader && f.Leader != 0
 }
 
-// Watch arms a timer that ends an asynchronous request at its deadline. Every retried request has
-// such a timer. The first attempt usually needs none, because its response is guaranteed to arrive
-// in time. A task that cannot guarantee that must call Watch.
+// Watch arms a timer that ends an asynchronous request at its deadline. The router arms the timer
+// before every retry. A first attempt usually needs no timer, because its response is guaranteed to
+// arrive in time. A Task that cannot guarantee a timely response must call Watch itself.
 func (q *Request) Watch() {
 	if q.steps != nil || q.expiry.Load() != nil {
 		return

@@ -22,8 +22,8 @@ type Options struct {
 	Peers *rpc.Peers
 	// System returns the system range's descriptor.
 	System func() base.RangeDescriptor
-	// Timeout is the timeout of a request whose context has no earlier deadline. The default is 5
-	// s.
+	// Timeout is the timeout of a request whose context has no earlier deadline. The default is
+	// five seconds.
 	Timeout time.Duration
 	// Attempt is the timeout of one attempt of a request that is safe to retry. The default is 1 s.
 	Attempt time.Duration
@@ -116,15 +116,15 @@ func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error
 	return func() { r.limiter.Leave(rt.Desc.Range) }, nil
 }
 
-// WithTimeout returns a context with the router's timeout, or with a deadline just before that of
-// ctx if that is earlier.
+// WithTimeout returns a context that expires after the router's timeout. If ctx would expire
+// sooner, the returned context expires slightly before ctx.
 func (r *Router) WithTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return within(ctx, r.timeout(r.opts.Timeout))
 }
 
-// within returns a context with the given timeout, or with a deadline slightly before that of ctx
-// if that is earlier. The margin lets a caller receive the specific error before its own deadline
-// expires.
+// within returns a context that expires after the given timeout. If ctx would expire sooner, the
+// returned context expires slightly before ctx. That margin lets the caller receive a specific
+// error before its own deadline.
 func within(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	if at, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, withCallerMargin(time.Until(at)))

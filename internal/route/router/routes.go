@@ -50,10 +50,11 @@ func (c *routeCache) get(key []byte) (*Route, bool) {
 	return c.routes[i], true
 }
 
-// put caches the descriptor of a range that holds key, with its probable leader (0 if unknown). If
-// a newer cached range owns part of the span, the descriptor predates a split or a merge. put then
-// trims the span to the remaining part around key, or ignores the descriptor if the newer range
-// owns key itself.
+// put caches the descriptor d of the range that holds key, with its probable leader (0 if unknown).
+//
+// d is outdated if it overlaps a cached descriptor that is newer, for example after a split. If the
+// newer range holds key, put ignores d. Otherwise put trims the overlap from d's span, keeping the
+// side that contains key.
 func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -80,8 +81,9 @@ func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte)
 	c.routes = slices.Insert(c.routes, i, &Route{Desc: d, Leader: leader})
 }
 
-// newer reports whether descriptor a is more recent than the overlapping descriptor b. Successive
-// owners of a key have increasing span epochs.
+// newer reports whether descriptor a is more recent than the overlapping descriptor b. The span
+// epochs of different ranges can be compared, because the epoch increases whenever a key moves to
+// another range.
 func newer(a, b *base.RangeDescriptor) bool {
 	return a.SpanEpoch > b.SpanEpoch ||
 		a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
@@ -98,7 +100,8 @@ func (c *routeCache) setLeader(id base.RangeID, leader base.NodeID) {
 	}
 }
 
-// after returns the node of the next replica in the descriptor's list, wrapping around at the end.
+// after returns the node that follows the given node in the range's replica list, wrapping around
+// at the end.
 func (r *Route) after(node base.NodeID) base.NodeID {
 	list := r.Desc.Replicas
 	if i := slices.IndexFunc(list, func(d base.ReplicaDescriptor) bool { return d.Node == node }); i >= 0 {
@@ -107,9 +110,9 @@ func (r *Route) after(node base.NodeID) base.NodeID {
 	return node
 }
 
-// markUnresponsive records that a node did not respond. If that node was the first choice for the
-// range, the next replica becomes the first choice: the node may be hung, and the other replicas
-// know the leader.
+// markUnresponsive records that a node did not respond, and so may be hung. If requests for the
+// range were sent to that node first, they are sent to the next replica from now on. That replica
+// can redirect them to the leader.
 func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -122,7 +125,8 @@ func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	}
 }
 
-// drop removes a route, unless the cache already has a later span epoch of that range.
+// drop removes a route from the cache. If the cache has learned newer boundaries for that range in
+// the meantime, the newer route is kept.
 func (c *routeCache) drop(rt *Route) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -152,7 +156,7 @@ func (r *Router) CachedRoute(key []byte) (*Route, bool) {
 }
 
 // Lookup returns the route of the range that holds key, from the cache or else from the catalogue.
-// ctx must have a deadline; see Bound.
+// ctx must have a deadline; see WithTimeout.
 func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 	if rt, ok := r.CachedRoute(key); ok {
 		return rt, nil
@@ -207,8 +211,9 @@ func (q *Request) lookedUp(err error) {
 	}
 }
 
-// cacheDescriptors adds range descriptors from the catalogue to the route cache. The first one
-// should hold key. If none does, the returned error explains why.
+// cacheDescriptors adds range descriptors from the catalogue to the route cache. The first
+// descriptor is expected to contain key. If no descriptor contains key, the returned error explains
+// why.
 func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 	holds := false
 	for i := range kvs {
@@ -244,9 +249,9 @@ func noCatalogue() *fault.Error {
 		OnRange(base.SystemRange).WithRemedy("retry shortly")
 }
 
-// pickLeader returns the node to which an attempt is sent. It prefers the leader that the local
-// replica knows, and then the cached leader. Without such a hint, and on most retries, it cycles
-// through the replicas.
+// pickLeader returns the node to which an attempt is sent. It prefers the leader known to the local
+// replica, and then the cached leader. If no leader is known, it cycles through the replicas. Two
+// out of three retries also cycle through the replicas, in case the known leader is wrong.
 func (r *Router) pickLeader(rt *Route, attempt int) base.NodeID {
 	if attempt == 0 || attempt%3 == 1 {
 		if v := r.store.Replica(rt.Desc.Range); v != nil && v.Leader != 0 {

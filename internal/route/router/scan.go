@@ -18,9 +18,11 @@ type scan struct {
 	final   finalReplica // lets later chunks of the same range skip the read index
 }
 
-// Scan reads a span of any size at timestamp o.At, or at a fresh timestamp if that is 0. It calls
-// found once without keys to report the timestamp, and then once for each chunk. A chunk has about
-// o.Bytes bytes and its own timeout. If found returns an error, the scan stops.
+// Scan reads a span of any size at the timestamp o.At, or at a fresh timestamp if o.At is 0. It
+// reads in chunks of about o.Bytes bytes, each with its own timeout.
+//
+// The callback `found` is first called without keys, to report the timestamp, and then once for
+// each chunk. If the callback returns an error, the scan stops.
 func (r *Router) Scan(
 	ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
 ) error {
@@ -29,7 +31,7 @@ func (r *Router) Scan(
 	case err != nil:
 		return err
 	case o.At > fresh:
-		return futureRevision(o.At, fresh) // K5
+		return futureRevision(o.At, fresh) // the oracle has not issued this timestamp yet (K5)
 	case o.At == 0:
 		o.At = fresh
 	}

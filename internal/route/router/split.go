@@ -34,13 +34,13 @@ func (r *Router) splitAt(ctx context.Context, key []byte) error {
 	if err != nil || bytes.Equal(d.Span.Start, key) {
 		return err
 	}
-	// If no range holds the key, placement returns an error that explains why.
+	// If no range holds the key, the placement service returns an error that explains why.
 	_, err = r.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
 	return err
 }
 
-// RangeAt reads the descriptor of the range that holds a logical key from the catalogue. The range
-// ID in the result is 0 if there is no such range.
+// RangeAt reads the catalogue to find the descriptor of the range that holds a logical key. If
+// there is no such range, the range ID in the result is 0.
 func (r *Router) RangeAt(ctx context.Context, key []byte) (d base.RangeDescriptor, err error) {
 	list, err := r.Ranges(ctx, catalogue.RangesAfter(key), 1)
 	if len(list) > 0 && list[0].Span.ContainsKey(key) {

@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Successors returns, for each keyspace ID that an event guard may contain but that no existing
-// keyspace has, the keyspace that the guard reads instead. Such an ID is either that of a deleted
-// keyspace that has been restored, or a reference by name (catalogue.NameRef).
+// Successors maps obsolete or symbolic keyspace IDs in event guards to the keyspaces that those
+// guards must read. The ID of a deleted keyspace maps to the keyspace that was restored in its
+// place. A reference by name (catalogue.NameRef) maps to the keyspace that has that name.
 func (r *Router) Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error) {
 	results, _, err := r.Range(ctx, SuccessorReads(), 0, false)
 	if err != nil {
@@ -27,7 +27,7 @@ func SuccessorReads() []mvcc.Op {
 	}
 }
 
-// DecodeSuccessors returns the map of Successors from the results of SuccessorReads.
+// DecodeSuccessors builds the map that Successors returns, from the results of SuccessorReads.
 func DecodeSuccessors(results []mvcc.RangeResult) (map[base.KeyspaceID]base.KeyspaceID, error) {
 	existing, err := mvcc.DecodeValues(results[0].KVs, catalogue.KeyspaceTable.Decode)
 	if err != nil {

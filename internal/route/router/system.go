@@ -61,9 +61,9 @@ func actionableCause(err error) error {
 	return err
 }
 
-// Ranges returns the range descriptors in a span of the catalogue, such as one from
-// catalogue.RangesOf. It returns at most limit descriptors, unless limit is 0. If the span covers
-// the whole range table, it waits until the table is not empty.
+// Ranges returns the range descriptors that are stored in a span of the catalogue, such as a span
+// from catalogue.RangesOf. A nonzero limit caps the number of descriptors. If the span covers the
+// whole range table, Ranges waits until the table has been initialized.
 func (r *Router) Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error) {
 	read := wire.Read{Span: in, Options: mvcc.RangeOptions{Limit: limit}}
 	return records(ctx, r, &catalogue.RangeTable, read, in.Contains(catalogue.RangesSpan()))
@@ -91,8 +91,8 @@ const placementTimeout = 15 * time.Second
 // CallPlacement sends a request to the placement service. After an unknown outcome, it retries only
 // if the request is idempotent.
 func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
-	// A node that has just started does not know the cluster's feature level yet. It then leaves
-	// the check to placement, which waits or rejects the request.
+	// A node that has just started does not know the cluster's feature level yet. Such a node skips
+	// this check, and the placement service delays or rejects the request if necessary.
 	if what, level := req.RequiredLevel(); r.store.Level() > 0 && r.store.Level() < level {
 		return nil, fault.New(fault.Unavailable, "not all nodes have reported that they support %s", what).
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
@@ -117,7 +117,7 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	return reply, reply.Decode(body)
 }
 
-// Heartbeat sends this node's heartbeat to placement and returns the reply.
+// Heartbeat sends this node's heartbeat to the placement service and returns the reply.
 func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.HeartbeatReply, error) {
 	body, err := r.callSystem(ctx, r.opts.Timeout, wire.MethodHeartbeat, h.Append(nil), &Request{})
 	if err != nil {
@@ -134,10 +134,10 @@ func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.Heartb
 	return reply, nil
 }
 
-// callSystem calls a method on the leader of the system range, which may be hung. A heartbeat is
-// therefore limited to the timeout of one attempt. A placement request is sent only after the node
-// has confirmed its leadership with a read index, because a change sent to a hung node would have
-// an unknown outcome.
+// callSystem calls a method on the leader of the system range, and guards against that node being
+// hung. A heartbeat gets only the short timeout of one attempt. A placement request is sent only
+// after the node has confirmed its leadership with a read index. A change sent to a hung node would
+// have an unknown outcome.
 func (r *Router) callSystem(
 	ctx context.Context, timeout time.Duration, m wire.Method, body []byte, q *Request,
 ) (reply []byte, err error) {

@@ -9,20 +9,21 @@ import (
 )
 
 const (
-	// reserveAfter is the number of conflicts after which a node reserves the keys of a transaction
-	// that it evaluates itself. The Go client uses the same number.
+	// reserveAfter is the number of conflicts after which this node reserves a transaction's keys,
+	// so that other writers must wait. It applies to transactions that the node evaluates itself.
+	// The Go client uses the same number.
 	reserveAfter = 2
 	// firstPause is the first delay of an exponential backoff that ends at maxPause.
 	firstPause = 2 * time.Millisecond
 )
 
 // contend runs a transaction that this node evaluates, and retries it after conflicts until ctx
-// ends. It returns the error of the last attempt. After a conflict, attempt sets retry and returns
-// the spans that it read or wrote.
+// ends. It returns the error of the last attempt. The function attempt makes one attempt. After a
+// conflict, that function returns retry = true and the spans that it read or wrote.
 //
-// Optimistic retries alone never succeed on keys that are written at shorter intervals than an
-// attempt takes, so contend reserves those keys. id identifies the reservation, and an attempt that
-// writes keys must commit with that request ID.
+// Optimistic retries never succeed if other writers change the keys during every attempt. After
+// repeated conflicts, contend therefore reserves the keys. The reservation is identified by id, and
+// an attempt that writes keys must commit with id as its request ID.
 func (t *Transactions) contend(
 	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
 ) error {

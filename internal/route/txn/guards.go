@@ -16,24 +16,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An event may have a guard: a condition on keys that decides, once the event is due, whether it is
-// delivered to consumer groups. The leader of the event's range decides guards in transactions.
-// Each transaction evaluates the guards of many events at a snapshot, and commits the decisions
-// only if the keys that they read have not changed. A guard therefore always sees a write that was
-// acknowledged before the event was due.
+// An event may have a guard: a condition on keys that is evaluated when the event is due. Consumer
+// groups receive the event only if the condition holds.
+//
+// The leader of the event's range evaluates guards in transactions. Each transaction evaluates many
+// guards at one snapshot, and commits the deliver-or-skip decisions only if the keys that it read
+// have not changed. A guard therefore sees every write that was acknowledged before its event was
+// due.
 
 // maxDecisions is the maximum number of guards that one transaction decides.
 const maxDecisions = 256
 
-// decideTimeout limits the duration of one transaction, because guards on other keys wait for it.
+// decideTimeout limits the duration of one transaction that evaluates guards, because the range's
+// other guards must wait until that transaction ends.
 const decideTimeout = 2 * time.Second
 
-// Decide starts evaluating the guards of all due events in a range. It does not block, so a worker
-// may call it. Guards that cannot be decided are left for the next call.
+// Decide starts evaluating the guards of all due events in a range. It does not block, so it is
+// safe to call on a store worker's goroutine. Guards that cannot be evaluated are left for the next
+// call.
 func (t *Transactions) Decide(r base.RangeID) {
 	t.mu.Lock()
 	_, runs := t.deciding[r]
-	t.deciding[r] = runs // true requests another pass: the running one may miss new guards
+	// If a pass is already running, request another, because the running pass may miss new guards.
+	t.deciding[r] = runs
 	t.mu.Unlock()
 	if !runs {
 		t.wait(func(ranges Ranges) { t.decideAll(ranges, r) })
@@ -71,14 +76,14 @@ func (t *Transactions) decideAll(ranges Ranges, r base.RangeID) {
 	}
 }
 
-// decider makes one pass over the events of a range that were due when the pass began. Every guard
-// is either decided or postponed to the next pass, so neither guards that fail nor events that keep
-// falling due can starve the others.
+// decider makes one pass over a range's events and evaluates their guards. It considers only events
+// that were due when the pass began, so newly due events cannot keep the pass from ending. A guard
+// that cannot be evaluated is postponed to the next pass, so that it does not block the others.
 type decider struct {
 	*Transactions
 	ranges  Ranges
 	rangeID base.RangeID
-	dueMS   int64 // later events belong to the next pass
+	dueMS   int64 // events that are due after this time belong to the next pass
 	batch   int   // maximum number of events in the next transaction
 
 	successors map[base.KeyspaceID]base.KeyspaceID // replacements of deleted keyspaces; see followRestores
@@ -125,8 +130,9 @@ func (d *decider) recordFailure(err error) {
 	d.stalled[d.rangeID] = err
 }
 
-// postpone excludes the guards that caused a failure from this pass. If the error does not identify
-// them, it halves the batch. It returns false if no other guard can succeed either.
+// postpone handles a failed transaction by postponing the responsible guards to the next pass. If
+// the error does not identify those guards, postpone halves the batch size. It returns false if the
+// failure affects all guards, so that the pass should end.
 func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	down := cause.Kind == fault.Deadline || cause.Kind == fault.Unavailable
 	if cause.Kind == fault.Stopped || down && (cause.Range == d.rangeID || cause.Range == base.SystemRange) {
@@ -155,8 +161,8 @@ func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	return true
 }
 
-// spanOf returns the span of range id, if the route cache shows that the range overlaps the span
-// in.
+// spanOf returns the span of the range with the given ID. It returns false unless the route cache
+// shows that this range overlaps the span `in`.
 func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	for key := in.Start; len(key) > 0 && in.ContainsKey(key); {
 		rt, ok := d.router.CachedRoute(key)
@@ -171,8 +177,8 @@ func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	return base.Span{}, false
 }
 
-// next returns the next batch of this pass: events whose guards have their first compare in the
-// same range.
+// next returns the next batch of events to decide in this pass. Events are batched together if the
+// first compares of their guards read from the same range.
 func (d *decider) next() (list []guarded, err error) {
 	var at base.RangeID
 	err = d.store.OpenEvents(d.rangeID, func(e store.OpenEvent) bool {
@@ -205,17 +211,17 @@ func (d *decider) next() (list []guarded, err error) {
 // maxCounted is the number of overdue guards per range at which Undecided stops counting.
 const maxCounted = 1000
 
-// Undecided describes the guards of one range that are overdue.
+// Undecided describes the due events of one range whose guards have not been evaluated in time.
 type Undecided struct {
 	Range  base.RangeID
 	Topic  base.TopicID
 	Count  int           // at most maxCounted
 	Waited time.Duration // time since the oldest counted event fell due
-	Cause  error         // the last failure; nil if the node is merely lagging
+	Cause  error         // the last failure; nil if nothing failed and the node is only slow
 }
 
-// Describe returns a sentence about the overdue guards for the cluster status. topic is the name of
-// the topic.
+// Describe returns a sentence for the cluster status about the events that are waiting for their
+// guards. topic is the name of the topic.
 func (u *Undecided) Describe(topic string) string {
 	subject := fmt.Sprintf("the guards of %d events are", u.Count)
 	switch u.Count {
@@ -226,8 +232,8 @@ func (u *Undecided) Describe(topic string) string {
 	}
 	text := fmt.Sprintf("%s overdue in topic %s (range %d), undecided for up to %v, and no group receives such events",
 		subject, topic, u.Range, u.Waited.Round(time.Second))
-	// The text of the error is omitted because it may contain a key, which the reader of the status
-	// may not have permission to see.
+	// Omit the text of the error. It may contain a key, and a user who reads the cluster status may
+	// not have permission to see that key.
 	switch f := fault.As(u.Cause); {
 	case f == nil:
 		return text + ": the node decides guards more slowly than they fall due"
@@ -243,8 +249,8 @@ func (u *Undecided) Describe(topic string) string {
 	}
 }
 
-// Undecided returns the ranges led by this node in which events have waited for the decision on
-// their guards for at least a given time.
+// Undecided reports the ranges in which due events have waited at least the duration atLeast for
+// their guards to be evaluated. It covers only the ranges that this node leads.
 func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	t.mu.Lock()
 	causes := maps.Clone(t.stalled)
@@ -286,8 +292,8 @@ func (d *decider) decide(list []guarded) error {
 	if err != nil {
 		return err
 	}
-	// id identifies the key reservation. Decisions write no keys, so their commits do not need to
-	// carry it.
+	// The request ID is used only to identify a key reservation. The commit does not need the ID,
+	// because guard decisions write no keys.
 	var id base.RequestID
 	if !d.router.AssignRequestID(&id) {
 		return fault.New(fault.Unavailable,
@@ -330,9 +336,9 @@ func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mv
 	return u, items, nil
 }
 
-// deletedKeyspaces returns the keyspaces that the guards read but that have been deleted. A deleted
-// keyspace is treated as empty. That needs no validation at commit, because keyspace IDs are never
-// reused.
+// deletedKeyspaces returns the deleted keyspaces among those that the guards read. Guards treat a
+// deleted keyspace as empty. Such a read needs no validation at commit, because keyspace IDs are
+// never reused.
 func (d *decider) deletedKeyspaces(ctx context.Context, list []guarded) (map[base.KeyspaceID]bool, error) {
 	gone := make(map[base.KeyspaceID]bool)
 	for i := range list {
@@ -358,7 +364,8 @@ func keyspaceOf(span base.Span) base.KeyspaceID {
 	return id
 }
 
-// readExcept executes reads, treating the keyspaces in gone as empty.
+// readExcept executes reads. A read from a deleted keyspace, listed in the map gone, returns an
+// empty result.
 func (s *snapshot) readExcept(gone map[base.KeyspaceID]bool, ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results := make([]mvcc.RangeResult, len(ops))
 	var there []mvcc.Op

@@ -21,8 +21,8 @@ type machine interface {
 }
 
 // runMachine drives a Coordinator or a Recovery: it sends the messages and feeds back the
-// responses. It calls after once per response, with last set if no message is outstanding. after
-// must not block.
+// responses. The callback `after` runs once per response and must not block. Its argument is true
+// if no message is outstanding.
 func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(last bool)) {
 	var mu sync.Mutex
 	open := 0 // messages still waiting for a response
@@ -137,8 +137,9 @@ func (o *proposal) Done(err error) {
 	o.done(o.result, nil)
 }
 
-// mayTakeEffect reports whether the command may still take effect although the proposal failed with
-// err. An error other than UnknownOutcome rules that out only for the last attempt.
+// mayTakeEffect reports whether the command may still take effect, although the proposal failed
+// with err. That is the case if any attempt had an unknown outcome. err describes only the last
+// attempt, so o.ambiguous is checked too.
 func (o *proposal) mayTakeEffect(err error) bool {
 	return fault.KindOf(err) == fault.UnknownOutcome || o.ambiguous
 }

@@ -36,11 +36,11 @@ func (t *Transactions) Txn(
 	return t.OneShot(ctx, nodeRanges{t}, by, txn)
 }
 
-// Ranges is the access to ranges that a node needs to evaluate a transaction itself. The simulator
-// supplies its own implementation.
+// Ranges is the interface through which a node reads and writes ranges when it evaluates a
+// transaction itself. The simulator supplies its own implementation.
 type Ranges interface {
-	// Range executes reads at one timestamp and returns that timestamp. If at is 0, it uses a fresh
-	// one.
+	// Range executes reads at the timestamp `at`, or at a fresh timestamp if `at` is 0. It returns
+	// the timestamp that it used.
 	Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error)
 	// Keyspaces returns all existing keyspaces.
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
@@ -109,7 +109,7 @@ func (t *Transactions) OneShot(
 	return x.result, x.at, err
 }
 
-// oneShot is one execution of a one-shot transaction.
+// oneShot holds the state of one call of OneShot.
 type oneShot struct {
 	r      Ranges
 	ctx    context.Context
@@ -117,16 +117,18 @@ type oneShot struct {
 	txn    *mvcc.Txn
 	legacy bool // some gateways are too old to search for other attempts before they commit
 
-	found  bool // the request has taken effect, so an error is definite for all its attempts
+	found  bool // a committed attempt was found, so the request's outcome is known
 	result *mvcc.TxnResult
 	at     base.Timestamp
 }
 
-// commitAttempt evaluates the transaction at a fresh snapshot and commits it. Its results are those
-// that contend expects of an attempt.
+// commitAttempt evaluates the transaction at a fresh snapshot and commits it. After a conflict, it
+// returns retry = true and the spans that the transaction read or wrote.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx, search: searches(x.txn, x.by.Request)}
-	if x.by.IsRetry { // search in a separate read, because the transaction's own reads may fail
+	// Search for an earlier attempt in a separate read, because the transaction's own reads may
+	// fail.
+	if x.by.IsRetry {
 		if _, err = s.read(nil); err == nil && x.legacy {
 			err = fault.New(fault.Unavailable,
 				"cannot retry a transaction over several ranges: some nodes run an older version that does not "+
@@ -145,9 +147,9 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return nil, s.compacted, err
 	case err == nil && len(u.Writes) > 0:
 	case x.by.IsRetry:
-		// The client will be told that nothing was written, so a delayed attempt must not write
-		// either. Commit a trace: an unchanged version with the request ID, which that attempt will
-		// find.
+		// The client will be told that nothing was written, so a delayed attempt of this request
+		// must not write either. To stop such an attempt, commit a trace: an unchanged version of a
+		// key that carries the request ID.
 		u = &mvcc.Update{Reads: base.Union(s.spans), Writes: []mvcc.Write{{Key: x.txn.FirstWrite(), Trace: true}}}
 	case err != nil:
 		return nil, false, err
@@ -166,7 +168,9 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return touched, true, err
 	case err != nil:
 		return nil, false, err
-	case x.by.IsRetry: // the ranges may have found an earlier attempt, which took another branch
+	// The commit may have been deduplicated against an earlier attempt that took another branch, so
+	// recompute the result.
+	case x.by.IsRetry:
 		return nil, false, x.replay(at)
 	}
 	s.at = at
@@ -183,7 +187,7 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	switch {
 	case s.failed:
 		return resultLost(err, at)
-	case err != nil: // that attempt was rejected, and wrote only a trace
+	case err != nil: // that attempt was rejected, and only recorded its request ID
 		return err
 	}
 	s.at = at
@@ -191,8 +195,8 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	return err
 }
 
-// searches returns reads that look for a version written by the request, in every span that any
-// branch of the transaction may write.
+// searches returns the reads that detect another attempt of the request. They look for a version
+// with the request ID in every span that the transaction may write, in any branch.
 func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
 	txn.Any(func(op *mvcc.Op) bool {
 		if op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete {
@@ -203,15 +207,15 @@ func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
 	return ops
 }
 
-// snapshot reads keys at a single timestamp. If at is 0, the first read sets it to a fresh
+// snapshot reads keys at a single timestamp, s.at. If s.at is 0, the first read sets it to a fresh
 // timestamp.
 type snapshot struct {
 	r   Ranges
 	ctx context.Context
 	at  base.Timestamp
-	// search looks for another attempt of the request. It is sent with the first read to save a
-	// round trip. If it finds a version, executed is set to that version's timestamp, and the read
-	// fails with errExecuted.
+	// search holds the reads that look for another attempt of the request. They are sent together
+	// with the first read, to save a round trip. If they find an attempt, its commit timestamp is
+	// stored in the field executed, and the read fails with errExecuted.
 	search   []mvcc.Op
 	executed base.Timestamp
 
@@ -260,14 +264,15 @@ func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, erro
 		return nil, nil, err
 	}
 	u, err := e.Update(s.read)
-	// Skip the search if nothing was read. All attempts then write the same keys, so the ranges
-	// deduplicate them.
+	// If nothing was read, skip the search for other attempts. All attempts then write the same
+	// keys, so the ranges can deduplicate them.
 	s.search = nil
 	return e, u, err
 }
 
 // finish executes the read operations of a transaction to complete its result. If the transaction
-// wrote keys, s.at is its commit timestamp and before is s.at-1. Otherwise before is 0.
+// wrote keys, s.at must be its commit timestamp, and the parameter `before` must be s.at-1. If it
+// wrote nothing, `before` must be 0.
 func (s *snapshot) finish(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnResult, base.Timestamp, error) {
 	err := e.Finish(before, s.read)
 	switch {

@@ -18,17 +18,17 @@ const (
 	// livenessTimeout is how long a coordinator has to confirm that it is still working on an
 	// attempt.
 	livenessTimeout = 500 * time.Millisecond
-	// livenessInterval is how long that confirmation is trusted before the coordinator is asked
-	// again.
+	// livenessInterval is how long a node waits, after a coordinator has confirmed that it is still
+	// working, before the node asks that coordinator again.
 	livenessInterval = 250 * time.Millisecond
 )
 
-// Recover commits or aborts the transaction that holds a lock, unless its coordinator is still
-// working on it. It reads the outcome from the primary, or decides it there, and then resolves the
-// locks in all ranges.
+// Recover commits or aborts the transaction that holds a lock. It does nothing if the transaction's
+// coordinator is still working on it. Otherwise Recover reads the outcome from the primary range,
+// or has the primary decide one, and then resolves the locks in all ranges.
 //
-// Recover does not block, so a worker may call it. If a range does not respond, a later call has to
-// finish the recovery.
+// Recover does not block, so it is safe to call on a store worker's goroutine. If a range does not
+// respond, a later call has to finish the recovery.
 func (t *Transactions) Recover(h *base.Holder) {
 	t.mu.Lock()
 	_, known := t.recoveries[h.Attempt]
@@ -59,8 +59,8 @@ func (t *Transactions) Recover(h *base.Holder) {
 	})
 }
 
-// recover runs a recovery and then calls done. It waits until the primary has deleted the attempt's
-// record, because until then the primary's range would trigger another recovery.
+// recover runs a recovery and then calls done. The call is delayed until the primary range has
+// deleted the attempt's transaction record, because that record would trigger another recovery.
 func (t *Transactions) recover(h *base.Holder, done func()) {
 	m, reported, over := twophase.NewRecovery(h), false, false
 	t.runMachine(m, base.RequestAttempt{}, func(last bool) {

@@ -15,8 +15,9 @@ import (
 // Reservation is a transaction's request for priority on a set of keys. It keeps a transaction from
 // starving under contention: other writers of those keys wait until the transaction has finished.
 type Reservation struct {
-	// First is the request ID of the transaction's first attempt, which determines its age for
-	// wound-wait. Request is the ID with which the current attempt will commit.
+	// First is the request ID of the transaction's first attempt. It determines the transaction's
+	// age, and so its priority under wound-wait. Request is the ID with which the current attempt
+	// will commit.
 	First, Request base.RequestID
 	Spans          []base.Span // the spans that only this transaction may write
 	// Snapshot and Reads are the read timestamp and the read set so far. Both are zero if the
@@ -25,9 +26,9 @@ type Reservation struct {
 	Reads    []base.Span
 }
 
-// ReserveAndValidate blocks until all spans are reserved; the reservation expires after a few
-// seconds. It then returns a fresh snapshot timestamp, or a Conflict if the read set has changed
-// since the old snapshot.
+// ReserveAndValidate blocks until all spans are reserved, and then returns a fresh snapshot
+// timestamp. It fails with Conflict if the read set has changed since reservation.Snapshot. The
+// reservation expires after a few seconds.
 func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Reservation) (base.Timestamp, error) {
 	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
@@ -128,7 +129,7 @@ type reservationRequest struct {
 	router.Request
 	router      *router.Router
 	reservation *Reservation
-	spans, rest []base.Span // rest is the part of spans that lies in later ranges
+	spans, rest []base.Span // rest is the part of the spans that lies in later ranges
 	release     bool
 	done        func(error)
 }
@@ -145,8 +146,8 @@ func (r *reservationRequest) Send(q *router.Request) {
 // Done implements router.Task.
 func (r *reservationRequest) Done(err error) { r.done(err) }
 
-// splitSpans divides spans into the parts below the key at and the parts at or above it. An empty
-// key is greater than all other keys.
+// splitSpans divides spans at the key `at`. The result below holds the parts before that key, and
+// the result from holds the rest. An empty `at` is treated as greater than all keys.
 func splitSpans(spans []base.Span, at []byte) (below, from []base.Span) {
 	for _, s := range spans {
 		switch {

@@ -17,15 +17,17 @@ const (
 	maxResolvesInFlight = 4
 	// maxResolveBatch is the maximum number of outcomes in one Resolve command.
 	maxResolveBatch = 32
-	// cleanupInterval is the interval at which the messages that delete primary records are sent.
-	// No client waits for them, so they are delayed to the next multiple of the interval and
-	// batched.
+	// cleanupInterval is how often a node sends the messages that delete the primary records of
+	// finished transactions. No client waits for these messages, so they are delayed and sent in
+	// batches.
 	cleanupInterval = 50 * time.Millisecond
 )
 
-// resolution delivers an outcome to the ranges that hold its spans, one range after another,
-// starting with the range that holds the anchor. If decides is set and the primary record already
-// holds the opposite outcome, delivery stops after that first range.
+// resolution delivers a transaction's outcome (commit or abort) to the ranges that hold its locks,
+// one range after another. It starts with the range that holds the transaction record.
+//
+// If the field decides is set, the outcome is only a proposal. Delivery then stops after the first
+// range if the record there already holds the opposite outcome.
 type resolution struct {
 	twophase.Outcome
 	decides bool
@@ -34,7 +36,7 @@ type resolution struct {
 	rest    []base.Span // the spans beyond the range that currently receives the outcome
 }
 
-// resolve delivers an outcome to its ranges.
+// resolve sends a transaction's outcome (commit or abort) to the ranges that hold its locks.
 func (t *Transactions) resolve(e *resolution) {
 	if e.Last {
 		now := time.Duration(t.store.Clock().Coarse())
@@ -44,7 +46,8 @@ func (t *Transactions) resolve(e *resolution) {
 	t.enqueueResolution(e)
 }
 
-// enqueueResolution adds an outcome to the next Resolve command for its range.
+// enqueueResolution queues a transaction's outcome for the next Resolve command to the range that
+// holds e.First().
 func (t *Transactions) enqueueResolution(e *resolution) {
 	rt, ok := t.router.CachedRoute(e.First())
 	if !ok {
@@ -56,16 +59,17 @@ func (t *Transactions) enqueueResolution(e *resolution) {
 	}
 }
 
-// sendNextResolve sends the queued outcomes of a range, batch by batch, until the queue is empty.
+// sendNextResolve sends a range the transaction outcomes that are queued for it, batch by batch,
+// until the queue is empty.
 func (t *Transactions) sendNextResolve(to base.RangeID) {
 	if list := t.resolutions.Take(to); list != nil {
 		t.sendResolve(list, func() { t.run.Background(func() { t.sendNextResolve(to) }) })
 	}
 }
 
-// sendResolve sends one Resolve command to the range of the first outcome in list. The command
-// contains every outcome that starts in that range. Any others are enqueued again, because the
-// range has been split since they were batched.
+// sendResolve sends a batch of transaction outcomes in one Resolve command. The command goes to the
+// range that holds list[0].First(). If that range has been split since the batch was formed, the
+// outcomes that belong to other ranges are queued again.
 func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	var sent, others []*resolution
 	lazy := !slices.ContainsFunc(list, func(e *resolution) bool { return !e.lazy })

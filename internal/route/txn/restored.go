@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// followRestores redirects guards whose keyspace was deleted to the keyspace that was restored in
-// its place. If that keyspace does not exist yet, it postpones the guards and returns an error.
+// followRestores handles guards that read a deleted keyspace, by redirecting them to the keyspace
+// that was restored in its place. If a guard's keyspace has yet to be restored, followRestores
+// postpones the guard and returns an error.
 func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[base.KeyspaceID]bool) error {
 	results, _, err := d.ranges.Range(ctx, router.SuccessorReads(), 0)
 	if err != nil {
@@ -34,13 +35,13 @@ func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[b
 	return err
 }
 
-// errAwaitsKeyspace is reported for guards whose topic was restored before the keyspace that they
-// read.
+// errAwaitsKeyspace is reported if a topic has been restored from a backup, but the keyspace that
+// its event guards read has not.
 var errAwaitsKeyspace = fault.New(fault.NotFound,
 	"cannot evaluate the guards of restored events: the keyspace that the guards read does not exist yet")
 
-// redirect returns a copy of the guard that reads the successor of its keyspace. It returns g
-// itself if this pass knows of no successor.
+// redirect returns a copy of g that reads the keyspace that replaced g's keyspace in a restore. It
+// returns g itself if d.successors lists no replacement.
 func (d *decider) redirect(g *mvcc.Guard) *mvcc.Guard {
 	successor, ok := d.successors[g.Keyspace]
 	if !ok {

@@ -38,8 +38,8 @@ type Options struct {
 	// Number returns 64 random bits, from which the ID of an attempt is made.
 	Number  func() uint64
 	Observe *observe.Listener // receives metrics events; may be nil
-	// Waiting runs work that blocks on ranges, without blocking the caller. If it is nil, the work
-	// runs on a new goroutine. The simulator supplies its own.
+	// Waiting runs the function work, which may block on ranges, in the background. If Waiting is
+	// nil, work runs on a new goroutine. The simulator supplies its own implementation.
 	Waiting func(work func(Ranges))
 }
 
@@ -60,8 +60,8 @@ type Transactions struct {
 	mu           sync.Mutex
 	recoveries   map[base.Attempt]struct{} // recoveries in progress
 	coordinating map[base.Attempt]struct{} // attempts that this node is coordinating
-	deciding     map[base.RangeID]bool     // ranges with a running pass over their guards; see Decide
-	stalled      map[base.RangeID]error    // the error that last postponed guards of a range
+	deciding     map[base.RangeID]bool     // ranges whose event guards are being evaluated; see Decide
+	stalled      map[base.RangeID]error    // for each range, the last error that delayed guard evaluation
 }
 
 // New returns the transaction service of a node.
@@ -94,12 +94,13 @@ func New(o Options) *Transactions {
 const (
 	// MaxRanges is the maximum number of ranges that one transaction may write.
 	MaxRanges = 128
-	// attemptLifetime is how long after the start of an attempt a range still accepts its prewrite.
+	// attemptLifetime is how long a range accepts the prewrites of a commit attempt, measured from
+	// the start of the attempt.
 	attemptLifetime = 10 * time.Second
 	// messageTimeout is how long a range has to respond to a message.
 	messageTimeout = 2 * time.Second
-	// minPrewriteRate is the assumed minimum throughput of a prewrite, in bytes per second. It
-	// extends the timeout for large parts.
+	// minPrewriteRate is the assumed minimum throughput of a prewrite, in bytes per second. It is
+	// used to extend the timeout of large prewrites.
 	minPrewriteRate = 1 << 20
 	// maxPause caps the backoff between two attempts.
 	maxPause = 250 * time.Millisecond
@@ -151,9 +152,9 @@ var errTooOld = fault.New(fault.Unimplemented,
 	"some nodes run a version that does not support events in transactions").
 	WithRemedy("upgrade all nodes")
 
-// commit commits an update that spans several ranges. It passes admission control once, before it
-// takes any lock. Queueing for admission later could deadlock, because admitted requests may be
-// waiting for its locks.
+// commit commits an update that spans several ranges. The transaction passes admission control
+// once, before it takes any lock. Queueing for admission later could deadlock, because already
+// admitted requests may be waiting for the transaction's locks.
 func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
 	if !t.router.AssignRequestID(&x.by.Request) {
@@ -278,7 +279,7 @@ type grouped struct {
 }
 
 // group divides the write set by range, according to the route cache. If a key has no cached route,
-// it returns that key as unknown.
+// group stops and returns that key in the result `unknown`.
 func (x *transaction) group() (g grouped, unknown []byte) {
 	if g.writes, unknown = groupBy(x, x.writes, func(w *mvcc.Write) []byte { return w.Key }); unknown != nil {
 		return g, unknown

@@ -36,31 +36,32 @@ func (a *application) commit() mvcc.Commit {
 	}
 }
 
-// Local holds the inputs of Apply that are specific to one replica. They never affect the
+// Local holds the inputs of Apply that are specific to one replica. These inputs never affect the
 // replicated state.
 type Local struct {
 	Respond    bool                 // a client is waiting for the result
 	Effects    *Effects             // if not nil, Apply adds the command's effects to it
 	RequestLog mvcc.RangeRequestLog // recently applied request IDs, which speed up deduplication
 	TxnTable   *twophase.TxnTable   // if not nil, Apply keeps it up to date
-	Loader     Loader               // if nil, restored records are written through the view
+	Loader     Loader               // stores the records of a backup; if nil, they are written through the view
 }
 
 // Loader stores the records of a backup directly in the engine, bypassing the view to which the
 // command is applied. The records are sorted by key.
 type Loader interface{ Load([]Record) error }
 
-// Apply applies one command to a range: to its keys and events through v, and to st. The caller
-// sets st.Applied. Unless l.Respond is set, Apply skips the reads that only a client needs and
-// omits them from the result. The resulting state is byte-for-byte the same either way.
+// Apply applies one command to a range. It changes the range's keys and events through v, and the
+// rest of its state in st. The caller sets st.Applied. If l.Respond is false, Apply skips the reads
+// that only a client needs, and omits their results. Skipping those reads does not affect the
+// stored state.
 //
-// A command that is fenced off (wrong range, missing timestamp, or a timestamp at or below the last
-// one) changes nothing. A command whose body is rejected changes only the clock and the last
-// timestamp. Both cases set Result.Rejection.
+// A rejected command sets Result.Rejection. A command changes nothing if it is for the wrong range,
+// lacks a timestamp, or has a timestamp at or below st.LastTimestamp. If only its body is rejected,
+// the command still advances st.Clock and st.LastTimestamp.
 //
-// If Apply returns an error, v and st must be discarded and the replica must stop. Either its
-// storage has failed, or the command is corrupt, or a newer version wrote it (kind Unimplemented).
-// Skipping the command would make the replicas diverge (K12).
+// An error means that storage has failed, that the command is corrupt, or that a newer version of
+// Almanac wrote it (kind Unimplemented). The caller must then discard v and st, and stop the
+// replica. Skipping the command would make the replicas diverge (K12).
 func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 	c, err := Decode(env)
 	if err != nil {
@@ -102,8 +103,8 @@ func reject(st *State, f *fault.Error) Result {
 	return Result{Rejection: own.OnRange(st.Descriptor.Range), Clock: st.Clock}
 }
 
-// fence runs the checks that reject a command before it changes anything, even the range clock. It
-// returns nil if the command may be applied.
+// fence runs the checks that must pass before a command may change any state, including the range
+// clock. It returns the rejection, or nil if the command may be applied.
 func fence(st *State, c *Command) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
 		return fault.New(fault.Invalid, "a command's timestamp (%d) or leader time (%d) exceeds the maximum timestamp",
@@ -120,7 +121,9 @@ func fence(st *State, c *Command) *fault.Error {
 		if c.Timestamp != 0 {
 			return fault.New(fault.Invalid, "a command of kind %v must not have a timestamp", c.Kind)
 		}
-		if c.Kind == KindCancel { // has no timestamp, so its deduplication records expire by the range clock
+		// A cancel has no commit timestamp, so the age of its request is measured against the range
+		// clock.
+		if c.Kind == KindCancel {
 			return expired(c.Request, st.Clock)
 		}
 	case c.Timestamp == 0:
@@ -132,8 +135,8 @@ func fence(st *State, c *Command) *fault.Error {
 	return checkRequestTime(c.Request, c.Timestamp)
 }
 
-// checkSpan returns a WrongRange error if a command was built for another span epoch, or touches
-// keys outside the range.
+// checkSpan returns a WrongRange error if a command touches keys outside the range. It also does so
+// if the command was built for different range boundaries, as shown by its span epoch.
 func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().internal) {
 		return fault.New(fault.WrongRange,
@@ -150,8 +153,8 @@ func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	return nil
 }
 
-// isRejection reports whether an error of this kind means that the command's body was rejected
-// without effect, identically on all replicas. Any other kind is a failure of this replica alone.
+// isRejection reports whether an error of kind k is a rejection: the command's body had no effect,
+// and all replicas get the same error. Any other kind of error is a failure of this replica alone.
 func isRejection(k fault.Kind) bool {
 	switch k {
 	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,

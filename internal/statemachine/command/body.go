@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// parts holds the sections of an envelope that are derived from the command's body.
+// parts holds the sections of an encoded command that follow the header: the read list, the write
+// list and the body.
 type parts struct {
 	reads, writes []base.Span
 	body          []byte
@@ -27,13 +28,14 @@ func (p *parts) size() int {
 	return n
 }
 
-// partition adds a partition to the envelope's write list. The body does not repeat it.
+// partition adds the key of a topic partition to the command's write list. The partition ID is
+// stored only there, not in the body.
 func (p *parts) partition(id base.PartitionID) {
 	p.writes = append(p.writes, base.PointSpan(keys.Partition(id)))
 }
 
-// bodyDecoder decodes the body of a command. The body does not contain its keys and spans, so the
-// decoder consumes them in order from the envelope's read and write lists.
+// bodyDecoder decodes the body of a command. The command's keys and spans are not stored in the
+// body, but in the read and write lists that precede it. The decoder consumes those lists in order.
 type bodyDecoder struct {
 	codec.Reader
 	reads, writes []base.Span
@@ -58,7 +60,8 @@ func (d *bodyDecoder) next(list *[]base.Span) base.Span {
 	return s
 }
 
-// partition consumes the next span of the write list, which must be a partition.
+// partition consumes the next span of the write list and returns it as a partition ID. The span
+// must be the key of a topic partition.
 func (d *bodyDecoder) partition() base.PartitionID {
 	s := d.next(&d.writes)
 	if d.Failed() {

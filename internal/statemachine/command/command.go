@@ -16,30 +16,35 @@ import (
 type Header struct {
 	Kind    Kind
 	Version uint8 // version of the command's semantics
-	// RequestAttempt identifies the request of a transaction, a cancel or a move, for deduplication
-	// (K10). A publish carries one request ID for each of its parts in the body instead.
+	// RequestAttempt holds the request ID by which retries are deduplicated (K10). It is used by
+	// transactions and by commands that cancel or reschedule events. A publish command may combine
+	// several requests, so it stores their IDs in its body instead.
 	base.RequestAttempt
-	SpanEpoch uint64 // the range's span epoch as the proposer knows it; 0 in the leader's own commands
-	Timed     bool   // the leader must set Time from an oracle fetch that starts after the command arrives
-	// Lazy is set if no client waits for the command, so the leader may delay it briefly and append
-	// it together with another one.
+	// SpanEpoch is the version of the range's boundaries for which the command was built. It is 0
+	// in commands that the leader proposes for its own range.
+	SpanEpoch uint64
+	// Timed requires the leader to set Time to a timestamp that it requests from the oracle after
+	// receiving the command.
+	Timed bool
+	// Lazy is set if no client waits for the command. The leader may then delay the command
+	// briefly, to append it to the log together with another command.
 	Lazy      bool
 	Timestamp base.Timestamp // the commit timestamp, set by the leader; 0 if the kind has none
 	Time      base.Timestamp // advances the range clock; 0 if unset
 }
 
-// Command is a decoded envelope. Reads and Writes list the keys and spans that any branch of the
-// command may read or write. Encode derives them from the body.
+// Command is a decoded log command. Reads and Writes list the keys and spans that any branch of the
+// command may read or write. Encode derives both lists from the body.
 type Command struct {
 	Header
 	Reads  []base.Span
 	Writes []base.Span
-	Body   any // a pointer to the body type of the kind (see kinds); nil if it has no body
+	Body   any // pointer to the body type for this Kind (see kinds); nil if the Kind has no body
 }
 
-// State is the replicated state of a range apart from its keys and events. It also holds this
-// replica's last applied entry and statistics about its local store. Every batch of applied
-// commands writes it, as the range's state record.
+// State is the replicated state of a range, apart from its keys and events. It also holds this
+// replica's last applied entry and statistics about its local store. State is stored as the range's
+// state record, which is rewritten with every batch of applied commands.
 type State struct {
 	Descriptor    base.RangeDescriptor // range ID, span, epochs, protocol, replicas
 	Replica       base.ReplicaID       // this replica
@@ -50,14 +55,14 @@ type State struct {
 	Bound         base.Timestamp       // upper bound of issued timestamps; system range only (T3)
 	FeatureLevel  uint32
 	Policy        base.TopicPolicy // policy of the range's topic, if it has one
-	Live          int64            // tracks changes in mvcc.LiveBytes; see CountLive
-	LiveEpoch     uint64           // Live is exact only if this is the current span epoch
+	Live          int64            // size of the keys and their newest values, in bytes; see CountLive
+	LiveEpoch     uint64           // Live is exact only if LiveEpoch equals Descriptor.SpanEpoch
 	// Next is the replication protocol that the range is switching to, or 0 if it is not switching.
 	// The replica applies no further entries until the switch is complete.
 	Next base.Protocol
-	// Old tracks changes in mvcc.OldBytes of this replica's store, and is exact only if OldEpoch is
-	// the current span epoch. Both fields can differ between replicas, because each replica runs
-	// MVCC garbage collection independently (K8).
+	// Old is the size in bytes of the superseded versions and tombstones in this replica's store.
+	// It is exact only if OldEpoch equals Descriptor.SpanEpoch. Both fields can differ between
+	// replicas, because each replica runs MVCC garbage collection independently (K8).
 	Old      int64
 	OldEpoch uint64
 	// Locks is the number of key locks and event intent records that two-phase commits hold in the
@@ -73,19 +78,19 @@ type State struct {
 	Unknown []byte // fields written by a newer version, preserved verbatim
 }
 
-// Result is the result of applying a command. At most one of the fields from Txn onwards is set,
-// depending on the command's kind.
+// Result is the result of applying a command. The fields from Txn to Responses are specific to the
+// command's kind, and at most one of them is set.
 type Result struct {
-	// Rejection is set if the command was rejected and changed no keys or events. It is Restamp,
-	// WrongRange, or the error of the command's body, such as Compacted.
+	// Rejection is set if the command was rejected, in which case it changed no keys or events.
+	// Typical error kinds are Restamp (the commit timestamp is too low), WrongRange and Compacted.
 	Rejection *fault.Error
 	Timestamp base.Timestamp // the commit timestamp, if the command has one
 	Clock     base.Timestamp // the range's clock after the command
 	Txn       *mvcc.TxnResult
 	Published []timeline.Published
-	Outcomes  []timeline.Outcome    // for a Settle or a DeadLetterOp, in the order of its entries
-	Changes   []timeline.Changed    // for a cancel or a move
-	Split     *base.RangeDescriptor // the new range
+	Outcomes  []timeline.Outcome    // for a Settle or a DeadLetterOp: one for each listed event, in order
+	Changes   []timeline.Changed    // for a command that cancels or reschedules events
+	Split     *base.RangeDescriptor // for a split: the new range
 	Responses []twophase.Response   // for two-phase commit: one per outcome of a Resolve, otherwise one
 }
 

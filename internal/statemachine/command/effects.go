@@ -13,15 +13,17 @@ type Effects struct {
 	Groups    []GroupChange
 	Cancelled []Cancelled
 	Swept     []timeline.Swept
-	// Released lists partitions in which delivery may no longer be blocked, because a transaction
-	// has finished or an event no longer waits for its guard.
+	// Released lists the partitions in which blocked deliveries may be able to continue. Either a
+	// transaction on the partition has finished, or an event has stopped waiting for its guard to
+	// be evaluated.
 	Released  []base.PartitionID
 	OverQuota int // number of events rejected because of a quota
-	// Committed and CommittedBytes are the number and size of the events that transactions have
-	// published. They count against the topic's rate limit at this point.
+	// Committed and CommittedBytes are the number and size of the events that committed
+	// transactions have published. These events count against the topic's rate limit when the
+	// transaction commits.
 	Committed, CommittedBytes int
-	// Acked, Failed and Dead are the numbers of events that consumer groups have acked, will retry
-	// after a failure, and have moved to the dead-letter queue.
+	// Acked counts the events that consumer groups have acked. Failed counts the events that failed
+	// and will be retried. Dead counts the events that were moved to the dead-letter queue.
 	Acked, Failed, Dead int
 }
 
@@ -29,8 +31,8 @@ type Effects struct {
 type GroupChange struct {
 	Partition base.PartitionID
 	Group     base.GroupID
-	Settled   []base.Position // acked or dead-lettered, by this command or an earlier one
-	Retrying  []base.Position // added to the retry list, or updated there
+	Settled   []base.Position // events that this or an earlier command acked or dead-lettered
+	Retrying  []base.Position // events whose entry in the retry list was added or updated
 	Gone      base.Position   // if not zero, retention deleted unsettled events up to this position
 }
 
@@ -44,9 +46,9 @@ type Cancelled struct {
 // NewEvents reports that events were added to a partition.
 type NewEvents struct {
 	Partition base.PartitionID
-	Due       bool  // some of them are already due
-	PendingMS int64 // earliest due time of the pending ones; 0 if all are due
-	Guarded   bool  // some of them have guards
+	Due       bool  // some new events are already due
+	PendingMS int64 // earliest due time of the new events that are not yet due; 0 if all are due
+	Guarded   bool  // some new events have guards
 }
 
 func (n *NewEvents) add(dueMS, clockMS int64) {
@@ -68,7 +70,7 @@ func (fx *Effects) Reset() {
 	fx.Released = fx.Released[:0]
 }
 
-// ended records the effects of resolved transactions on events.
+// ended records how committed and aborted transactions have changed events.
 func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 	for i := range list {
 		e := &list[i]
@@ -110,8 +112,8 @@ func (fx *Effects) published(p *timeline.Publish, responses []timeline.Published
 			}
 		}
 		responses = responses[len(b.Events):]
-		// A replaced event may have been blocking delivery, if it was due and waiting for its
-		// guard.
+		// If this publish replaced an event that was due and waiting for its guard, the deliveries
+		// behind that event may now continue.
 		if fx.Published = append(fx.Published, events); replaced {
 			fx.Released = append(fx.Released, b.Partition)
 		}

@@ -9,9 +9,9 @@ import (
 )
 
 // An envelope is the encoding of a command. It consists of a header, the read list, the write list
-// and the body. The header fields are at fixed offsets, so that the leader can set the timestamp
-// and the time in place. The body does not repeat the keys and spans in the lists, but refers to
-// them in order.
+// and the body. The header fields are at fixed offsets, so that the leader can set Header.Timestamp
+// and Header.Time in place. Keys and spans are stored only in the two lists. The body uses them in
+// the order in which they are listed.
 const (
 	envelopeFormat = 1
 
@@ -37,9 +37,10 @@ const (
 // maxVersion is the newest version of any command's semantics that this binary knows.
 const maxVersion = 0
 
-// Encode returns the envelope of a command. body must be a pointer to the body type of h.Kind, and
-// Encode derives the read and write lists from it. It fails with fault.Invalid for a kind or
-// version that this binary does not know, and for a body of the wrong type.
+// Encode returns the envelope of a command, which is its encoding in the log. body must be a
+// pointer to the body type of h.Kind. Encode derives the read and write lists from body. It fails
+// with fault.Invalid if body has the wrong type, or if this binary does not know the command's kind
+// or version.
 func Encode(h Header, body any) ([]byte, error) {
 	if !h.known() {
 		return nil, fault.New(fault.Invalid, "unknown command kind %d or version %d", h.Kind, h.Version)
@@ -78,12 +79,12 @@ func readSpans(d *codec.Reader) []base.Span {
 	return spans
 }
 
-// SetTimestamp sets the commit timestamp of an envelope that Encode made.
+// SetTimestamp sets the commit timestamp in a command that Encode has encoded.
 func SetTimestamp(env []byte, ts base.Timestamp) {
 	binary.LittleEndian.PutUint64(env[offTimestamp:], uint64(ts))
 }
 
-// SetTime sets the time of an envelope that Encode made.
+// SetTime sets Header.Time in a command that Encode has encoded.
 func SetTime(env []byte, t base.Timestamp) {
 	binary.LittleEndian.PutUint64(env[offTime:], uint64(t))
 }
@@ -130,8 +131,8 @@ func Touches(env []byte) (reads, writes []base.Span, err error) {
 	return reads, writes, nil
 }
 
-// Changes returns the keys and spans in which applying the command may change the result of a read.
-// all is set if that may happen anywhere in the range.
+// Changes returns the keys and spans whose contents the encoded command may change. The result all
+// is true if the command may affect reads anywhere in the range.
 func Changes(env []byte) (writes []base.Span, all bool) {
 	h, err := DecodeHeader(env)
 	if err != nil || h.Kind == KindSplit {
@@ -141,8 +142,8 @@ func Changes(env []byte) (writes []base.Span, all bool) {
 	return writes, err != nil
 }
 
-// Decode decodes an envelope. The command aliases env. Decode fails with Unimplemented for a kind,
-// version or format that this binary does not know, and with Corrupt otherwise.
+// Decode decodes a command. The result aliases env. Decode fails with Unimplemented if this binary
+// does not know the command's kind, version or format, and with Corrupt if env is malformed.
 //
 // The leader decodes a command from another node before appending it to the log, because a corrupt
 // command in the log would stop every replica that applies it.

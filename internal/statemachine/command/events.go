@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// This file encodes, decodes and applies publish commands. Their partitions are stored in the
-// envelope's write list.
+// This file encodes, decodes and applies publish commands. The IDs of the partitions that a command
+// publishes to are stored in its write list.
 
 func encodePublish(pub *timeline.Publish) (p parts) {
 	size := binary.MaxVarintLen32
@@ -46,8 +46,8 @@ func appendPart(b []byte, part *timeline.Part) []byte {
 	return codec.AppendBool(b, part.Atomic)
 }
 
-// parts decodes the parts of a batch, which assign its events to requests. If there are any, they
-// must cover all of its events.
+// parts decodes batch.Parts, which records the request that each run of events belongs to. The list
+// must either be empty or account for every event in the batch.
 func (d *bodyDecoder) parts(batch *timeline.Batch) {
 	batch.Parts = codec.List(&d.Reader, 19, func(r *codec.Reader, p *timeline.Part) {
 		*p = timeline.Part{Request: r.Request(), First: r.Uint32(), Events: r.Uint32(), Atomic: r.Bool()}
@@ -103,9 +103,9 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 	return res, err
 }
 
-// partID derives an ID for the RequestLog from one part of a publish, because a request may have
-// several parts. A hash collision is harmless: it only causes an unnecessary search for an earlier
-// attempt.
+// partID returns the ID under which the RequestLog records one part of a publish request. A request
+// may be divided into several parts, and each needs its own ID. A hash collision is harmless: it
+// only causes an unnecessary search for an earlier attempt.
 func partID(p base.Partition, part *timeline.Part) base.RequestID {
 	name := part.Request
 	name.Client += (uint64(p)<<32 | uint64(part.First)) * 0x9e3779b97f4a7c15

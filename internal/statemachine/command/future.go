@@ -10,7 +10,9 @@ import (
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
 	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
-	if c.First != 0 { // nodes below ChangeOnceLevel reject the field
+	// First is omitted if it is 0, because nodes below feature level ChangeOnceLevel cannot decode
+	// it.
+	if c.First != 0 {
 		p.body = codec.AppendNumbers(p.body, uint64(c.First))
 	}
 	return p
@@ -60,10 +62,11 @@ func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
 		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, m)
 		if err == nil && a.Effects != nil && c.Result == timeline.ResultMoved {
-			moved := NewEvents{Partition: m.Partition, Guarded: true} // assume that it has a guard
+			moved := NewEvents{Partition: m.Partition, Guarded: true} // the event may have a guard
 			moved.add(c.Position.DueMS, a.state.Clock.Millis())
 			a.Effects.Published = append(a.Effects.Published, moved)
-			a.Effects.Released = append(a.Effects.Released, m.Partition) // it may have been due and awaiting its guard
+			// The event may have been blocking delivery while it waited for its guard.
+			a.Effects.Released = append(a.Effects.Released, m.Partition)
 		}
 		return []timeline.Changed{c}, err
 	})

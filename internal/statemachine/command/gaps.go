@@ -11,8 +11,9 @@ import (
 // strictly between After and Before.
 type Gap struct{ After, Before base.Timestamp }
 
-// Gaps lists the gaps in a range's history, earliest first: one for each restore that the retained
-// history reaches back to. A list is never modified in place.
+// Gaps lists the periods that are missing from a range's history, earliest first. Each restore from
+// a backup adds one gap, and drops the gaps that the GC threshold has passed. A list is never
+// modified in place.
 type Gaps []Gap
 
 // Around returns the gap that contains a timestamp, if there is one.
@@ -27,8 +28,8 @@ func (g *Gaps) Around(at base.Timestamp) (gap Gap, ok bool) {
 	return (*g)[i], true
 }
 
-// End returns the end of the last gap, from which the range's history is complete. It returns 0 if
-// there are no gaps.
+// End returns the timestamp at which the last gap ends. The range's history is complete from that
+// timestamp onwards. End returns 0 if there are no gaps.
 func (g *Gaps) End() base.Timestamp {
 	if g == nil {
 		return 0
@@ -44,8 +45,9 @@ func (g *Gaps) List() Gaps {
 	return *g
 }
 
-// with returns the gaps of a backup followed by last, the gap that restoring it creates. It drops
-// gaps below the GC threshold, where reads are rejected anyway, and gaps that begin within last.
+// with returns the history gaps of a restored range: the backup's own gaps g, followed by the
+// newest gap, `last`, which the restore creates. It drops the gaps below the GC threshold, because
+// reads there are rejected anyway. It also drops the gaps that begin within the newest gap.
 func (g Gaps) with(last Gap, gcThreshold base.Timestamp) *Gaps {
 	all := Gaps{}
 	for _, gap := range g {
@@ -57,12 +59,12 @@ func (g Gaps) with(last Gap, gcThreshold base.Timestamp) *Gaps {
 	return &all
 }
 
-// AppendGap appends a gap.
+// AppendGap appends the encoding of a history gap to b.
 func AppendGap(b []byte, g *Gap) []byte {
 	return codec.AppendNumbers(b, uint64(g.After), uint64(g.Before))
 }
 
-// ReadGap reads a gap.
+// ReadGap decodes a history gap into g.
 func ReadGap(d *codec.Reader, g *Gap) {
 	g.After, g.Before = base.Timestamp(d.Uvarint()), base.Timestamp(d.Uvarint())
 }

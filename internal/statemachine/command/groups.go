@@ -12,8 +12,9 @@ import (
 
 // This file encodes, decodes and applies the commands for consumer groups and retention.
 
-// SettleHeader returns the header for a Settle command. The redelivery delay of a failed event
-// starts at the command's time, so a Settle that contains failures requests a time from the oracle.
+// SettleHeader returns the header for a Settle command, which records acks and failed deliveries.
+// If the command contains failures, the header asks the leader for the oracle's current time,
+// because redelivery delays are measured from that time.
 func SettleHeader(s *timeline.Settle) Header {
 	h := Header{Kind: KindSettle}
 	for i := range s.Batches {
@@ -208,7 +209,8 @@ func applySweep(a application, s *timeline.Sweep) (Result, error) {
 	return Result{}, err
 }
 
-// each adds partitions to the envelope's write list, and appends their number to the body.
+// each adds the partitions to the command's write list, and appends the partition count to the
+// body.
 func (p *parts) each(partitions []base.PartitionID) {
 	p.body = binary.AppendUvarint(p.body, uint64(len(partitions)))
 	for _, id := range partitions {

@@ -30,7 +30,7 @@ const (
 	KindCountLive      Kind = 16
 	KindOpenGroup      Kind = 17
 	KindSweep          Kind = 18
-	KindSettleSparing  Kind = 19 // a KindSettle that contains timeline.FailureUntaken
+	KindSettleSparing  Kind = 19 // a KindSettle that returns deliveries that no application received
 	KindUpdate         Kind = 20
 	KindPrewrite       Kind = 21
 	KindResolve        Kind = 22
@@ -43,17 +43,17 @@ const (
 // kind describes one kind of command. It is a row of the kinds table.
 type kind struct {
 	name           string
-	needsTimestamp bool   // the leader assigns it a commit timestamp (K3)
-	raisesClock    bool   // its timestamp and time advance the range clock (E2)
-	gated          bool   // it is a client write, subject to the range's admission control
-	unlocks        bool   // it finishes transactions, so it is allowed while a backup pauses the range
-	loads          bool   // it is allowed while the range is being restored from a backup
-	internal       bool   // the leader also proposes it for its own range, without a span epoch
-	level          uint32 // the minimum feature level of the range
-	changedAt      uint32 // the feature level from which it has new semantics
+	needsTimestamp bool   // the leader assigns the command a commit timestamp (K3)
+	raisesClock    bool   // Header.Timestamp and Header.Time advance the range clock (E2)
+	gated          bool   // the command is a client write, subject to admission control
+	unlocks        bool   // the command finishes transactions, so it may run while a backup pauses the range
+	loads          bool   // the command is allowed while the range is being restored from a backup
+	internal       bool   // the leader may propose the command for its own range, with SpanEpoch 0
+	level          uint32 // the feature level that the range must have reached
+	changedAt      uint32 // the feature level at which the command's semantics changed
 
 	// grows reports whether a command with this body stores new data, and so needs free disk space.
-	// It is nil if the kind never does.
+	// grows is nil for kinds that never store new data.
 	grows func(body any) bool
 
 	// These functions handle the body, which is a pointer to the kind's body type, or nil.
@@ -94,7 +94,8 @@ var kinds = [...]kind{
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
 	KindSetGCThreshold: withBody(kind{name: "GC threshold", raisesClock: true},
 		encodeSetGCThreshold, decodeSetGCThreshold, applySetGCThreshold),
-	KindSetBound: withBody(kind{name: "oracle bound", internal: true}, // has neither timestamp nor time (T3)
+	// SetBound carries neither a commit timestamp nor a time (T3).
+	KindSetBound: withBody(kind{name: "oracle bound", internal: true},
 		encodeSetBound, decodeSetBound, applySetBound),
 	KindRaiseFeature: withBody(kind{name: "feature level", raisesClock: true, internal: true, loads: true},
 		encodeRaiseFeature, decodeRaiseFeature, applyRaiseFeature),
@@ -108,8 +109,8 @@ var kinds = [...]kind{
 		applyCancel),
 	KindMove: withBody(kind{name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always},
 		encodeMove, decodeMove, applyMove),
-	// A prewrite bypasses admission control, because other parts of its transaction may already
-	// hold locks. The coordinator acquires one admission slot for the whole transaction instead.
+	// A prewrite bypasses admission control, because its transaction may already hold locks in
+	// other ranges. Instead, the coordinator acquires one admission slot for the whole transaction.
 	KindPrewrite: withBody(kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: CancelIfPendingLevel,
@@ -130,7 +131,7 @@ var kinds = [...]kind{
 		decodeNothing[twophase.Close], applyClose),
 }
 
-// withBody completes the row of a kind whose body is a *T.
+// withBody adds the encode, decode and apply functions to k, for a kind whose body is a *T.
 func withBody[T any](
 	k kind, encode func(*T) parts, decode func(bodyDecoder) (*T, error), apply func(application, *T) (Result, error),
 ) kind {
@@ -146,7 +147,8 @@ func withBody[T any](
 	return k
 }
 
-// withoutBody completes the row of a kind that has no body, and at most advances the range clock.
+// withoutBody adds the encode, decode and apply functions to k, for a kind that has no body. Such a
+// command can only advance the range clock.
 func withoutBody(k kind) kind {
 	k.encode = func(body any) (parts, bool) { return parts{}, body == nil }
 	k.decode = func(d bodyDecoder) (any, error) { return nil, d.finish() }
@@ -154,7 +156,7 @@ func withoutBody(k kind) kind {
 	return k
 }
 
-// row returns the row of a kind, or an empty row if the kind is unknown.
+// row returns the entry for k in the kinds table, or an empty entry if k is unknown.
 func (k Kind) row() *kind {
 	if int(k) >= len(kinds) {
 		k = 0

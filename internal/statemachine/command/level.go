@@ -4,24 +4,25 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Level is the highest feature level that this binary supports (K12). A release that adds a kind of
-// command, or changes the semantics of one, increments Level and puts the new level into that
-// kind's row. As a result, no replica receives a command that it does not understand during a
-// rolling upgrade.
+// Level is the highest feature level that this binary supports (K12). A release must increment
+// Level if it adds a kind of command or changes a command's semantics. It must also record the new
+// level in that command's row of the kinds table. This ensures that no replica receives a command
+// that it does not understand during a rolling upgrade.
 const Level = 4
 
 // ChainLevel is the feature level from which all nodes support chain replication.
 const ChainLevel = 2
 
-// ExceptLevel is the feature level from which nodes understand the list of ranges that their chain
-// lease excludes.
+// ExceptLevel is the feature level from which nodes understand wire.HeartbeatReply.Except. That
+// field lists the ranges that a node's read lease for chain replication does not cover.
 const ExceptLevel = 3
 
-// EndLevel is the feature level from which all nodes support ending the log of a range permanently.
+// EndLevel is the feature level from which all nodes can permanently close the log of a deleted
+// range to new entries.
 const EndLevel = 3
 
-// TakenLevel is the feature level from which all nodes track which deliveries no application has
-// taken, and which applications are stuck.
+// TakenLevel is the feature level from which all nodes track whether a delivered event has reached
+// the consuming application, and whether that application is stuck.
 const TakenLevel = 3
 
 // AccessLevel is the feature level from which all nodes enforce access control.
@@ -31,15 +32,15 @@ const AccessLevel = 3
 // history automatically.
 const HistoryLevel = 3
 
-// NamesLevel is the feature level from which nodes understand the lists of affected nodes and
-// ranges in a problem that placement reports.
+// NamesLevel is the feature level from which nodes can decode wire.Problem.Nodes and
+// wire.Problem.Ranges, which list the nodes and ranges that a reported cluster problem affects.
 const NamesLevel = 3
 
 // OutcomesLevel is the feature level from which nodes can count events by their outcome.
 const OutcomesLevel = 3
 
-// FollowLevel is the feature level from which all nodes support following a topic, which returns
-// events once it is final that they are due.
+// FollowLevel is the feature level from which all nodes support following a topic. Following
+// returns each event once it is due and no event with an earlier due time can still appear.
 const FollowLevel = 3
 
 // UpdateLevel is the feature level from which all nodes support optimistic transactions
@@ -55,27 +56,29 @@ const GuardLevel = 3
 // LoadLevel is the feature level from which all nodes support restoring ranges from a backup.
 const LoadLevel = 3
 
-// NameRefLevel is the feature level from which all nodes resolve catalogue.NameRef in guards.
+// NameRefLevel is the feature level from which all nodes support event guards that refer to their
+// keyspace by name (catalogue.NameRef).
 const NameRefLevel = 4
 
 // CancelIfPendingLevel is the feature level from which all nodes support transactions that cancel
 // an event only if it is pending.
 const CancelIfPendingLevel = 4
 
-// ChangeOnceLevel is the feature level from which all nodes accept request IDs on cancels and
-// moves.
+// ChangeOnceLevel is the feature level from which all nodes accept request IDs on the commands that
+// cancel or reschedule events.
 const ChangeOnceLevel = 4
 
 // ChangedLevel is the feature level from which all nodes support mvcc.RangeOptions.Changed.
 const ChangedLevel = 4
 
-// TraceLevel is the feature level from which all nodes support mvcc.Write.Trace, and every gateway
-// searches for other attempts of a one-shot transaction before it commits one.
+// TraceLevel is the feature level from which all nodes support mvcc.Write.Trace. From this level, a
+// gateway also searches for other attempts of the same request before it commits a
+// compare/then/else transaction over several ranges.
 const TraceLevel = 4
 
 // Level returns the feature level that a range must reach before a command of this kind is appended
-// to its log. all is the level that all nodes support. If the kind's semantics changed at a level
-// that all nodes support, the range is raised to that level first.
+// to its log. The parameter all is the highest level that every node supports. If every node
+// supports the kind's newer semantics, Level returns at least the level that introduced them.
 func (k Kind) Level(all uint32) uint32 {
 	if changed := k.row().changedAt; changed <= all {
 		return max(k.row().level, changed)
@@ -83,8 +86,8 @@ func (k Kind) Level(all uint32) uint32 {
 	return k.row().level
 }
 
-// Supports returns an error if level is higher than this binary's feature level. what describes the
-// object that has the level, and starts the error message.
+// Supports returns an error if level is higher than this binary's feature level. The parameter what
+// names the object that requires the level, such as "range 7", for the error message.
 func Supports(level uint32, what string) error {
 	if level <= Level {
 		return nil

@@ -6,11 +6,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// CountLive is the command that corrects State.Live, which is inexact in a new range and after a
-// split. Counting the keys while applying a command would stall the range. However, every write
-// changes State.Live and the true size by the same amount, so their difference is constant. The
-// leader computes that difference in the background, from the keys and the state record in any one
-// snapshot.
+// CountLive is the command that corrects State.Live, the size of a range's live data. State.Live is
+// inexact in a new range and after a split.
+//
+// Counting the keys while applying a command would stall the range, so the leader counts them in
+// the background, in a snapshot. The command carries the difference between that count and the
+// snapshot's State.Live. The difference stays valid, because every later write changes State.Live
+// and the true size by the same amount.
 type CountLive struct {
 	Missing int64 // the true size minus State.Live, in bytes
 }
@@ -24,8 +26,9 @@ func decodeCountLive(d bodyDecoder) (*CountLive, error) {
 	return c, d.finish()
 }
 
-// applyCountLive applies the correction at most once per span epoch. fence has already checked that
-// the span has not changed since the count.
+// applyCountLive corrects State.Live, unless it has already been corrected for the range's current
+// boundaries. The function fence has already checked that those boundaries have not changed since
+// the keys were counted.
 func applyCountLive(a application, c *CountLive) (Result, error) {
 	if epoch := a.state.Descriptor.SpanEpoch; a.state.LiveEpoch != epoch {
 		a.state.Live, a.state.LiveEpoch = a.state.Live+c.Missing, epoch
@@ -45,10 +48,9 @@ func (st *State) OldBytes() (n int64, counted bool) {
 	return st.Old, st.OldEpoch == st.Descriptor.SpanEpoch
 }
 
-// Collectable returns the timestamp up to which a replica with this GC threshold and range clock
-// may garbage collect old versions (K8). clock must be the replica's own applied clock: a lagging
-// replica may still have to apply the retry of a request, and must then find the version of the
-// first attempt.
+// Collectable returns the timestamp up to which a replica may garbage collect old versions (K8).
+// clock must be the range clock that this replica itself has applied. A lagging replica may still
+// have to apply a retried request, and must then find the version that the first attempt wrote.
 func Collectable(gcThreshold, clock base.Timestamp) base.Timestamp {
 	kept := base.TimestampAt(HistoryKept.Milliseconds())
 	return min(gcThreshold, clock-min(clock, kept))

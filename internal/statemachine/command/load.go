@@ -12,9 +12,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Restore identifies a restore from a backup. Name is a timestamp fetched for this restore, by
-// which ranges recognize and ignore delayed commands and those of earlier restores. Backup is the
-// backup timestamp. Until is the point in time to which keys are restored, which may be earlier.
+// Restore identifies one restore from a backup.
+//   - Name is a timestamp that serves as the ID of the restore. Ranges use it to ignore delayed
+//     commands, including commands of earlier restores.
+//   - Backup is the backup timestamp.
+//   - Until is the point in time to which keys are restored. It may be earlier than Backup.
 type Restore struct{ Name, Backup, Until base.Timestamp }
 
 // sameContents reports whether two restores produce the same data.
@@ -23,22 +25,24 @@ func (r Restore) sameContents(other Restore) bool {
 }
 
 // Load is the command that writes records from a backup into a range, in their on-disk encoding.
-// The first Load (Begins) clears the range. The range then serves no reads and rejects almost all
-// other commands, until the last Load (Opens) reopens it.
+// The first Load sets Begins, which clears the range. The range then serves no reads and rejects
+// almost all other commands. The last Load sets Opens, which reopens the range.
 //
-// Resumes continues an interrupted restore. With it, the first Load keeps the data that has already
-// been restored, and a Load with records only checks whether they are present.
+// Resumes is set to continue an interrupted restore. If Resumes is set, the first Load keeps the
+// data that has already been restored. A later Load with Resumes does not write its records, but
+// only checks that they are present.
 type Load struct {
 	Restore Restore
 	Span    base.Span // contains all records; the whole range if Begins or Opens is set
 	Begins  bool
 	Resumes bool
 	Records []byte // compressed by Pack
-	Loose   bool   // Records is uncompressed and unsorted, as older versions sent it
+	Loose   bool   // Records is uncompressed and unsorted, as in older versions of Almanac
 	Opens   bool
-	// GCThreshold and Gaps are used with Opens, and describe the history that the restored range
-	// lacks: the versions below the threshold, and the gaps that the backup already had. The period
-	// from Restore.Until to the command's time becomes a further gap.
+	// GCThreshold and Gaps are used only if Opens is set. They describe the history that the
+	// restored range lacks. Versions below GCThreshold are missing, and Gaps lists the periods that
+	// the backup itself lacked. The restore adds one more gap, from Restore.Until to the command's
+	// time.
 	GCThreshold base.Timestamp
 	Gaps        Gaps
 }
@@ -102,7 +106,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	if err := a.load(l); err != nil || !l.Opens {
 		return Result{}, err
 	}
-	if forgetful, ok := a.view.(storage.Forgetter); ok { // a late read may have cached a partial state
+	// A delayed read may have cached versions while the range was only partly restored.
+	if forgetful, ok := a.view.(storage.Forgetter); ok {
 		forgetful.Forget(keys.FamilySpan(keys.FamilyVersion, st.Descriptor.Span))
 	}
 	st.Loading, st.LastTimestamp, st.GCThreshold = Restore{}, max(st.LastTimestamp, a.Time), max(st.GCThreshold,
@@ -141,8 +146,8 @@ func RestoringError(r base.RangeID) *fault.Error {
 		r).OnRange(r).WithRemedy(RestoringRemedy)
 }
 
-// loadGrows reports whether a Load needs disk space. Aborting a restore, which begins and opens in
-// one command, must work on a full disk.
+// loadGrows reports whether a Load needs disk space. The Load that aborts a restore does not, so
+// that aborting works on a full disk. That Load sets both Begins and Opens, and has no records.
 func loadGrows(body any) bool {
 	l := body.(*Load)
 	return !l.Begins || !l.Opens || len(l.Records) > 0
@@ -151,7 +156,8 @@ func loadGrows(body any) bool {
 // Restoring reports whether a restore of the range is in progress.
 func (st *State) Restoring() bool { return st.Loading != (Restore{}) }
 
-// restored reports whether the range's last completed restore was to the same point in time as r.
+// restored reports whether the range has completed a restore to the point in time r.Until, and has
+// not started another restore since.
 func (st *State) restored(r Restore) bool {
 	return !st.Restoring() && st.Gaps != nil && (*st.Gaps)[len(*st.Gaps)-1].After == r.Until
 }
@@ -159,7 +165,8 @@ func (st *State) restored(r Restore) bool {
 // load writes the records of a Load. If l.Resumes is set, it only checks that they are present.
 func (a *application) load(l *Load) error {
 	records, err := l.unpack()
-	if err != nil { // deterministic, so it is a rejection and not a failure of this replica
+	// Every replica gets the same error, so it rejects the command instead of stopping the replica.
+	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "the backup records in a load command are corrupt")
 	}
 	if !l.Resumes && a.Loader != nil {
@@ -179,8 +186,8 @@ func (a *application) load(l *Load) error {
 	return err
 }
 
-// clearRange deletes the leftovers of an interrupted restore, or the history of a range whose keys
-// have all been deleted. It fails if the range contains live data.
+// clearRange empties the range before a restore. It deletes any data left by an interrupted
+// restore, and the old versions of deleted keys. It fails if the range contains live data.
 func (a *application) clearRange() error {
 	st := a.state
 	if !st.Restoring() {
@@ -199,8 +206,8 @@ func (a *application) clearRange() error {
 	for _, f := range keys.PersistentFamilies {
 		lower, upper := keys.FamilySpan(f, st.Descriptor.Span)
 		some, err := hasKeys(a.view, lower, upper)
-		// Skip an unnecessary range deletion, which the engine would have to check whenever it
-		// stores records in that span.
+		// Delete the span only if it has keys. A range deletion has a cost: the engine must check
+		// it whenever it stores records in that span.
 		if some {
 			err = a.view.DeleteRange(lower, upper)
 		}

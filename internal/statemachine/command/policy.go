@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// SetPolicy is the command that sets the topic policy of a range. It has no effect unless the
-// policy's version is newer than the range's, so it is idempotent.
+// SetPolicy is the command that sets the topic policy of a range. It takes effect only if Policy
+// has a higher version than the range's current policy, so the command is idempotent.
 type SetPolicy struct {
 	Span   base.Span // a span of partitions within the range
 	Policy base.TopicPolicy

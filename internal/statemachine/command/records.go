@@ -19,8 +19,8 @@ func AppendRecord(b, key, value []byte) []byte {
 	return codec.AppendBytes(codec.AppendBytes(b, key), value)
 }
 
-// Record is a key-value pair in its on-disk encoding. Logical is the logical key within Key, which
-// determines the range that owns the record.
+// Record is a key-value pair in its on-disk encoding. Key is the physical storage key. Logical is
+// the logical key that Key encodes, and determines which range owns the record.
 type Record struct{ Key, Logical, Value []byte }
 
 // Check returns an error unless the record is one that a range could have written.
@@ -43,8 +43,8 @@ func (r *Record) Check() error {
 	return timeline.CheckRecord(p, f, suffix, r.Value)
 }
 
-// Records decodes the records that AppendRecord has appended to b. They alias b, except for their
-// logical keys.
+// Records decodes the records that AppendRecord has appended to b. Each record's Key and Value
+// alias b.
 func Records(b []byte) ([]Record, error) {
 	var list []Record
 	for d := codec.NewReader(b); d.Len() > 0; {

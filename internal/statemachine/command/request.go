@@ -7,17 +7,18 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// RequestWindow is how long after its first attempt a request may be retried. HistoryKept is the
-// minimum time for which all versions of keys are kept. It is longer than RequestWindow, so that a
-// retry always finds the version of an earlier attempt. Only the simulator changes these values.
+// RequestWindow is how long a request may be retried, measured from its first attempt. HistoryKept
+// is the minimum time for which all versions of keys are kept. HistoryKept is longer than
+// RequestWindow, so that a retry always finds the version that an earlier attempt wrote. Only the
+// simulator changes these values.
 var (
 	RequestWindow = 5 * time.Minute
 	HistoryKept   = 6 * time.Minute
 )
 
-// checkRequestTime returns an error if a request may not be applied at timestamp ts, because its ID
-// is too old or lies in the future. Retries search only the versions from the time in the ID
-// onwards, so they would miss an attempt that committed before that time.
+// checkRequestTime returns an error if the creation time in a request ID is too old, or is later
+// than the commit timestamp ts. A request must not commit before its creation time. A retry
+// searches only the versions written since that time, so it would miss such a commit.
 func checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
 	if first := id.Since(); first > ts {
 		return fault.New(fault.Unavailable,
@@ -28,8 +29,8 @@ func checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
 	return expired(id, ts)
 }
 
-// expired returns an error if a request is too old to be deduplicated at the time now, because the
-// records of its earlier attempts may have been deleted.
+// expired returns an error if a request is too old to be deduplicated, because the records of its
+// earlier attempts may have been deleted. The parameter now is the current time.
 func expired(id base.RequestID, now base.Timestamp) *fault.Error {
 	if id == (base.RequestID{}) || now.Millis()-id.Since().Millis() <= RequestWindow.Milliseconds() {
 		return nil

@@ -11,8 +11,8 @@ import (
 
 const resultFormat = 1
 
-// EncodeResult appends the encoding in which the leader returns a result to the node that forwarded
-// the command. The Cause of a rejection is not encoded.
+// EncodeResult appends the encoding of r to b. The leader sends this encoding to the node that
+// forwarded the command. The Cause of a rejection is not encoded.
 func EncodeResult(b []byte, r *Result) []byte {
 	b = append(b, resultFormat)
 	b = codec.AppendFault(b, r.Rejection)

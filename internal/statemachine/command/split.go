@@ -18,7 +18,7 @@ import (
 type Split struct {
 	Key         []byte // logical key
 	Right       base.RangeID
-	ConfigEpoch uint64 // the range's configuration epoch as the proposer knows it
+	ConfigEpoch uint64 // the version of the range's replica set for which the split was planned
 }
 
 // FirstMark is the log position just before the first entry of every new range. It is above zero,
@@ -26,7 +26,7 @@ type Split struct {
 var FirstMark = base.LogMark{Index: 10, Term: base.FirstEpoch - 1}
 
 // IsInitial reports whether a range still has the span and the configuration with which it was
-// created. A new replica of such a range can start from the initial state, and needs no data from
+// created. If so, a new replica can start from the range's initial state, and needs no data from
 // other replicas.
 func IsInitial(d *base.RangeDescriptor) bool {
 	return d.SpanEpoch <= 1 && (d.ConfigEpoch <= 1 || d.ConfigEpoch == base.FirstEpoch && d.Term == d.ConfigEpoch)
@@ -72,8 +72,8 @@ func applySplit(a application, s *Split) (Result, error) {
 	return Result{Split: &right}, nil
 }
 
-// check returns an error if the split is not allowed on the range. fence has already checked that
-// the range holds the split key.
+// check returns an error if the split is not allowed on the range. The function fence has already
+// checked that the range contains the split key.
 func (s *Split) check(r *base.RangeDescriptor) error {
 	switch {
 	case r.Keyspace == base.SystemKeyspace:
@@ -116,10 +116,10 @@ func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 	return locks + intents, err
 }
 
-// Inherit returns the initial state of a range that was split off from st. The new range inherits
-// everything except the descriptor, the log position and the lock count. In particular, its clock,
-// last timestamp and GC threshold do not go backwards for any of its keys. r must contain the keys
-// of both ranges.
+// Inherit returns the initial state of the new range that a split creates; st is the state of the
+// original range. The new range inherits everything except the descriptor, the log position and the
+// lock count. As a result, the clock, the last timestamp and the GC threshold never go backwards
+// for a key. The reader r must contain the keys of both ranges.
 func (st *State) Inherit(r storage.Reader, right *base.RangeDescriptor) (*State, error) {
 	first := *st
 	first.Descriptor, first.Applied = *right, FirstMark

@@ -43,7 +43,7 @@ func (p *parts) items(items []timeline.Item) {
 	}
 }
 
-// items decodes the event operations of every partition that remains in the write list.
+// items decodes the event operations of every partition that remains in the command's write list.
 func (d *bodyDecoder) items() (items []timeline.Item) {
 	for len(d.writes) > 0 && !d.Failed() {
 		id := d.partition()
@@ -127,8 +127,8 @@ func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 	return writes
 }
 
-// Flags of an encoded outcome. The envelope's write list holds the outcome's anchor, if it has one,
-// followed by its spans.
+// Flags of an encoded twophase.Outcome. The outcome's keys are stored in the command's write list:
+// first Outcome.Anchor, if it is set, and then Outcome.Spans.
 const (
 	outcomeAnchor = 1 << iota
 	outcomeLast
@@ -150,8 +150,8 @@ func encodeResolve(r *twophase.Resolve) (p parts) {
 	return p
 }
 
-// CommitsUpTo returns the highest commit timestamp in an encoded Resolve command. It returns 0 for
-// other commands, and if no outcome is a commit.
+// CommitsUpTo returns the highest commit timestamp in an encoded Resolve command. It returns 0 if
+// the command is not a Resolve, or commits no transaction.
 func CommitsUpTo(env []byte) (at base.Timestamp) {
 	if h, err := DecodeHeader(env); err != nil || h.Kind != KindResolve {
 		return 0

@@ -15,11 +15,11 @@ type Commit struct {
 	At          base.Timestamp  // the commit timestamp, higher than that of every version in the view
 	GCThreshold base.Timestamp  // reads below this timestamp are rejected
 	Respond     bool            // a client is waiting for the result
-	Live        *int64          // if not nil, Apply adds the change in LiveBytes to it
-	Old         *int64          // if not nil, Apply adds the change in OldBytes to it
+	Live        *int64          // if not nil, Apply adds the change in LiveBytes to *Live
+	Old         *int64          // if not nil, Apply adds the change in OldBytes to *Old
 	RequestLog  RangeRequestLog // recently applied request IDs, which speed up deduplication
-	// Touches lists the spans that the transaction may read or write, which are checked for locks.
-	// It is nil if the range has no locks.
+	// Touches lists the spans that the transaction may read or write. Apply checks these spans for
+	// locks. Touches is nil if the range has no locks.
 	Touches []base.Span
 	Closed  bool // the range rejects new writes
 	base.RequestAttempt
@@ -28,13 +28,13 @@ type Commit struct {
 // Apply evaluates a transaction at its commit timestamp. All compares, including nested ones, see
 // the state before the transaction. Operations see the writes of earlier operations.
 //
-// If another attempt of the request has already taken effect, Apply changes nothing and returns the
-// result of that attempt. The returned timestamp is the one at which the request took effect. That
-// also holds if there is an error: recomputing a result that read old versions may fail with
-// Compacted.
+// Apply returns the result and the timestamp at which the request took effect. If another attempt
+// of the request has already taken effect, Apply changes nothing, and recomputes the result of that
+// attempt. Recomputing fails with Compacted if the result needs versions below the GC threshold.
+// Apply still returns the timestamp of the earlier attempt in that case.
 //
-// Unless c.Respond is set, Apply skips range reads and previous versions, which only a client
-// needs, and the result contains only Succeeded.
+// If c.Respond is false, Apply does not read ranges or previous values, because only a client needs
+// them. The result then contains only Succeeded.
 //
 // An error of kind Invalid, NotFound, Locked, Compacted or FutureRevision rejects the transaction,
 // which then changes no key. Any other error is a storage failure or corruption, after which the
@@ -49,8 +49,8 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 		}
 		c.RequestLog.add(c.Request, c.At)
 	}
-	// A rejection for a lock or a closed range leaves no trace of the request, because the request
-	// may be retried and must not be mistaken for a duplicate.
+	// If a lock or a closed range rejects the request, do not record its ID. The request may be
+	// retried, and the retry must not be mistaken for a duplicate.
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) {
 		if err := a.checkWritable(); err != nil {
 			return nil, 0, err
@@ -71,7 +71,7 @@ type applier struct {
 	view     storage.View
 	read     reader
 	wrote    bool    // this attempt, or the earlier attempt that it replays, wrote a key
-	newest   newest  // newest version of the key that was last searched for the request ID
+	newest   newest  // cached newest version of the last key that deduplication examined
 	branches []bool  // the outcome of the compares of each nested transaction, in execution order
 	first    [1]bool // initial storage for branches; most transactions have no nested ones
 	key, val []byte  // reusable buffers
@@ -84,9 +84,10 @@ func (c *Commit) applier(v storage.View) *applier {
 	return a
 }
 
-// checkWritable rejects a transaction that runs into another transaction's lock, or whose range is
-// closed. Locks are checked first: the rejection by a closed range is final, so it may be returned
-// only when no other attempt of the request can still commit.
+// checkWritable rejects a transaction if another transaction has locked one of its keys, or if the
+// range is closed. Locks are checked first, because a lock may belong to another attempt of this
+// request that can still commit. The error for a closed range is final, so it must not be returned
+// in that case.
 func (a *applier) checkWritable() error {
 	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil {
 		return err
@@ -177,8 +178,9 @@ func errNoKeyToKeep() error {
 	return fault.New(fault.NotFound, "a put cannot keep the current value or lease, because the key does not exist")
 }
 
-// CheckAt rejects a read timestamp that is below the GC threshold (fault.Compacted) or above newest
-// (fault.FutureRevision). A timestamp of 0 requests the newest version and is always accepted.
+// CheckAt validates the read timestamp at. It returns fault.Compacted if the timestamp is below
+// gcThreshold, and fault.FutureRevision if it is greater than the parameter newest. A timestamp of
+// 0 requests the latest version and is always accepted.
 func CheckAt(at, gcThreshold, newest base.Timestamp) error {
 	switch {
 	case at == 0:
@@ -206,8 +208,8 @@ func (a *applier) holdAll(cs []Compare) (bool, error) {
 	return true, nil
 }
 
-// holds evaluates a compare. visit must call its argument with the visible version of each key in
-// the compare's span, until that returns false.
+// holds evaluates a compare. The function visit supplies the data. It must pass the visible version
+// of each key in the compare's span to its callback, and stop when the callback returns false.
 func (c *Compare) holds(visit func(func(*KeyValue) bool) error) (bool, error) {
 	any, ok := false, true
 	err := visit(func(kv *KeyValue) bool {
@@ -250,7 +252,7 @@ func (c *Compare) matches(kv *KeyValue) bool {
 	return false
 }
 
-// run executes the operations of the branches that decide chose.
+// run executes the operations of the branches that the decide method has chosen.
 func (a *applier) run(txn *Txn, res *TxnResult) error {
 	res.Succeeded = a.branches[0]
 	a.branches = a.branches[1:]
@@ -320,7 +322,8 @@ func (a *applier) put(op *Op, out *OpResult) error {
 	return a.write(a.key, a.val, len(op.Span.Start)+len(kv.Value)-size, size)
 }
 
-// previous returns the version that a put replaces, with the same results as reader.get.
+// previous returns the version of key that a put is about to replace. Its results have the same
+// meaning as those of reader.get.
 func (a *applier) previous(key []byte, value bool) (kv KeyValue, size int, err error) {
 	if n := &a.newest; !value && !a.wrote && n.key != nil && bytes.Equal(n.key, key) {
 		return n.kv, n.size, nil
@@ -328,8 +331,9 @@ func (a *applier) previous(key []byte, value bool) (kv KeyValue, size int, err e
 	return a.read.get(key, a.At, value)
 }
 
-// write stores a version, unless this is the replay of an attempt that has already stored it. live
-// and old are the resulting changes in live and old bytes.
+// write stores a version, except during the replay of an earlier attempt, which has already stored
+// it. The parameters live and old are the amounts by which the write changes LiveBytes and
+// OldBytes.
 func (a *applier) write(key, value []byte, live, old int) error {
 	a.wrote = true
 	if a.read.redo != 0 {

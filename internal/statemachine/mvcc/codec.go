@@ -10,8 +10,9 @@ import (
 
 // Log commands and messages between nodes use the same encoding for read options and results.
 
-// Read options are encoded as a byte of these flags, followed by only the options that are set,
-// because most reads set few. The flags are stored on disk and must never be renumbered.
+// Read options are encoded as one byte of these flags, followed by the values of the options that
+// are set. Unset options are omitted, because most reads use few options. The flags are stored on
+// disk and must never be renumbered.
 const (
 	optionCountOnly = 1 << iota
 	optionKeysOnly
@@ -90,7 +91,7 @@ func AppendRangeResult(b []byte, res *RangeResult) []byte {
 	return AppendKeyValues(b, res.KVs)
 }
 
-// ReadRangeResult reads the result of a read.
+// ReadRangeResult decodes a RangeResult into res.
 func ReadRangeResult(r *codec.Reader, res *RangeResult) {
 	res.Count, res.More, res.KVs = r.Varint(), r.Bool(), ReadKeyValues(r)
 }

@@ -10,9 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Collection is one pass of MVCC garbage collection over a span. It finds the versions that no read
-// at or above a limit can see (K8). For each key, take the newest version at or below the limit:
-// all older versions are garbage, and so is that version itself if it is a tombstone.
+// Collection is one pass of MVCC garbage collection over a span. It finds the versions that are
+// invisible to all reads at or above a timestamp, called the limit (K8). Of a key's versions at or
+// below the limit, all but the newest are garbage. That newest version is garbage too if it is a
+// tombstone.
 type Collection struct {
 	it    storage.Iterator
 	limit base.Timestamp
@@ -21,11 +22,11 @@ type Collection struct {
 	prefix    []byte // physical prefix of the current key
 	size      int    // length of the current logical key
 	newest    bool   // the next version is the newest of its key
-	covered   bool   // a version at or below the limit was seen, so all older ones are garbage
-	tombstone []byte // physical key of that version, if it is a tombstone still to be deleted
+	covered   bool   // the key has a version at or below the limit; its older versions are garbage
+	tombstone []byte // physical key of a garbage tombstone that Next has not returned yet
 
 	Bytes int64 // total size of the versions examined so far
-	Old   int64 // size of the superseded versions and tombstones among them, including garbage
+	Old   int64 // the part of Bytes in superseded versions and tombstones, including garbage
 }
 
 // Garbage is a list of versions to delete.
@@ -47,8 +48,8 @@ func Collect(r storage.Reader, span base.Span, limit base.Timestamp) (*Collectio
 // Close releases the iterator of the pass.
 func (c *Collection) Close() error { return c.it.Close() }
 
-// Next examines up to maxVersions versions, and returns the garbage among them. Once it has
-// examined half of that number, it stops at the next key boundary. more is false at the end of the
+// Next examines up to maxVersions versions, and returns the garbage among them. After maxVersions/2
+// versions, it stops as soon as it has finished a key. The result more is false at the end of the
 // span.
 //
 // The tombstone of a key is returned after all of that key's other garbage. Otherwise a crash
@@ -129,9 +130,10 @@ func (g *Garbage) add(key []byte, size int64) {
 	g.Bytes += size
 }
 
-// Lasting wraps an iterator over versions so that it skips those that a Collection with the same
-// limit would delete. The result may be moved only with First and Next. The lower bound of versions
-// must be the start of a key, or a version that is not garbage.
+// Lasting wraps an iterator over MVCC versions so that it skips garbage: the versions that a
+// Collection with the same limit would delete. The returned iterator may be moved only with First
+// and Next. The wrapped iterator must start at the newest version of a key, or at a version that is
+// not garbage.
 func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
 	return &lasting{Iterator: versions, limit: limit}
 }

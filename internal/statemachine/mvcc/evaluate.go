@@ -8,16 +8,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// A transaction whose keys are in several ranges cannot be evaluated by any one of them. A gateway
-// evaluates it instead, with the code in this file: it determines which operations run, and commits
-// their writes as an Update. The result is the same as a single range would return.
+// If a transaction's keys are in several ranges, no single range can evaluate it. A gateway then
+// evaluates the transaction with the code in this file. The gateway determines which operations
+// run, and commits their writes as an Update. The result is the same as if one range held all keys.
 
 // Reads executes operations of kind OpRange. All operations that do not specify a timestamp are
 // read at the same snapshot.
 type Reads func([]Op) ([]RangeResult, error)
 
-// Evaluation holds the operations that a transaction executes, given the state that its compares
-// saw.
+// Evaluation is a transaction whose compares have been evaluated. It holds the operations of the
+// chosen branches.
 type Evaluation struct {
 	Result  *TxnResult
 	steps   []step
@@ -32,8 +32,8 @@ type step struct {
 	done   bool
 }
 
-// Evaluate determines which operations of a valid transaction run. It reads the keys of all
-// compares in a single call of read, and reads nothing if there are no compares.
+// Evaluate determines which operations of a valid transaction run. It calls the read function once,
+// for the keys of all compares. If there are no compares, it reads nothing.
 func Evaluate(t *Txn, read Reads) (*Evaluation, error) {
 	e := &Evaluation{}
 	if cs := t.compares(nil); len(cs) > 0 {
@@ -73,8 +73,8 @@ func (t *Txn) compares(list []*Compare) []*Compare {
 	return list
 }
 
-// run appends the operations of the chosen branches to e.steps, and returns the result that they
-// will fill in.
+// run appends the operations of the chosen branches to e.steps. It returns a TxnResult with an
+// empty entry for each operation, to be filled in later.
 func (e *Evaluation) run(t *Txn) *TxnResult {
 	res := &TxnResult{Succeeded: e.holdAll(t.Compares)}
 	ops := t.Branch(res.Succeeded)
@@ -115,9 +115,9 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 // Update returns the writes of the transaction and the read set on which they depend. A read-only
 // transaction has no writes.
 //
-// Update reads the data that the writes need at the snapshot of the compares. It also executes the
-// transaction's reads at explicit revisions, so that any error that rejects the transaction occurs
-// before anything is written.
+// If a write depends on existing data, Update reads that data at the same snapshot as the compares.
+// Update also executes the read operations that specify their own revision. They can fail, and the
+// transaction must then be rejected before anything is written.
 func (e *Evaluation) Update(read Reads) (*Update, error) {
 	u := &Update{Reads: e.readSet}
 	found, err := e.find(read)
@@ -218,8 +218,8 @@ func errTooMany(keys int64) error {
 }
 
 // Finish executes the remaining reads of the transaction at its commit timestamp. A read must not
-// see the writes of later operations in the same transaction, so such keys are read at before, the
-// timestamp just below the commit timestamp.
+// see the writes of later operations in the same transaction. Keys that those operations write are
+// therefore read at the timestamp `before`, which is just below the commit timestamp.
 func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	var ops []Op
 	ends := make([]int, len(e.steps)) // for each step, the end index of its reads in ops
@@ -250,10 +250,11 @@ func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	return nil
 }
 
-// appendRead appends the reads for the step at index at. If earlier steps write some keys of its
-// span and later steps write others, the read is divided into parts. A transaction writes each key
-// at most once, so a key that an earlier step writes is read as of the commit, and any other key as
-// of before.
+// appendRead appends to ops the reads that execute e.steps[at]. That step must see the writes of
+// earlier steps, but not the writes of later steps. If its span contains both kinds of writes, the
+// read is divided. Keys that earlier steps write are read at the commit timestamp, and all other
+// keys at the timestamp `before`. This is correct because a transaction writes each key at most
+// once.
 func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	read := *e.steps[at].Op
 	if read.Range.At != 0 || len(e.written(e.steps[at+1:], read.Span)) == 0 {
@@ -289,7 +290,8 @@ func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	return ops
 }
 
-// written returns the spans that steps write and that overlap in, sorted by start key.
+// written returns the spans that the given steps write, sorted by start key. It includes only those
+// that overlap the span `in`.
 func (*Evaluation) written(steps []step, in base.Span) (spans []base.Span) {
 	for i := range steps {
 		if s := &steps[i]; s.Kind != OpRange && !empty(s.Span) && s.Span.Overlaps(in) {

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Guard is a condition on keys of one keyspace that is attached to an event. The event is delivered
-// to consumer groups only if all compares hold when it is due.
+// Guard is a condition that is attached to an event and tests keys of one keyspace. The event is
+// delivered to consumer groups only if all compares hold when the event is due.
 type Guard struct {
 	Keyspace base.KeyspaceID
 	Compares []Compare // each on a single key, or on a span with an explicit end key
@@ -20,9 +20,11 @@ const MaxGuardCompares = 16
 
 const guardFormat = 1
 
-// Append appends the encoding in which events store a guard: a format version, the keyspace ID, and
-// for each compare the user key, the end key (empty for a single key), target, relation and
-// operand. The keyspace ID always takes 8 bytes, so that MoveGuard can replace it in place.
+// Append appends the encoding of the guard, as it is stored in an event:
+//  1. A format version.
+//  2. The keyspace ID. It always takes 8 bytes, so that MoveGuard can replace it in place.
+//  3. For each compare: the user key, the end key (empty for a single key), the target, the
+//     relation and the operand.
 func (g *Guard) Append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(append(b, guardFormat), uint64(g.Keyspace))
 	return codec.AppendList(b, g.Compares, func(b []byte, c *Compare) []byte {
@@ -38,7 +40,7 @@ func (g *Guard) Append(b []byte) []byte {
 	})
 }
 
-// DecodeGuard reads a guard. Its values alias b.
+// DecodeGuard decodes a guard. The values in its compares alias b.
 func DecodeGuard(b []byte) (*Guard, error) {
 	r := codec.NewReader(b)
 	r.Format(guardFormat, "a guard")
@@ -69,8 +71,7 @@ func DecodeGuard(b []byte) (*Guard, error) {
 	return g, r.End("a guard")
 }
 
-// MoveGuard changes the keyspace ID of an encoded guard in place, to the ID that the function to
-// returns for it.
+// MoveGuard replaces the keyspace ID in the encoded guard b, in place. The new ID is to(oldID).
 func MoveGuard(b []byte, to func(base.KeyspaceID) base.KeyspaceID) {
 	const at = 1 // offset of the keyspace ID, after the format version
 	if len(b) >= at+8 {

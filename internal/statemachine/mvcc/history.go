@@ -8,7 +8,7 @@ import (
 
 // history returns the versions of a key at or below o.At, newest first. A deletion is returned as
 // an entry with only Key and ModRevision set. The result is cut off after o.Limit versions or about
-// o.Bytes bytes, but never before its first version.
+// o.Bytes bytes. The first version is returned regardless of its size.
 func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err error) {
 	at := o.At
 	if at == 0 {
@@ -38,7 +38,7 @@ func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err erro
 		last := len(res.KVs) - 1
 		switch {
 		case live && kv.ModRevision != ts:
-			continue // a request's trace, which only repeats the next older version
+			continue // an unchanged copy of the previous version, written only to record a request ID
 		case !live && last >= 0 && res.KVs[last].Version == 0:
 			res.KVs[last].ModRevision = ts // consecutive tombstones: report the oldest
 			continue

@@ -19,7 +19,7 @@ type Lock struct {
 	base.Holder
 	Value  []byte
 	Delete bool
-	Trace  bool // see Write
+	Trace  bool // the write only records the request ID; see Write.Trace
 }
 
 // Flags of a lock record. They are stored on disk and must never be renumbered.
@@ -91,7 +91,7 @@ func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error
 }
 
 // Locked returns an error of kind Locked if the spans contain a lock whose transaction may commit
-// at or below at. The error identifies the holder of the first such lock.
+// at or below the timestamp `at`. The error identifies the holder of the first such lock.
 func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var by *base.Holder
@@ -130,7 +130,7 @@ func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error)
 }
 
 // LockUpdate validates an update in the same way as ApplyUpdate, but then locks the keys instead of
-// writing them. by is the holder of the locks; its Key field is ignored.
+// writing them. The parameter by identifies the holder of the locks; by.Key is ignored.
 func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	a := c.applier(v)
 	defer a.end()
@@ -148,10 +148,12 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	return nil
 }
 
-// Unlock releases the locks that an attempt holds in a span, and returns their number. If committed
-// is set, the write in each lock becomes a version at c.At that carries the request ID, as with
-// ApplyUpdate. Locks with a timestamp above c.At are then left in place, because the attempt cannot
-// have committed that early.
+// Unlock releases the locks that a commit attempt holds in a span, and returns how many it
+// released.
+//
+// If committed is true, the write in each lock becomes a version at c.At. As with ApplyUpdate, the
+// version carries the request ID. A commit does not release locks with a timestamp above c.At,
+// because an attempt cannot commit below the timestamp of its own locks.
 func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c Commit) (n uint64, err error) {
 	var locks []Lock
 	err = VisitLocks(v, span, func(l *Lock) bool {
@@ -180,7 +182,7 @@ func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c C
 	return uint64(len(locks)), nil
 }
 
-// commitLock writes the version that a lock holds as its intent.
+// commitLock turns the pending write in a lock into a committed version.
 func commitLock(v storage.View, l *Lock, c Commit) error {
 	if c.Request != (base.RequestID{}) {
 		c.RequestLog.add(c.Request, c.At)

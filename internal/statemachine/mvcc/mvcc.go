@@ -1,12 +1,11 @@
-// Package mvcc implements multi-version concurrency control (MVCC) for the keys of a range:
-// versioned keys, snapshot reads at a timestamp, transaction locks, and compare/then/else
-// transactions that are evaluated when their command is applied. It is deterministic: it reads and
-// writes only through the view that it is given, and takes the time from the command. All keys in
-// its API are logical keys.
+// Package mvcc implements multi-version concurrency control (MVCC) for the keys of a range. It
+// provides versioned keys, snapshot reads at a timestamp, transaction locks, and compare/then/else
+// transactions. The package is deterministic: it reads and writes only through the view that it is
+// given, and takes the time from the command. All keys in its API are logical keys.
 //
 // The package also finds the versions that MVCC garbage collection can delete. A replica may delete
-// them at any time, because that changes neither a read at or above the collection limit nor the
-// result of any future command.
+// those versions at any time. Doing so affects neither reads at or above the timestamp used for the
+// collection, nor the result of any future command.
 package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
@@ -63,8 +62,8 @@ const (
 )
 
 // Compare is a condition that holds if every key in Span satisfies the relation with the operand.
-// As in etcd, a span that contains no keys is treated as one key whose version, revisions and lease
-// are 0, and it fails any compare of the value.
+// As in etcd, a span without keys is treated as one key whose version, revisions and lease are 0. A
+// compare of the value always fails for a span without keys.
 type Compare struct {
 	Span     base.Span
 	Target   Target
@@ -151,25 +150,28 @@ const (
 
 // RangeOptions are the options of a range read.
 type RangeOptions struct {
-	At        base.Timestamp // read timestamp; 0 means the newest version, or a command's own timestamp
-	Limit     int64          // maximum number of keys; 0 means no limit
+	// At is the read timestamp. If it is 0, a read in a log command uses the command's timestamp,
+	// and any other read returns the newest versions.
+	At        base.Timestamp
+	Limit     int64 // maximum number of keys; 0 means no limit
 	CountOnly bool
 	KeysOnly  bool
 	Sort      SortTarget
 	Order     SortOrder
-	// Bytes, if not 0, makes the read one chunk of a scan. The result ends once it holds about this
-	// many bytes. Count is then the number of keys up to that point, and More reports whether keys
-	// remain.
+	// Bytes, if not 0, limits the result to about that size in bytes, so that a span can be scanned
+	// in chunks. RangeResult.Count then counts only the keys up to the end of the chunk, and
+	// RangeResult.More reports whether keys remain.
 	Bytes   int64
 	Reverse bool // scan from the last key to the first
-	// History returns the versions of a single key. It is never set in a log command.
+	// History makes the read return the versions of a single key. It is never set in a log command.
 	History bool
-	// Writer searches the span for a key that this request wrote. The result has that key and the
-	// revision of the write, or is empty. It is never set in a log command.
+	// Writer, if set, makes the read search the span for a key that was written with this request
+	// ID. The result holds that key and the revision of the write, or is empty if there is no such
+	// key. Writer is never set in a log command.
 	Writer base.RequestID
-	// Changed searches for the first key in the span that has a version between MinMod and At,
-	// including tombstones. The result has that key and the timestamp of the version, or is empty.
-	// It is never set in a log command.
+	// Changed makes the read search for the first key in the span that was written or deleted
+	// between MinMod and At. The result holds that key and the timestamp of the change, or is empty
+	// if there is no such key. Changed is never set in a log command.
 	Changed bool
 	// Revision filters; 0 means no bound. They apply before Limit and do not change
 	// Count, as in etcd.

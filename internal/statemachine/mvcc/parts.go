@@ -3,12 +3,12 @@ package mvcc
 // A span may lie in several ranges. Each range then reads its part of the span, and Merge combines
 // the results.
 
-// InOrder reports whether the read returns only the first Limit keys in key order. Once the limit
-// is reached, the remaining parts only have to be counted.
+// InOrder reports whether the read returns only the first Limit keys in key order. If such a read
+// spans several ranges and reaches its limit, the remaining ranges only have to count their keys.
 func (o *RangeOptions) InOrder() bool { return o.Limit > 0 && !o.CountOnly && !o.sorted() }
 
-// Part returns the options for reading one part of the span. If the read is InOrder, found is the
-// number of keys that the preceding parts have returned.
+// Part returns the options for reading the part of the span that lies in one range. If o.InOrder()
+// is true, the parameter found is the number of keys that the preceding ranges have returned.
 func (o *RangeOptions) Part(found int64) RangeOptions {
 	part := *o
 	switch {
@@ -22,7 +22,7 @@ func (o *RangeOptions) Part(found int64) RangeOptions {
 	return part
 }
 
-// Merge combines the results of the parts of a read, which must be in key order.
+// Merge combines the results from the ranges that a read spans. The results must be in key order.
 func (o *RangeOptions) Merge(parts []RangeResult) RangeResult {
 	var all RangeResult
 	n := 0

@@ -10,13 +10,15 @@ import (
 )
 
 // Range reads the keys of a span at o.At, or their newest versions if o.At is 0. The caller must
-// have checked o.At against the GC threshold and the clock, and owns the result. Count is the
-// number of keys in the span, regardless of the filters and the limit.
+// have checked o.At against the GC threshold and the clock. The caller owns the result. Its Count
+// is the number of keys in the span, regardless of the filters and the limit.
 //
-// Range copies only the values that it returns. Without a sort, o.Limit bounds its memory use. A
-// sort holds every matching key in memory, and also the values if it sorts by value. If reserve is
-// not nil, Range calls it with the number of additional bytes before the result grows, and stops if
-// it returns an error. Any other error is a storage failure or fault.Corrupt.
+// Range copies only the values that it returns. An unsorted read holds at most o.Limit keys in
+// memory. A sorted read holds every matching key, and also the values if it sorts by value.
+//
+// The optional function reserve accounts for memory. Range calls it with the number of additional
+// bytes before the result grows, and stops if it returns an error. Any other error is a storage
+// failure or fault.Corrupt.
 func Range(r storage.Reader, span base.Span, o RangeOptions, reserve func(bytes int) error) (RangeResult, error) {
 	rd := reader{r: r, reserveBytes: reserve}
 	switch {
@@ -49,7 +51,7 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 	}
 	sorted := o.sorted()
 	byValue := sorted && o.Sort == SortValue
-	// A limit may cut off most of the sorted keys, so read the values only of those that remain.
+	// The limit may discard most of the sorted keys, so read values only after applying it.
 	later := sorted && o.Limit > 0 && !o.KeysOnly && !byValue
 	values := byValue || !o.KeysOnly && !later
 	var res RangeResult

@@ -17,21 +17,22 @@ type reader struct {
 
 	shared []byte // backing memory for the copies that clone makes
 
-	// redo is set while an already committed transaction is replayed to recompute its result. It is
-	// that transaction's commit timestamp. Versions at this timestamp are hidden, except in the
-	// spans in redone, whose writes the replay has already passed.
+	// redo is the commit timestamp of a transaction that is being replayed to recompute its result,
+	// or 0 if there is no replay. The versions that the transaction wrote are hidden until the
+	// replay reaches the operation that wrote them. redone lists the spans of the writes replayed
+	// so far.
 	redo   base.Timestamp
 	redone []base.Span
 }
 
-// hides reports whether the version of a key at ts belongs to a write that the replay has not
-// reached yet.
+// hides reports whether a key's version at ts must be hidden from the transaction that is being
+// replayed, because a later operation of that transaction wrote it.
 func (r *reader) hides(key []byte, ts base.Timestamp) bool {
 	return r.redo != 0 && ts == r.redo && !covered(key, r.redone)
 }
 
-// redid records that the replay has passed a write, which makes that write's versions in span
-// visible.
+// redid records that the replay of a transaction has reached its write to span. Later reads then
+// see the versions that this write created.
 func (r *reader) redid(span base.Span) {
 	if r.redo != 0 {
 		r.redone = append(r.redone, span)
@@ -68,8 +69,8 @@ func (r *reader) visitPoint(key []byte, at base.Timestamp, f func(*KeyValue) boo
 }
 
 // versions returns the iterator bounds for the versions of a key at or below a timestamp. The
-// bounds are valid until the next read. upper has the same length as the prefix that all versions
-// of the key share.
+// bounds are valid until the next read. len(upper) is the length of the prefix that all versions of
+// the key share.
 func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 	r.buf = keys.AppendVersion(r.buf[:0], key, at)
 	n := len(r.buf)
@@ -78,10 +79,12 @@ func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 	return r.buf[:n:n], r.buf[n:]
 }
 
-// find returns the key suffix and the encoded value of the newest version of a key at or below a
-// timestamp, which may be a tombstone. suffix is nil if there is no such version. The version cache
-// often has the result; otherwise it takes a prefix seek, which can use a Bloom filter. If the
-// returned iterator is not nil, the caller must close it once it no longer needs suffix and value.
+// find returns the newest version of a key at or below a timestamp, which may be a tombstone. The
+// result suffix is the timestamp part of the version's physical key, or nil if there is no such
+// version. value is the encoded version.
+//
+// find tries the version cache first, and then a prefix seek, which can use a Bloom filter. If the
+// returned iterator is not nil, the caller must close it after using suffix and value.
 func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it storage.Iterator, err error) {
 	seek, upper := r.versions(key, at)
 	n, prefix := len(seek), len(upper)
@@ -227,8 +230,9 @@ func closeIter(it storage.Iterator, err *error) {
 	}
 }
 
-// get reads one key. It copies the value only if value is set, and leaves it nil otherwise. kv.Key
-// aliases the key argument. size is the length of key plus value, or 0 if the key does not exist.
+// get reads one key. If the parameter value is false, kv.Value is nil; otherwise it is a copy.
+// kv.Key aliases the key argument. size is the combined length of the key and its value, or 0 if
+// the key does not exist.
 func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, size int, err error) {
 	err = r.visitPoint(key, at, func(k *KeyValue) bool {
 		kv, size = *k, k.size()
@@ -246,9 +250,9 @@ func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, si
 // result share.
 const maxSharedBuffer = 32 << 10
 
-// clone copies a version that is valid only during a visit. It omits the value unless value is set.
-// The copies for one result share buffers, which start small and double, so that a small result
-// wastes little memory.
+// clone copies a version, so that it stays valid after the visit callback returns. kv.Value is
+// copied only if the parameter value is true. The copies for one result share buffers. These start
+// small and double in size, so that a small result wastes little memory.
 func (r *reader) clone(kv *KeyValue, value bool) KeyValue {
 	c, n := *kv, len(kv.Key)
 	size := n

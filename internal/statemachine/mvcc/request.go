@@ -9,16 +9,17 @@ import (
 )
 
 // This file deduplicates retries, so that all attempts of a request have one effect and one result
-// (K10). Every version stores the ID of the request that wrote it. An attempt therefore finds an
-// earlier one by searching the versions of the keys that it may write. If it finds one, it replays
-// the transaction on the state just before that version to recompute the result, and writes
-// nothing.
+// (K10). Every version stores the ID of the request that wrote it. An attempt can therefore detect
+// an earlier attempt by searching the versions of the keys that it may write. If it finds a version
+// with its own request ID, it writes nothing. Instead it recomputes the result, by replaying the
+// transaction on the state just before that version.
 //
-// A first attempt that changes nothing leaves no version, and a retry may safely evaluate the
-// request again: the client cannot have received the first result, or it would not have retried. A
-// retry that changes nothing is different. The client accepts its result, while the first attempt
-// may still be in flight and write something later. A retry therefore always leaves a trace: a
-// version that repeats the key's current state and carries the request ID.
+// A first attempt that changes nothing leaves no version, so a retry evaluates the request again.
+// That is safe: the client cannot have received the first result, or it would not have retried.
+//
+// A retry that changes nothing is different. The client accepts the retry's result, but the first
+// attempt may still be in flight and write something later. To prevent that, a retry always leaves
+// a trace: a version that repeats the key's current state and carries the request ID.
 
 // findEarlier searches for another attempt of the request that has taken effect. If there is one,
 // it sets up the applier to replay the transaction at that attempt's timestamp.
@@ -39,9 +40,9 @@ func (a *applier) findEarlier(txn *Txn) (err error) {
 	return err
 }
 
-// writtenKey returns the timestamp of the version of a key that the request wrote, or 0 if there is
-// none. Reading the newest version is enough, unless another request has written the key since this
-// request's first attempt.
+// writtenKey returns the timestamp at which the current request wrote key, or 0 if it did not.
+// Usually it reads only the newest version. It searches older versions only if another request has
+// written the key since the current request was created.
 func (a *applier) writtenKey(key base.Span) (base.Timestamp, error) {
 	n := &a.newest
 	*n = newest{key: key.Start}
@@ -126,8 +127,8 @@ func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at ba
 	return nil, 0, it.Error()
 }
 
-// leaveTrace records that the request was executed, by writing a trace on the first key that the
-// transaction may write.
+// leaveTrace records that the request was executed although it changed nothing. It writes an
+// unchanged version, which carries the request ID, to the first key that the transaction may write.
 func (a *applier) leaveTrace(txn *Txn) error {
 	if key := txn.FirstWrite(); key != nil {
 		return a.trace(key)

@@ -2,16 +2,16 @@ package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// RequestLog remembers the request IDs that a set of ranges has applied recently. Nearly every
-// request has only one attempt, and the log can confirm that without searching the versions for an
-// earlier attempt. That search is slow on frequently written keys, because it reads every version
-// since the request was created. Each part of a publish counts as a separate request.
+// RequestLog remembers the request IDs that a set of ranges has applied recently. For most
+// requests, the log can confirm that no earlier attempt was applied, which avoids a search of the
+// MVCC versions. That search is slow on frequently written keys, because it reads every version
+// since the request was created. A publish request is logged as one request for each timeline.Part.
 type RequestLog struct {
 	current, previous requestSet
 	forgotten         base.Timestamp // the log has every request that was applied after this timestamp
 
-	// applier is reused for all transactions of these ranges, which are applied one at a time. That
-	// avoids an allocation per transaction.
+	// applier is reused to avoid an allocation per transaction. This is safe because the ranges
+	// that share the log apply one transaction at a time.
 	applier applier
 }
 
@@ -25,8 +25,8 @@ type requestSet struct {
 // about 1.5 MB.
 var maxLoggedRequests = 1 << 15 // tests lower it
 
-// Above returns the view of the log for one range. The caller guarantees that all of the range's
-// commands with a timestamp above at are applied with that view.
+// Above returns the view of the log for one range. The view knows only about commands after the
+// timestamp `at`. The caller must use it to apply all of the range's commands after that timestamp.
 func (t *RequestLog) Above(at base.Timestamp) RangeRequestLog { return RangeRequestLog{t, at} }
 
 // RangeRequestLog is the view of a RequestLog for one range. The zero value is valid, and treats

@@ -22,17 +22,19 @@ type Write struct {
 	Key    []byte
 	Value  []byte
 	Delete bool
-	// Trace leaves the key unchanged, and only records that the request was executed (K10).
+	// Trace makes the write leave the key unchanged and only record the request ID, so that other
+	// attempts of the request can see that it was executed (K10).
 	Trace bool
 }
 
-// ApplyUpdate validates and applies an update. It returns the commit timestamp, which is that of an
-// earlier attempt if one has already taken effect.
+// ApplyUpdate validates and applies an update, and returns its commit timestamp. If an earlier
+// attempt has already taken effect, ApplyUpdate returns the timestamp of that attempt.
 //
-// An error of kind Conflict, Compacted or FutureRevision rejects the update, and all later attempts
-// too: a conflicting version is kept until the GC threshold passes the snapshot. Locked and
-// NotFound report a locked key and a closed range. Any other error is a storage failure or
-// corruption, after which the view must be discarded.
+// An error of kind Conflict, Compacted or FutureRevision rejects the update and all of its later
+// attempts. A later attempt cannot miss a conflict, because the conflicting version is kept until
+// the GC threshold passes the snapshot. An error of kind Locked means that a key is locked, and
+// NotFound means that the range is closed. Any other error is a storage failure or corruption,
+// after which the view must be discarded.
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -54,8 +56,8 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 }
 
 // alreadyApplied returns the timestamp at which an earlier attempt committed the update, or 0 if
-// none did. Checking one key is enough, because every write stores the request ID, even the delete
-// of a key that does not exist.
+// none did. Checking one key is enough, because every write stores the request ID. That includes a
+// delete of a key that does not exist.
 func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	if a.Request == (base.RequestID{}) {
 		return 0, nil
@@ -63,8 +65,8 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	return a.writtenKey(base.PointSpan(u.Writes[0].Key))
 }
 
-// admit checks an update against locks, a closed range and its read set. It returns nil if the
-// update can be applied.
+// admit returns nil if the update can be applied. That requires that none of its keys is locked,
+// that the range is not closed, and that its read set has not changed.
 func (a *applier) admit(u *Update) error {
 	if err := a.checkWritable(); err != nil {
 		return err
@@ -86,8 +88,8 @@ func (a *applier) admit(u *Update) error {
 	return nil
 }
 
-// Conflict returns the error for a transaction that read a key at snapshot, when the key has a
-// newer version at changed.
+// Conflict returns the error for a transaction that read a key which was later modified. The key
+// was read at the timestamp `snapshot` and modified at the timestamp `changed`.
 func Conflict(key []byte, changed, snapshot base.Timestamp) error {
 	return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
 		keys.UserKey(key), uint64(changed), uint64(snapshot)).

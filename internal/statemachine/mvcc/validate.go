@@ -16,10 +16,14 @@ const (
 )
 
 // Validate rejects a transaction that can never be applied, with an error of kind Invalid or
-// TooLarge. It checks for malformed operations, for nesting or size above the limits, and for a key
-// that two puts, or a put and a delete, could write in the same execution. Deletes may overlap each
-// other, and the two branches of a transaction never run together. This is etcd's duplicate key
-// rule, applied regardless of the order of the operations.
+// TooLarge. It checks for:
+//   - Malformed operations.
+//   - A nesting depth above MaxDepth, or a size above MaxOps.
+//   - A put of a key that another put or a delete in the same execution also writes.
+//
+// The last check is etcd's duplicate key rule, applied regardless of the order of the operations.
+// Deletes may overlap each other. Then and Else may write the same key, because only one of them
+// runs.
 func Validate(txn *Txn) error {
 	n := 0
 	if err := txn.validate(1, &n); err != nil {

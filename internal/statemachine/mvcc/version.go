@@ -23,11 +23,12 @@ const (
 	flagTombstone = 1 << iota
 	flagLease
 	flagRequest // a 16-byte request ID follows: client and number
-	flagKept    // the version is a trace, which repeats the previous version; see applier.trace
+	flagKept    // the version is an unchanged copy that only records a request ID; see applier.trace
 )
 
-// appendVersion appends the stored value of a live version that is committed at timestamp at. by is
-// the request that writes it, or zero. It requires kv.CreateRevision <= kv.ModRevision <= at.
+// appendVersion appends the stored value of a version that is not a tombstone. The parameter at is
+// the commit timestamp, and by is the ID of the writing request, or zero. The timestamps must
+// satisfy kv.CreateRevision <= kv.ModRevision <= at.
 func appendVersion(b []byte, kv *KeyValue, at base.Timestamp, by base.RequestID) []byte {
 	b = slices.Grow(b, 1+16+4*binary.MaxVarintLen64+len(kv.Value))
 	kept := at - kv.ModRevision

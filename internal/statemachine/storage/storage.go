@@ -9,9 +9,10 @@ type Iterator interface {
 	Last() bool
 	SeekGE(key []byte) bool
 	SeekLT(key []byte) bool
-	// SeekPrefixGE moves to the first key at or after key that has the same prefix (see
-	// keys.Split). It may use a Bloom filter. key must lie within the iterator's bounds. Only Next
-	// may follow it, and only within that prefix.
+	// SeekPrefixGE moves to the first key that is at or after the argument and shares the
+	// argument's prefix (see keys.Split). It may use a Bloom filter. The argument must lie within
+	// the iterator's bounds. Afterwards the iterator may be moved only with Next, and only within
+	// that prefix.
 	SeekPrefixGE(key []byte) bool
 	Next() bool
 	Prev() bool
@@ -34,20 +35,21 @@ type Reader interface {
 	NewIter(lower, upper []byte) (Iterator, error)
 }
 
-// VersionCache is an optional interface of a Reader. It caches the first physical key under a
-// prefix, called the head, which for an MVCC key is its newest version. A hit saves a seek.
+// VersionCache is an optional interface of a Reader that caches the newest version of MVCC keys, so
+// that a read can skip a seek. All versions of a key share a prefix. The newest version is the
+// first physical key with that prefix, and is called the head.
 type VersionCache interface {
-	// Head returns the suffix and the value of the first key under prefix. Both are shared and must
-	// not be modified. On a cache miss ok is false, and the caller can pass t to Learn after it has
-	// read the key from the store.
+	// Head returns the cached first key under prefix, as the rest of that key (suffix) and its
+	// value. Both slices are shared and must not be modified. On a cache miss, ok is false. The
+	// caller can then read the key from the store and pass it to Learn, together with the ticket t.
 	Head(prefix []byte) (suffix, value []byte, t HeadTicket, ok bool)
-	// Learn offers the cache the first key under prefix. The read that found it must have started
-	// after Head returned t.
+	// Learn offers the cache the first key under prefix, which the caller has read from the store.
+	// That read must have started after Head returned the ticket t.
 	Learn(t HeadTicket, prefix, suffix, value []byte)
 }
 
-// Forgetter is an optional interface of a View that has a VersionCache. The cache must be
-// invalidated wherever keys were stored without going through the view.
+// Forgetter is an optional interface of a View that has a VersionCache. Code that stores keys
+// without going through the view must call Forget, because the cache does not see those writes.
 type Forgetter interface {
 	// Forget invalidates the cache entries of all prefixes that have keys in [lower, upper).
 	Forget(lower, upper []byte)

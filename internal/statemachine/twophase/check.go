@@ -7,12 +7,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Check validates the read set of a transaction: no key in Reads may have a version after Snapshot
-// and up to At. It returns no data. It fails with Conflict if there is such a version, and with
-// Compacted if the snapshot is below the GC threshold.
+// Check validates the read set of a transaction: no key in Reads may have a version in the interval
+// (Snapshot, At]. The check returns no data. It fails with Conflict if there is such a version, and
+// with Compacted if Snapshot is below the GC threshold.
 //
-// Tombstones count as versions. A conflict is final for the request, so a delayed attempt with a
-// later commit timestamp must find it too, even if the key has been deleted again by then.
+// Tombstones count as versions. This matters for a key that was created after the snapshot and then
+// deleted again. If one attempt has reported a conflict on that key, a delayed attempt of the same
+// request must report it too.
 type Check struct {
 	Reads        []base.Span
 	Snapshot, At base.Timestamp
@@ -21,9 +22,9 @@ type Check struct {
 // Queries returns the two reads that validate a span of one range. The caller runs them at c.At and
 // passes the results to Verify. The second read fails if the snapshot is below the GC threshold.
 //
-// legacy is for clusters below command.ChangedLevel, whose nodes cannot search for tombstones. The
-// reads then compare the keys at both timestamps, which misses a key that was created and deleted
-// in between.
+// Set legacy if the cluster's feature level is below command.ChangedLevel, where nodes cannot
+// search for tombstones. The reads then compare the keys at c.Snapshot with the keys at c.At. That
+// comparison misses a key that was created and deleted in between.
 func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
 	if legacy {

@@ -15,18 +15,20 @@ import (
 // may arrive in any order, or not at all.
 type Message struct {
 	// Body is one of the following:
-	//   - *Prewrite or *Probe, sent to the range that holds the part's anchor key.
-	//   - *Outcome, sent to every range that holds one of its spans, starting with the range that
-	//     holds the anchor. Only that range receives the anchor, and its response is the response
-	//     to the message.
+	//   - *Prewrite or *Probe. It is sent to the range that holds its anchor key, under which the
+	//     transaction record is stored.
+	//   - *Outcome. It is sent to every range that holds one of its spans, starting with the range
+	//     that holds the anchor key. Only that first range receives Outcome.Anchor, and only its
+	//     response is passed to HandleResponse.
 	//   - *Check, which any node can execute.
 	Body any
-	// Decides marks an outcome that is only a proposal to the primary record. If the record already
-	// holds the opposite outcome, the host must not forward the proposal to further ranges.
+	// Decides is set if Body proposes an outcome (commit or abort) to the primary transaction
+	// record. If that record already holds the opposite outcome, the sender must not forward the
+	// proposal to further ranges.
 	//
-	// Any other outcome is already decided and must reach every range of a part that was split,
-	// whatever the first range responds: that range may have resolved the attempt earlier and
-	// deleted its record.
+	// If Decides is not set, the outcome is final. After a split, the sender must then forward it
+	// to all ranges that hold its spans, regardless of the first range's response. The first range
+	// may have resolved the attempt earlier and deleted its record.
 	Decides bool
 	// Lazy is set if the client already has its result, so the message may be delayed for batching.
 	Lazy bool
@@ -38,10 +40,10 @@ type Message struct {
 type step uint8
 
 const (
-	preparing step = iota // waiting for the prewrites; in a Recovery, for the probe of the primary
-	checking              // validating the read set; in a Recovery, probing the other parts
+	preparing step = iota // waiting for the prewrites; a Recovery waits for the primary's record
+	checking              // validating the read set; a Recovery waits for the other ranges' records
 	deciding              // waiting for the primary to record the outcome
-	resolving             // waiting for all parts to apply the outcome
+	resolving             // waiting for all participating ranges to apply the outcome
 	ended
 )
 
@@ -53,30 +55,33 @@ type Verdict struct {
 	Ambiguous bool           // the attempt may have committed, or may still commit
 }
 
-// Coordinator runs one attempt of a Percolator-style two-phase commit, for a transaction that
-// writes to several ranges or reads from ranges that it does not write.
+// Coordinator runs one attempt of a Percolator-style two-phase commit. It is used for a transaction
+// that writes to several ranges, or that reads from a range to which it does not write.
 //
-// It sends a Prewrite to each part. The commit timestamp is the highest timestamp among the
-// responses. If the transaction writes every key that it read, the attempt is a parallel commit: it
-// is committed as soon as all parts are prepared, and a Recovery that finds them all prepared
-// commits it too. Otherwise the coordinator validates the remaining reads at the commit timestamp,
-// and the primary record decides the outcome.
+// The coordinator sends a Prewrite to each range that the transaction writes. The commit timestamp
+// is the highest timestamp among the responses.
+//
+// If the transaction writes every key that it read, the attempt is a parallel commit. It is then
+// committed as soon as all prewrites have succeeded, and a Recovery that finds them all also
+// commits it. Otherwise the coordinator validates the remaining reads at the commit timestamp, and
+// the primary's transaction record decides the outcome.
 type Coordinator struct {
 	outcome
 	prewrites []Prewrite
 	check     Check
 	missing   int // prewrites that have not been acknowledged
 	// mayCommit is set if a recovery or a duplicated message can commit the attempt without this
-	// coordinator noticing. The primary record may be deleted after such a commit, which looks the
-	// same as an abort, so the verdict of a failed attempt is then ambiguous.
+	// coordinator noticing. After such a commit the primary's transaction record may be deleted,
+	// and a missing record looks like an abort. If mayCommit is set, a failed attempt is therefore
+	// reported as ambiguous.
 	mayCommit  bool
 	abortCause error // why the coordinator aborts the attempt
 	verdict    *Verdict
 }
 
-// NewCoordinator returns the coordinator of one attempt. writes and items each have one list per
-// range; writes are sorted by key, and items by partition. reads are the spans that the client read
-// at snapshot.
+// NewCoordinator returns the coordinator of one commit attempt. writes holds one list of key writes
+// per range, sorted by key. items holds one list of event operations per range, sorted by
+// partition. reads holds the spans that the client read at the snapshot timestamp.
 func NewCoordinator(
 	id base.Attempt, snapshot base.Timestamp, reads []base.Span, writes [][]mvcc.Write, items [][]timeline.Item,
 ) *Coordinator {
@@ -128,7 +133,8 @@ func (c *Coordinator) addToCheck(span base.Span) {
 	}
 }
 
-// Begin returns the first messages to send: one Prewrite for each part.
+// Begin returns the first messages to send: one Prewrite for each range that the transaction
+// writes.
 func (c *Coordinator) Begin() (send []Message) {
 	for i := range c.prewrites {
 		send = append(send, Message{Body: &c.prewrites[i], part: i})
@@ -140,8 +146,8 @@ func (c *Coordinator) Begin() (send []Message) {
 // never changes, but the coordinator may still have messages to send.
 func (c *Coordinator) Verdict() *Verdict { return c.verdict }
 
-// Ended reports whether the coordinator is finished, apart from the last message, which lets the
-// primary delete its record.
+// Ended reports whether the coordinator has finished. One cleanup message, which deletes the
+// primary's transaction record, may still be outstanding.
 func (c *Coordinator) Ended() bool { return c.step == ended }
 
 // HandleResponse processes the response to a message and returns the messages to send next. err is
@@ -175,9 +181,9 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// reportIfEnded sets the verdict of a failed attempt once the coordinator has ended, and returns
-// send unchanged. Waiting until the locks are released keeps the next attempt from running into
-// them.
+// reportIfEnded sets the verdict of a failed attempt, but only if the coordinator has finished
+// releasing the attempt's locks. Reporting earlier would make the next attempt run into those
+// locks. The messages in send are returned unchanged.
 func (c *Coordinator) reportIfEnded(send []Message) []Message {
 	if c.step == ended {
 		c.setVerdict(Verdict{Cause: c.abortCause, Ambiguous: c.mayCommit})
@@ -193,7 +199,7 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 		return c.abort(err)
 	case a.Done:
 		if c.setVerdict(Verdict{Committed: a.At}); len(c.parts) == 1 {
-			c.step = ended // no part is prepared, so there is nothing to clean up
+			c.step = ended // no range holds locks of this attempt, so there is nothing to clean up
 			return nil
 		}
 		return c.abort(nil)
@@ -216,9 +222,9 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	return []Message{{Body: &c.check, step: checking}}
 }
 
-// handleRejection aborts an attempt after a range has definitely rejected one of its parts. That
-// part will never be prepared, so no recovery can commit the attempt. The primary therefore does
-// not have to decide, and the rejecting range has nothing to undo.
+// handleRejection aborts an attempt after a range has definitely rejected its prewrite. That
+// prewrite will never succeed, so no recovery can commit the attempt. The primary therefore does
+// not have to decide the outcome, and the rejecting range has nothing to undo.
 func (c *Coordinator) handleRejection(part int, cause error) []Message {
 	c.abortCause, c.mayCommit = cause, false
 	if Final(cause) {
@@ -227,7 +233,8 @@ func (c *Coordinator) handleRejection(part int, cause error) []Message {
 	return c.reportIfEnded(c.conclude(0, part))
 }
 
-// abort asks the primary to abort the attempt. This has no effect if a recovery has committed it.
+// abort asks the primary to abort the attempt. This has no effect if a recovery has already
+// committed the attempt.
 func (c *Coordinator) abort(cause error) []Message {
 	c.abortCause = cause
 	return c.decide(0)
@@ -274,8 +281,10 @@ func (c *Coordinator) setVerdict(v Verdict) {
 }
 
 // Final reports whether a rejection applies to every attempt of the request. A range returns such
-// an error only after it has searched for earlier attempts. A deleted range cannot search, so
-// NotFound is final only if it comes from a range, which then puts its ID into the error.
+// an error only after it has checked that no earlier attempt took effect.
+//
+// NotFound is final only if it carries a range ID, which shows that an existing range returned it.
+// Without an ID, the range has been deleted and could not make that check.
 func Final(cause error) bool {
 	switch fault.KindOf(cause) {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
@@ -286,15 +295,16 @@ func Final(cause error) bool {
 	return false
 }
 
-// outcome is the second phase of the commit, shared by Coordinator and Recovery. First the primary
-// record decides. Then all other parts are resolved. Finally, if the attempt committed, the primary
-// record is deleted.
+// outcome runs the second phase of the commit, for both Coordinator and Recovery:
+//  1. The primary range records the decision to commit or abort.
+//  2. All other ranges resolve their locks.
+//  3. If the attempt committed, the primary deletes its transaction record.
 type outcome struct {
 	id          base.Attempt
 	parts       []Part
 	at          base.Timestamp // the commit timestamp; 0 means abort
 	step        step
-	pending     int // parts that have not acknowledged the outcome
+	pending     int // number of participating ranges that have not acknowledged the outcome
 	unconfirmed bool
 }
 
@@ -304,7 +314,7 @@ func (o *outcome) decide(at base.Timestamp) []Message {
 	return []Message{o.message(0)}
 }
 
-// message returns the message that delivers the outcome to a part.
+// message returns the message that instructs the range of o.parts[part] to commit or abort.
 func (o *outcome) message(part int) Message {
 	p := o.parts[part]
 	hull := base.Span{Start: p.First, End: base.PointSpan(p.Last).End}
@@ -316,9 +326,10 @@ func (o *outcome) message(part int) Message {
 	}
 }
 
-// decidedAs continues with the outcome that the primary has recorded. If that differs from the
-// proposed outcome, the primary part is resolved again: the proposal was not forwarded to ranges
-// that were split off from the primary's range.
+// decidedAs sends the participants the outcome that the primary has recorded. Normally the
+// primary's own keys are already resolved, and are skipped. If the primary overruled the proposed
+// outcome, they are included. Some of those keys may have moved to other ranges in a split, and an
+// overruled proposal is not forwarded there.
 func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	if (at != 0) != (o.at != 0) {
 		return o.conclude(at, noPart)
@@ -332,7 +343,7 @@ const (
 	primary = 0
 )
 
-// conclude sends the decided outcome to all parts except one.
+// conclude sends the decided outcome to the ranges of all parts, skipping the part at index except.
 func (o *outcome) conclude(at base.Timestamp, except int) (send []Message) {
 	o.step, o.at = resolving, at
 	for i := range o.parts {
@@ -346,7 +357,8 @@ func (o *outcome) conclude(at base.Timestamp, except int) (send []Message) {
 	return send
 }
 
-// handleResolved counts a part that has applied the outcome, or has failed to respond.
+// handleResolved records that one participating range has applied the outcome, or has failed to
+// respond.
 func (o *outcome) handleResolved(err error) []Message {
 	o.unconfirmed = o.unconfirmed || err != nil
 	if o.pending--; o.pending > 0 {
@@ -355,9 +367,9 @@ func (o *outcome) handleResolved(err error) []Message {
 	return o.releaseRecord()
 }
 
-// releaseRecord ends the attempt. If it committed, the returned message lets the primary delete its
-// record. The record is kept if a part has not acknowledged the outcome, because recovery will need
-// it to resolve that part.
+// releaseRecord ends the attempt. If the attempt committed, releaseRecord returns a message that
+// deletes the primary's transaction record. The record is kept if a range has not acknowledged the
+// commit, because a recovery will need the record to resolve that range's locks.
 func (o *outcome) releaseRecord() []Message {
 	o.step = ended
 	if o.at == 0 || o.unconfirmed {

@@ -5,15 +5,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// This file contains decisions that belong to the host of a Coordinator or Recovery, which is
-// package txn. They are defined here so that the randomized test (TestWalk) runs the same code.
+// This file contains helpers for package txn, which sends the messages of a Coordinator or a
+// Recovery. They are defined here so that the randomized test (TestWalk) runs the same code.
 
-// Gone reports whether an error means that no range holds the keys any more. A range that still
-// exists puts its ID into its errors.
+// Gone reports whether err means that the range for the requested keys has been deleted. Such an
+// error is a NotFound without a range ID; an existing range always puts its ID into its errors.
 func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
 
-// ResponseOf extracts the response to one message from the result of its command. A deleted range
-// counts as having aborted the attempt.
+// ResponseOf extracts the single response from the result of a two-phase commit command. If the
+// range has been deleted, ResponseOf reports the commit attempt as aborted.
 func ResponseOf(responses []Response, err error) (Response, error) {
 	switch {
 	case Gone(err):
@@ -27,7 +27,8 @@ func ResponseOf(responses []Response, err error) (Response, error) {
 	return responses[0], nil
 }
 
-// First returns the key whose range receives the outcome next.
+// First returns the key by which the outcome is routed to the next range: Anchor if it is set, and
+// otherwise the start of the first span.
 func (o *Outcome) First() []byte {
 	if o.Anchor != nil {
 		return o.Anchor
@@ -35,7 +36,9 @@ func (o *Outcome) First() []byte {
 	return o.Spans[0].Start
 }
 
-// Within returns the outcome for the range that holds First, and the spans that follow that range.
+// Within divides the outcome at the end of the span `in`, which must be the span of the range that
+// holds o.First(). own is the outcome to send to that range. rest holds the spans that lie in later
+// ranges.
 func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 	own = *o
 	own.Spans = nil
@@ -49,8 +52,9 @@ func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 	return own, rest
 }
 
-// Next returns the outcome for the remaining spans after a range has responded. It returns false if
-// no span remains, or if the outcome was a proposal that the primary record overruled.
+// Next returns the outcome to forward to the remaining spans, after one range has responded. It
+// returns false if no span remains. It also returns false if o was only a proposal, and the
+// primary's transaction record holds the opposite outcome.
 func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, bool) {
 	next := *o
 	next.Anchor, next.Spans = nil, rest

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// MaxLocks is the maximum number of locks in one range. A prewrite that would exceed it is rejected
-// as Busy, and can be retried after other transactions have finished.
+// MaxLocks is the maximum number of locks in one range. A prewrite that would exceed this limit is
+// rejected as Busy, and can be retried after other transactions have finished.
 const MaxLocks = 1 << 16
 
 // Range is the state of the range to which a two-phase commit command is applied.
@@ -26,12 +26,13 @@ type Range struct {
 	Locks         *uint64           // number of key locks and event intent records in the range
 	Policy        *base.TopicPolicy // policy of the range's topic; nil if the range holds keys
 	Ended         []timeline.Ended  // output: the effects of resolved transactions on events
-	TxnTable      *TxnTable         // the replica's index of attempts; may be nil
+	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
 }
 
-// Apply prepares a part. The order of its checks matters. A rejection that is final for the request
-// may be returned only after the check for locks, because a lock may belong to another attempt of
-// the same request that will still commit.
+// Apply executes the prewrite: it validates and locks the transaction's writes in this range.
+//
+// The check for locks must come before any check that can reject the request permanently. A lock
+// may belong to another attempt of the same request, and that attempt may still commit.
 func (p *Prewrite) Apply(r *Range) (Response, error) {
 	part := p.Part()
 	if err := p.check(r.Policy != nil, part.First); err != nil {
@@ -90,18 +91,18 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	return r.write(part.First, p.Attempt, rec)
 }
 
-// onePhase reports whether the part is the whole transaction and contains events, so that the
-// prewrite can commit it immediately. A transaction on the keys of one range needs no Prewrite at
-// all.
+// onePhase reports whether the prewrite can commit immediately, because the whole transaction
+// consists of event operations in this range. Key writes never qualify: a transaction on the keys
+// of one range is sent as an mvcc.Update instead of a Prewrite.
 func (p *Prewrite) onePhase() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
 
-// contents is the write set of a part: either keys or event operations.
+// contents is a transaction's write set in one range: either keys or event operations.
 type contents interface {
 	// alreadyApplied returns the commit timestamp of an earlier attempt of the request, or 0 if
 	// none took effect.
 	alreadyApplied(*Range) (base.Timestamp, error)
-	// lock validates the part and locks everything that it changes. It returns the number of lock
-	// records written, or an error that rejects the part.
+	// lock validates the write set and locks everything that it changes. It returns the number of
+	// lock records written, or an error that rejects the prewrite.
 	lock(r *Range, by base.Holder) (uint64, error)
 }
 
@@ -136,7 +137,7 @@ func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 	return p.Mark(by)
 }
 
-// check rejects a malformed part. A correct coordinator never sends one.
+// check rejects a malformed prewrite. A correct coordinator never sends one.
 func (p *Prewrite) check(partitions bool, anchor []byte) error {
 	if partitions != (len(p.Items) > 0) {
 		return fault.New(fault.Invalid, "a prewrite does not match its range: a topic's range requires event "+
@@ -161,20 +162,22 @@ func (p *Prewrite) check(partitions bool, anchor []byte) error {
 	return nil
 }
 
-// write stores the transaction record of a part and returns it as the response.
+// write stores an attempt's transaction record under the anchor key, and returns the record as the
+// response.
 func (r *Range) write(anchor []byte, of base.Attempt, rec Record) (Response, error) {
 	r.TxnTable.record(of, anchor, &rec)
 	return Response{Record: rec}, r.View.Set(recordKey(anchor, of), appendRecord(nil, &rec))
 }
 
-// drop deletes the transaction record of a part.
+// drop deletes the transaction record that an attempt has under the anchor key.
 func (r *Range) drop(anchor []byte, of base.Attempt) error {
 	r.TxnTable.record(of, anchor, &Record{})
 	return r.View.Delete(recordKey(anchor, of))
 }
 
-// abortMissingPart reports a part that has no record as aborted. Unless the attempt has expired, it
-// also stores an abort record, so that a delayed prewrite cannot prepare the part afterwards.
+// abortMissingPart handles an attempt that has no transaction record under the anchor key, by
+// reporting it as aborted. It also stores an abort record, so that a delayed prewrite is rejected.
+// An expired attempt needs no such record, because its prewrites are rejected anyway.
 func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
 	if r.Clock > of.Expires {
@@ -183,8 +186,8 @@ func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, erro
 	return r.write(anchor, of, rec)
 }
 
-// Apply returns the transaction record of a part. If there is none, it aborts the part, so that it
-// can never be prepared.
+// Apply returns the attempt's transaction record in this range. If there is no record, Apply aborts
+// the attempt here, so that its prewrite can no longer succeed.
 func (q *Probe) Apply(r *Range) (Response, error) {
 	rec, err := read(r.View, q.Anchor, q.Attempt)
 	if err == nil && rec.State == 0 {
@@ -193,8 +196,8 @@ func (q *Probe) Apply(r *Range) (Response, error) {
 	return Response{Record: rec}, err
 }
 
-// Inspect returns the transaction record of the part, or a zero Record if there is none. Unlike
-// Apply it changes nothing, so the part may still be prepared later.
+// Inspect returns the attempt's transaction record in this range, or a zero Record if there is
+// none. Unlike Apply, Inspect changes nothing, so the attempt's prewrite may still succeed later.
 func (q *Probe) Inspect(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
 
 // Apply applies each outcome to the range, and returns one response for each.
@@ -243,7 +246,8 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 	}
 	switch {
 	case rec.State == Committed && (!rec.Primary || o.Last):
-		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt) // the new versions carry the request ID
+		// Retries do not need the record, because the new versions carry the request ID.
+		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt)
 	case was.State == rec.State:
 		return Response{Record: rec}, nil
 	}
@@ -299,9 +303,9 @@ func (*Sweep) Apply(r *Range) error {
 	return err
 }
 
-// Apply reports, in Response.Left, whether transactions still depend on the range: it has locks, or
-// a record from which other ranges learn an outcome. The caller has already marked the range as
-// closed.
+// Apply sets Response.InUse if transactions still depend on the range. That is the case if the
+// range has locks, or has a transaction record from which other ranges may need to learn an
+// outcome. The caller has already marked the range as closed.
 func (*Close) Apply(r *Range) (Response, error) {
 	a := Response{InUse: *r.Locks > 0}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {

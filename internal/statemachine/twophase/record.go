@@ -11,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// recordKey returns the storage key of a part's transaction record. It is derived from the part's
-// anchor key, so that after a split the record is in the same range as that key.
+// recordKey returns the storage key of an attempt's transaction record. It is derived from the
+// anchor, the lowest key that the attempt writes in the range. After a split, the record therefore
+// stays in the same range as the anchor.
 func recordKey(anchor []byte, of base.Attempt) []byte {
 	return codec.AppendAttempt(keys.AppendPrefix(nil, keys.FamilyTxn, anchor), of)
 }
@@ -42,14 +43,15 @@ func decodeRecord(b []byte) (r Record, err error) {
 	return r, d.End("a transaction record")
 }
 
-// AppendParts appends the parts of an attempt.
+// AppendParts appends the encoding of a transaction's participant list to b.
 func AppendParts(b []byte, parts []Part) []byte {
 	return codec.AppendList(b, parts, func(b []byte, p *Part) []byte {
 		return codec.AppendBytes(codec.AppendBytes(b, p.First), p.Last)
 	})
 }
 
-// ReadParts reads the parts of an attempt, which alias the Reader's input.
+// ReadParts decodes a transaction's participant list. The keys in the result alias the Reader's
+// input.
 func ReadParts(r *codec.Reader) []Part {
 	n := r.Count(2)
 	if n == 0 {
@@ -64,7 +66,8 @@ func ReadParts(r *codec.Reader) []Part {
 	return parts
 }
 
-// read returns the transaction record of a part, or a zero Record if there is none.
+// read returns the transaction record that an attempt has under the anchor key, or a zero Record if
+// there is none.
 func read(r storage.Reader, anchor []byte, of base.Attempt) (Record, error) {
 	value, ok, err := r.Get(recordKey(anchor, of))
 	if err != nil || !ok {

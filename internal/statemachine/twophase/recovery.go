@@ -4,7 +4,8 @@ import "github.com/almanacdb/almanac/internal/core/base"
 
 // Recovery commits or aborts an attempt whose coordinator is unresponsive. Any number of nodes may
 // recover the same attempt concurrently, and the coordinator may still be alive. This is safe
-// because the primary record changes state only once, and all of them follow that record.
+// because the primary's transaction record is decided only once, and every node follows that
+// decision.
 type Recovery struct {
 	outcome
 	from         Part // the part whose lock triggered the recovery
@@ -56,9 +57,9 @@ func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// handlePrimary continues from the state of the primary record. If the outcome is already decided,
-// it is sent to all parts, including the primary part: ranges that were split off from the
-// primary's range may not have received it.
+// handlePrimary chooses the next step from the state of the primary's transaction record. If the
+// outcome is already decided, it is sent to all participants. That includes the primary itself,
+// because a range that was split off from the primary's range may not have received the outcome.
 func (r *Recovery) handlePrimary(a Response) []Message {
 	if r.parts = a.Parts; len(r.parts) == 0 { // the primary was never prepared
 		r.parts = []Part{r.from}
@@ -81,8 +82,8 @@ func (r *Recovery) handlePrimary(a Response) []Message {
 	return send
 }
 
-// handleSecondary processes the record of a part other than the primary, during the recovery of a
-// parallel commit. The attempt is committed if all of its parts are prepared.
+// handleSecondary processes the transaction record of a range other than the primary, during the
+// recovery of a parallel commit. The attempt is committed if its prewrites succeeded in all ranges.
 func (r *Recovery) handleSecondary(a Response) []Message {
 	switch a.State {
 	case Prepared:

@@ -1,13 +1,14 @@
 // Package twophase implements Percolator-style two-phase commit, with a parallel-commit fast path,
 // for transactions that span several ranges.
 //
-// In the first phase, each range that the transaction writes prepares its part by validating and
-// locking the keys (Prewrite). In the second phase, the range with the lowest key, the primary,
-// records the outcome, and the other ranges then resolve their locks accordingly (Resolve).
+// In the first phase (Prewrite), each participating range validates and locks the keys that the
+// transaction writes there. The range with the lowest written key is the primary. In the second
+// phase (Resolve), the primary records the outcome, and the other ranges then resolve their locks
+// accordingly.
 //
-// The package contains the commands as a range applies them, the records that it stores, and the
-// Coordinator and Recovery state machines. It is deterministic and does no I/O of its own: package
-// txn sends the messages. DESIGN.md explains the protocol.
+// The package contains the commands that a range applies, the records that a range stores, and the
+// Coordinator and Recovery state machines. The package is deterministic and does no I/O of its own:
+// package txn sends the messages. DESIGN.md explains the protocol.
 package twophase
 
 import (
@@ -17,33 +18,36 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Part describes the writes of a commit attempt in one range by their lowest and highest logical
-// key. The lowest key is the part's anchor, under which the range stores the part's transaction
-// record. The part with the lowest anchor is the primary.
+// Part is the portion of a commit attempt that one range handles. First and Last are the lowest and
+// the highest logical key that the attempt writes there. First is called the anchor: the range
+// stores the part's transaction record under that key. The part with the lowest anchor is the
+// primary.
 type Part struct{ First, Last []byte }
 
-// Prewrite is the first phase of the commit for one part. It locks the keys that the part writes
-// or, in a topic, marks the events that it changes. A part contains either keys or events, as a
-// range does. The timestamp of the command is the lowest at which the attempt may commit.
+// Prewrite is the first phase of a two-phase commit in one range. In a keyspace's range, it locks
+// the keys that the transaction writes. In a topic's range, it locks the events that the
+// transaction changes. The attempt may commit only at or above the timestamp of the Prewrite
+// command.
 type Prewrite struct {
 	Attempt  base.Attempt
-	Primary  []byte         // anchor key of the primary part
+	Primary  []byte         // key under which the primary stores its transaction record
 	Snapshot base.Timestamp // the client's read timestamp; 0 if it read nothing
-	// Reads are the keys of the read set that this part also writes. The coordinator validates the
-	// rest of the read set later, with a Check.
+	// Reads lists the keys in Writes that the transaction has also read. The coordinator validates
+	// the rest of the read set later, with a Check.
 	Reads  []base.Span
 	Writes []mvcc.Write    // sorted by key
 	Items  []timeline.Item // sorted by partition
-	// Implicit selects a parallel commit: the attempt is committed as soon as all parts are
-	// prepared. It is set only on the primary.
+	// Implicit selects a parallel commit: the attempt is committed as soon as all of its prewrites
+	// have succeeded. Implicit is set only in the primary's prewrite.
 	Implicit bool
-	Parts    []Part // all parts, starting with the primary; set only on the primary
+	Parts    []Part // all participants, starting with the primary; set only in the primary's prewrite
 }
 
-// Anchor returns the lowest key of the part, under which its transaction record is stored.
+// Anchor returns the lowest key that the prewrite locks. The range stores the transaction record
+// under this key.
 func (p *Prewrite) Anchor() []byte { return p.Part().First }
 
-// Part returns the lowest and the highest logical key of the part.
+// Part returns the lowest and the highest logical key that the prewrite locks.
 func (p *Prewrite) Part() Part {
 	if n := len(p.Items); n > 0 {
 		return Part{First: keys.Partition(p.Items[0].Partition), Last: keys.Partition(p.Items[n-1].Partition)}
@@ -51,7 +55,7 @@ func (p *Prewrite) Part() Part {
 	return Part{First: p.Writes[0].Key, Last: p.Writes[len(p.Writes)-1].Key}
 }
 
-// Size returns the approximate number of bytes that the part writes.
+// Size returns the approximate size of the prewrite's keys, values and event payloads, in bytes.
 func (p *Prewrite) Size() (n int) {
 	for i := range p.Writes {
 		n += len(p.Writes[i].Key) + len(p.Writes[i].Value)
@@ -71,16 +75,16 @@ type Resolve struct{ Outcomes []Outcome }
 // Outcome is the decision to commit or abort an attempt.
 type Outcome struct {
 	Attempt base.Attempt
-	// Anchor locates the transaction record of the part in this range. It is nil if the range holds
-	// only locks of the attempt, which happens after a split.
+	// Anchor is the key under which this range stores the attempt's transaction record. It is nil
+	// if the range has locks of the attempt but no record, which can happen after a split.
 	Anchor    []byte
 	Committed base.Timestamp // the commit timestamp; 0 means abort
 	Spans     []base.Span    // where the range may hold locks of the attempt
-	Last      bool           // all parts are resolved, so the primary record can be deleted
+	Last      bool           // all ranges have resolved their locks, so the primary can delete its record
 }
 
-// Probe requests the transaction record of a part. If there is none, the probe aborts the part, so
-// that the attempt can no longer be prepared there.
+// Probe requests an attempt's transaction record from one range. If there is no record, the probe
+// aborts the attempt in that range, so that a delayed prewrite cannot succeed there.
 type Probe struct {
 	Attempt base.Attempt
 	Anchor  []byte
@@ -90,8 +94,8 @@ type Probe struct {
 // prewrites, and a prewrite of an expired attempt is rejected anyway.
 type Sweep struct{}
 
-// Close makes a range, and any range later split off from it, reject new writes permanently. Parts
-// that are already prepared there can still be resolved.
+// Close makes a range reject new writes permanently. Ranges that are later split off from it are
+// closed too. Transactions that already hold locks in the range can still commit or abort.
 type Close struct{}
 
 // State is the state of a transaction record. The values are stored on disk and must never be
@@ -104,25 +108,26 @@ const (
 	Aborted
 )
 
-// Record is the transaction record that a range stores for one part of an attempt.
+// Record is the transaction record that a participating range stores for a commit attempt.
 type Record struct {
 	State    State
 	At       base.Timestamp // the prewrite timestamp if prepared; the commit timestamp if committed
 	Primary  bool
 	Implicit bool   // the attempt is a parallel commit; see Prewrite.Implicit
-	Parts    []Part // all parts of the attempt; set only on the primary
+	Parts    []Part // all participants of the attempt; set only on the primary
 }
 
 // Response is a range's response to a Prewrite, a Probe, a Close, or one outcome of a Resolve.
 type Response struct {
-	// Record is the part's record after the command. Its state is also Aborted if a prewrite
-	// arrived after the attempt had expired.
+	// Record is the transaction record after the command. If a prewrite arrives after its attempt
+	// has expired, no record is stored, but State is reported as Aborted.
 	Record
-	// Done is set after a Prewrite if the request has taken effect at timestamp At, either through
-	// an earlier attempt or through a one-phase commit. The part is then not prepared.
+	// Done is set after a Prewrite if the request has already committed, at the timestamp At.
+	// Either an earlier attempt committed it, or this prewrite was a one-phase commit. The prewrite
+	// then leaves no locks.
 	Done bool
-	// NeverPrepared is set by the host after a failed Prewrite if the part is not prepared and no
-	// message that could still prepare it is in flight.
+	// NeverPrepared is set by the sender of a failed Prewrite, not by the range. It means that the
+	// prewrite has not taken effect, and that no copy of it is still in flight.
 	NeverPrepared bool
 	InUse         bool // after a Close: transactions still depend on the range
 }

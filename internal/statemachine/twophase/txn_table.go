@@ -11,15 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// TxnTable is a replica's in-memory index of the transaction attempts in its range: those that hold
-// locks there, and those whose primary record other ranges may still need. Applying a command keeps
-// the table up to date, and Rebuild reads it from the state store after a restart, a split or a
-// snapshot. The result of a command never depends on the table.
+// TxnTable is a replica's in-memory index of the transaction attempts in its range. It lists an
+// attempt if the attempt holds locks in the range, or if the range stores a primary record that
+// other ranges may still need.
+//
+// Applying a command keeps the table up to date. Rebuild reloads it from the state store after a
+// restart, a split or a snapshot. The result of a command never depends on the table.
 type TxnTable struct {
 	entries map[base.Attempt]*txnEntry
 	lowest  base.Timestamp // cached minimum timestamp of all locks; 0 if it must be recomputed
-	// nextSweep is the earliest expiry of an aborted attempt, after which a Sweep can delete its
-	// record. It is 0 if there is no such record.
+	// nextSweep is the earliest time at which an abort record expires, so that a Sweep command can
+	// delete it. nextSweep is 0 if the range has no abort records.
 	nextSweep base.Timestamp
 }
 
@@ -73,8 +75,8 @@ func (b *TxnTable) dropIfUnused(h *txnEntry) {
 	}
 }
 
-// record updates the table after the transaction record of a part has changed. A record with a zero
-// State means that the record was deleted.
+// record updates the table after a transaction record has changed. If rec.State is zero, the record
+// was deleted.
 func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	if b == nil {
 		return
@@ -108,9 +110,9 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	return visit(r, span, b.record)
 }
 
-// PreparedBefore returns the attempts that were prepared in this range before a timestamp, oldest
-// first. A holder without a Key has no locks left here, but its primary record still has to be
-// cleaned up.
+// PreparedBefore returns the attempts that were prepared in this range before the given timestamp,
+// oldest first. If an entry's Key is nil, the attempt has no locks left in the range, but its
+// primary record still has to be deleted.
 func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.entries) {
@@ -124,9 +126,10 @@ func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	return old
 }
 
-// ClosedTimestamp returns the range's closed timestamp: nothing will be written at or below it any
-// more. last is the highest timestamp that the range has applied. The result is lower if the range
-// has locks, because their transactions may still commit at the timestamp of the lock.
+// ClosedTimestamp returns the range's closed timestamp, at or below which no further write will
+// commit. The parameter last is the highest timestamp that the range has applied. The result is at
+// most last, and is below the timestamp of every lock, because a lock's transaction may still
+// commit at that timestamp.
 func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
 	if b.lowest == 0 {
 		b.lowest = base.MaxTimestamp
@@ -139,8 +142,8 @@ func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
 	return min(last, b.lowest-1)
 }
 
-// resetSweep clears nextSweep. The Sweep command then reports the abort records that it keeps,
-// which recomputes the value.
+// resetSweep clears nextSweep at the start of a Sweep command. The command then passes each
+// remaining abort record to TxnTable.record, which recomputes nextSweep.
 func (b *TxnTable) resetSweep() {
 	if b != nil {
 		b.nextSweep = 0
@@ -153,12 +156,13 @@ func (b *TxnTable) Holds(id base.Attempt) bool {
 	return h != nil && h.locks > 0
 }
 
-// Sweeps reports whether a Sweep would delete an expired abort record at the given range clock.
+// Sweeps reports whether the range has an abort record that has expired by the given time, so that
+// a Sweep command would delete it.
 func (b *TxnTable) Sweeps(clock base.Timestamp) bool { return b.nextSweep != 0 && clock > b.nextSweep }
 
 // Needed reports whether a transaction still depends on the range, because it holds locks here or
 // because its outcome is recorded here.
 func (b *TxnTable) Needed() bool { return len(b.entries) > 0 }
 
-// Empty reports whether there is no attempt to resolve and no abort record to sweep.
+// Empty reports whether the range has no attempt to resolve and no abort record to delete.
 func (b *TxnTable) Empty() bool { return len(b.entries) == 0 && b.nextSweep == 0 }
