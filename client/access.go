@@ -31,8 +31,9 @@ func (a *Access) WhoAmI(ctx context.Context) (*almanacv1.WhoAmIResponse, error) 
 		&almanacv1.WhoAmIRequest{})
 }
 
-// Login checks a user's password, and returns a temporary token and its lifetime. The lifetime is
-// lasts, or one hour if lasts is 0. A client with Options.User logs in automatically.
+// Login checks a user's password, and returns a temporary token and the token's lifetime. The
+// argument lasts is the requested lifetime; 0 means one hour. A client that has Options.User set
+// logs in automatically.
 func (a *Access) Login(
 	ctx context.Context, user, password string, lasts time.Duration,
 ) (token string, counts time.Duration, err error) {

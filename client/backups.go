@@ -10,8 +10,8 @@ import (
 // restore" are built on it. Its methods use the protobuf messages of the API.
 type Backups struct{ c *Client }
 
-// Begin takes a consistent snapshot of the cluster, which pauses all writes for a few milliseconds.
-// The snapshot excludes the keyspaces and topics that are named in without.
+// Begin takes a consistent snapshot of the cluster. Taking the snapshot pauses all writes for a few
+// milliseconds. The argument without names the keyspaces and topics to exclude from the snapshot.
 func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.BackupsBeginResponse, error) {
 	response := new(almanacv1.BackupsBeginResponse)
 	if err := b.c.unary(ctx, nonIdempotent, almanacv1.Backups_Begin_FullMethodName,

@@ -40,7 +40,9 @@ func (p tlsCredentials) ClientHandshake(
 		p.lastDial.Store(&dialResult{err, last != nil && errors.Is(last.err, syscall.ECONNRESET)})
 		return nil, nil, err
 	}
-	// Keep the TLS alert of an earlier connection until a node sends data: see tlsConn.
+	// If a node rejected an earlier connection with a TLS alert, keep that error for now. A
+	// finished handshake does not prove that the node accepts the client's certificate: see
+	// tlsConn.
 	if last := p.lastDial.Load(); last == nil || remoteAlert(last.err) == nil {
 		p.lastDial.Store(&dialResult{})
 	}
@@ -123,7 +125,7 @@ func tlsConfig(dir string) (*tls.Config, error) {
 	cert, certErr := readPEM(dir, certFile)
 	key, keyErr := readPEM(dir, keyFile)
 	if errors.Is(certErr, fs.ErrNotExist) && errors.Is(keyErr, fs.ErrNotExist) {
-		return c, nil // a token or a password may authenticate the client
+		return c, nil // no client certificate; a token or a password may be used instead
 	}
 	if err := cmp.Or(certErr, keyErr); err != nil {
 		return nil, err
@@ -133,9 +135,9 @@ func tlsConfig(dir string) (*tls.Config, error) {
 	return c, err
 }
 
-// readPEM reads a PEM file as a node does. PEM is ASCII, so dropping all other bytes and all zero
-// bytes removes byte order marks and converts UTF-16. It also separates blocks that were
-// concatenated without a line end.
+// readPEM reads a PEM file and repairs common encoding mistakes, in the same way as a node. It
+// drops zero bytes and non-ASCII bytes, which removes byte order marks and converts UTF-16 to
+// ASCII. It also inserts a newline between PEM blocks that were concatenated without one.
 func readPEM(dir, name string) ([]byte, error) {
 	text, err := os.ReadFile(filepath.Join(dir, name))
 	text = slices.DeleteFunc(text, func(c byte) bool { return c == 0 || c > unicode.MaxASCII })
@@ -158,7 +160,8 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	case errors.As(err, &own):
 		e.Message, e.Remedy = own.Message, own.Remedy
 	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.afterReset:
-		// A plaintext port resets every handshake. A single reset may be a node that crashed.
+		// A port without TLS resets every handshake. Two consecutive resets are required as
+		// evidence, because a node that crashes also causes one reset.
 		e.Message = address + " does not encrypt connections"
 		e.Remedy = "connect without certificates (--certs), or start the node with --certs"
 	case errors.As(err, &host):
@@ -184,6 +187,6 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	return true
 }
 
-// alertNoProtocol is the TLS alert no_application_protocol. A port sends it if it does not support
-// the client's protocol, HTTP/2.
+// alertNoProtocol is the TLS alert no_application_protocol. A server sends this alert if it does
+// not support HTTP/2, which the client requires.
 const alertNoProtocol = 120

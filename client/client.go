@@ -2,8 +2,8 @@
 // publishes and consumes events, and administers the cluster.
 //
 // A Client and its services are safe for concurrent use by multiple goroutines. Every error is an
-// *Error. The caller may reuse a slice once the function that received it has returned, except with
-// [Publisher.Publish], and owns the slices in every result.
+// *Error. The caller owns the slices in every result, and may reuse a slice argument once the call
+// has returned. The one exception is [Publisher.Publish], which keeps the slices of its event.
 //
 // # Retries
 //
@@ -66,32 +66,34 @@ type Options struct {
 	// Timeout limits a call whose context has no deadline. 0 means 30 s, and a negative value
 	// means no limit. It does not apply to subscriptions.
 	Timeout time.Duration
-	// RetryFor limits how long the client retries a call. 0 means 10 s, and a negative value
-	// disables retries. For the calls of [Client.Update], 0 means until the context ends.
+	// RetryFor limits how long the client retries a call. A negative value disables retries. 0
+	// means 10 s, except within [Client.Update], whose calls are then retried until the context
+	// ends.
 	RetryFor time.Duration
 	// ConnectFor limits how long a call tries to connect to a node. 0 means the same as RetryFor,
 	// or 10 s if retries are disabled.
 	ConnectFor time.Duration
 	// Trying, if set, is called when a call has been unable to connect to any node for half a
-	// second. It receives the addresses that the client is trying. It is called once each time that
-	// the client loses all nodes, and must not block.
+	// second. It receives the addresses that the client is trying. It is called once per outage,
+	// and must not block.
 	Trying func(addresses []string)
 	// Certs is a directory with the certificates for TLS. It contains ca.crt, the cluster's CA, and
 	// optionally tls.crt and tls.key, which authenticate the client (mutual TLS). The command
 	// "almanac cert user" creates them.
 	Certs string
 	// Token is an API token that authenticates the calls: see [Access.CreateToken]. The client
-	// sends it only over TLS or to nodes on this machine, unless Insecure is set.
+	// sends the token only over TLS or to nodes on this machine. Insecure lifts that restriction.
 	Token string
 	// User and Password authenticate the calls instead of Token. The client logs in, and renews the
 	// login before it expires.
 	User, Password string
 	// Insecure allows the client to send Token or Password over unencrypted connections.
 	Insecure bool
-	// DialOptions are used for every connection, after the client's own.
+	// DialOptions are extra gRPC options for every connection. They are applied after the client's
+	// own options, and so can override those.
 	DialOptions []grpc.DialOption
 
-	pause func(attempt int) time.Duration // replaced by tests
+	pause func(attempt int) time.Duration // returns the backoff delay; tests replace it
 	auth  *authenticator
 }
 
@@ -118,7 +120,7 @@ type Client struct {
 	hedging     atomic.Bool // set while a hedged read is in flight
 
 	mu        sync.Mutex
-	endpoints []*server          // from Options
+	endpoints []*server          // the servers in Options.Endpoints
 	nodes     []*server          // all nodes of the cluster, once the client has the routing table
 	servers   map[string]*server // by address, including addresses learned from hints
 	closed    bool
@@ -268,19 +270,21 @@ type server struct {
 	address  string
 	conn     *grpc.ClientConn
 	requests *requestIDs
-	// lastDial is the result of the last connection attempt. It is nil before the first attempt, or
-	// if DialOptions replace the client's dialer.
+	// lastDial is the result of the last connection attempt. It is nil before the first attempt. It
+	// also stays nil if DialOptions replace the client's dialer.
 	lastDial atomic.Pointer[dialResult]
-	// http is the status of the response to an HTTP/1 probe of the address, or 0 if there was none.
+	// http is the HTTP status that the address returned for an HTTP/1 probe, or 0 if no response
+	// has arrived. The status helps to explain why the client cannot connect.
 	http  atomic.Int32
 	certs string // Options.Certs
 	auth  *authenticator
 
 	load       readLoad
-	avoidUntil atomic.Int64 // routing skips this server until then; Unix nanoseconds
+	avoidUntil atomic.Int64 // Unix nanoseconds until which routing skips this server
 
-	opening sync.Mutex          // held while mux is replaced
-	mux     atomic.Pointer[mux] // if nil or broken, the next call opens a new one
+	opening sync.Mutex // held while mux is replaced
+	// mux is the shared stream. If it is nil or broken, the next call opens a new stream.
+	mux atomic.Pointer[mux]
 }
 
 func newServer(address string, requests *requestIDs, opts Options) (*server, error) {

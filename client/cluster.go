@@ -21,8 +21,9 @@ func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
 }
 
-// Join makes the node at the current endpoint, which must not belong to a cluster yet, join the
-// cluster of the first peer that responds. peers holds peer addresses of that cluster's nodes.
+// Join adds the node at the current endpoint to an existing cluster. The node must not belong to a
+// cluster yet. The argument peers lists the peer addresses of nodes in the existing cluster, and
+// the node joins through the first peer that responds.
 func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResponse, error) {
 	response := new(almanacv1.JoinResponse)
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName,
@@ -99,7 +100,7 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 // RangeOf returns the range that owns a key. An empty keyspace means the default one.
 func (k *Cluster) RangeOf(ctx context.Context, keyspace string, key []byte) (*almanacv1.RangeInfo, error) {
 	response := new(almanacv1.RangesResponse)
-	// a nil key would select all ranges
+	// Key must not be nil, because a nil key would select all ranges.
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...)}
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
 	if err != nil {
@@ -163,8 +164,8 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 	return response, nil
 }
 
-// Drain moves the replicas of a node to other nodes or, with onlyLeaders, only its range
-// leaderships. It returns immediately; [Cluster.Nodes] shows the progress.
+// Drain moves the replicas of a node to other nodes. If onlyLeaders is set, it moves only the
+// node's range leaderships. It returns immediately; [Cluster.Nodes] shows the progress.
 func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*almanacv1.Node, error) {
 	response := new(almanacv1.DrainResponse)
 	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Drain_FullMethodName,
@@ -188,10 +189,12 @@ func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, err
 	return response.GetNode(), err
 }
 
-// Leave decommissions the node at the client's endpoint: it drains the node and then removes it. It
-// returns immediately, so call it repeatedly with the node's ID until the node's state is
-// "removed". Node 0 means whichever node receives the call. With more than one endpoint, use it
-// only if any of them may leave.
+// Leave decommissions the node at the client's endpoint: it drains the node and then removes it.
+// Leave returns immediately, so call it repeatedly with the node's ID until the node's state is
+// "removed".
+//
+// A node ID of 0 means whichever node receives the call. If the client has several endpoints, pass
+// 0 only if it does not matter which of those nodes leaves.
 func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.LeaveResponse)
 	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Leave_FullMethodName,
@@ -200,7 +203,8 @@ func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, erro
 }
 
 // Move starts moving a replica of a range from one node to another. It returns the ID of the
-// operator that performs the move; [Cluster.Operators] shows the progress.
+// operator, which is the background task that performs the move. [Cluster.Operators] shows the
+// progress.
 func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator uint64, err error) {
 	response := new(almanacv1.MoveResponse)
 	err = k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Move_FullMethodName,
@@ -216,8 +220,8 @@ func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) erro
 		new(almanacv1.TransferLeaderResponse))
 }
 
-// Operators returns the running changes to the replicas of ranges. With all, it also returns the
-// queued ones.
+// Operators returns the running operators. An operator is a background task that changes the
+// replicas of a range. If the argument all is true, the result also includes queued operators.
 func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operator, error) {
 	response := new(almanacv1.OperatorsResponse)
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Operators_FullMethodName,
@@ -234,8 +238,8 @@ func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*
 	return response, nil
 }
 
-// Chains returns the ranges that use chain replication: all of them, those of a keyspace or topic,
-// or the one with an ID.
+// Chains returns the ranges that use chain replication. To narrow the result, pass a range ID, a
+// keyspace or a topic. With zero values, Chains returns all such ranges.
 func (k *Cluster) Chains(
 	ctx context.Context, rangeID uint64, keyspace, topic string,
 ) (list []*almanacv1.Chain, err error) {
@@ -251,8 +255,8 @@ func (k *Cluster) Chains(
 	}
 }
 
-// ChangeChain changes the members of a chain or their order, and returns the resulting chain. With
-// DryRun, it only reports the data that would be lost.
+// ChangeChain changes the members of a chain or their order, and returns the resulting chain. If
+// change.DryRun is set, it changes nothing, and reports the data that the change would lose.
 func (k *Cluster) ChangeChain(
 	ctx context.Context, change *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {

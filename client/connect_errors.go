@@ -9,10 +9,10 @@ import (
 )
 
 const (
-	// connectPause is how long the client waits for an endpoint before it also tries the next
-	// one.
+	// connectPause is how long the client waits for a connection to one endpoint before it starts
+	// connecting to the next endpoint in parallel.
 	connectPause = 200 * time.Millisecond
-	// quietFor is how long the client waits before it calls Options.Trying.
+	// quietFor is how long all nodes must be unreachable before the client calls Options.Trying.
 	quietFor = 500 * time.Millisecond
 )
 
@@ -22,9 +22,9 @@ type reached struct {
 	err    *Error
 }
 
-// reach returns a connected server, preferably first. If first fails or is slow to connect, reach
-// also tries the other servers, with staggered starts. The server that connects soonest becomes the
-// default server.
+// reach returns a connected server. It tries the server given as first, and if that connection
+// fails or is slow, it also tries the other servers, with staggered starts. The server that
+// connects soonest becomes the default server.
 func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if first.conn.GetState() == connectivity.Ready {
 		return first, nil
@@ -90,9 +90,9 @@ func (a *attempts) notifyTrying(candidates []*server) {
 	a.c.opts.Trying(addresses)
 }
 
-// joinDialErrors combines the connection errors of all servers that reach tried. The result is
-// retryable unless every address failed permanently, for example because another program listens
-// there.
+// joinDialErrors combines the connection errors of several servers into one error. The combined
+// error is retryable if at least one failure is temporary. An example of a permanent failure is an
+// address at which another program listens.
 func joinDialErrors(failures []reached) *Error {
 	e := *failures[0].err
 	messages := make([]string, len(failures))
@@ -106,7 +106,8 @@ func joinDialErrors(failures []reached) *Error {
 	return &e
 }
 
-// connected waits until the server is connected. Otherwise it returns the reason.
+// connected waits until the client is connected to the server. It returns an error if the
+// connection fails or ctx ends.
 func (s *server) connected(ctx context.Context) *Error {
 	for {
 		state := s.conn.GetState()

@@ -12,7 +12,8 @@ type ConsumeOptions struct {
 	// Limit is the maximum number of events in a batch. 0 means 1.
 	Limit int
 	// OnError, if set, is called for each batch that fails, on the consuming goroutine. It is not
-	// called for conflicts, or for events that another member has settled.
+	// called for transaction conflicts, or for events that another group member has acked or
+	// nacked.
 	OnError func(ConsumeFailure)
 }
 
@@ -20,28 +21,30 @@ type ConsumeOptions struct {
 type ConsumeFailure struct {
 	Err    error    // the error of the function or of the commit
 	Events []*Event // the batch
-	// Nacked reports that the batch was a single event, which is now nacked with Err. Otherwise
-	// Consume retries the events, and the failure does not count against them.
+	// Nacked is true if the batch was a single event, which Consume has nacked with Err. If Nacked
+	// is false, Consume retries the events, and does not increase their failure counts.
 	Nacked bool
 }
 
-// Consume calls f with batches of up to limit events from a subscription, until ctx ends, and then
-// returns nil. It returns an error if the subscription ends first.
+// Consume receives events from a subscription and calls f with them, in batches of at most limit
+// events. It returns nil when ctx ends, and an error if the subscription ends first.
 //
-// Consume acks the events in the transaction that it passes to f. The effects of f on its Tx
-// therefore happen exactly once for each event, and all its other effects at least once: f may run
-// several times for the same events. A retry omits the events that another member has settled in
-// the meantime.
+// Consume acks the events in the transaction that it passes to f. The changes that f makes through
+// the Tx therefore happen exactly once for each event. Any other side effects happen at least once,
+// because f may run several times for the same events. A retry omits the events that another group
+// member has acked or nacked in the meantime.
 //
 // If f returns an error, or the cluster rejects the transaction, Consume bisects the batch and
-// calls f with each half. It nacks only an event that fails alone. That event is redelivered after
-// a delay, or moves to the dead-letter queue if it has failed too often.
+// calls f with each half. It nacks an event only when a batch of just that event fails. The event
+// is then redelivered after a delay, or moves to the dead-letter queue if it has failed too often.
 //
 // A transient error of the cluster, such as a range without a quorum or a full disk, does not count
-// as a failure of an event. Consume keeps the batch and retries it until ctx ends. Options.Timeout
-// limits each call to the cluster, and does not limit f. If f sets a timeout of its own, a call
-// that starts after it has expired counts as an error of f. A call that times out while it waits
-// for the cluster counts as a transient error.
+// as a failure of an event. Consume keeps the batch and retries it until ctx ends.
+//
+// Options.Timeout limits each call to the cluster, and does not limit f. If f sets a timeout of its
+// own, there are two cases:
+//   - A call starts after the timeout has expired. That counts as an error of f.
+//   - A call times out while it waits for the cluster. That counts as a transient error.
 //
 // A panic in f propagates to the caller, and counts as an error of f. If the caller recovers, the
 // next call of Consume continues with the halves of the batch.
@@ -79,7 +82,7 @@ type consumer struct {
 	s       *Subscription
 	f       func(*Tx, []*Event) error
 	onError func(ConsumeFailure)
-	batches [][]*Event // a stack of the events that were taken and are not settled yet
+	batches [][]*Event // stack of received batches that are not acked or nacked yet
 	retries int        // number of consecutive transient errors
 }
 
@@ -90,7 +93,7 @@ func (k *consumer) push(events []*Event) {
 	}
 }
 
-// bisect makes the halves of events the next batches, in their order.
+// bisect splits events in two and queues both halves, so that the first half runs next.
 func (k *consumer) bisect(events []*Event) {
 	k.push(events[len(events)/2:])
 	k.push(events[:len(events)/2])
@@ -103,8 +106,8 @@ func (k *consumer) step(ctx context.Context) error {
 	if k.batches = k.batches[:last]; err != nil || len(events) == 0 {
 		return err
 	}
-	// Extend the ack deadlines of the queued batches, and of this one, so that they do not expire
-	// while the transaction runs or is retried.
+	// Keep extending the ack deadlines of this batch and of the queued batches, so that no deadline
+	// expires while the transaction runs or is retried.
 	waiting, _ := k.s.stillHeld(slices.Concat(k.batches...))
 	stop := k.s.keepExtending(append(waiting, events...))
 	defer stop()
@@ -112,7 +115,9 @@ func (k *consumer) step(ctx context.Context) error {
 	returned := false
 	defer func() {
 		if !returned {
-			_ = k.fail(events, errPanicked) // if the subscription has ended, the next call reports that
+			// The error can be ignored: if the subscription has ended, the next call of Consume
+			// reports it.
+			_ = k.fail(events, errPanicked)
 		}
 	}()
 	var own, readErr error
@@ -121,8 +126,9 @@ func (k *consumer) step(ctx context.Context) error {
 			own = k.f(tx, slices.Clone(events))
 		}
 		if readErr = tx.readErr; own != nil {
-			// Hide f's error from update. If it were a conflict of some other call that f made,
-			// update would retry it without a time limit.
+			// Hide f's error from update. The error could be a conflict from a call outside this
+			// transaction. update would mistake that for its own conflict, and retry f without a
+			// time limit.
 			return errFunctionFailed
 		}
 		return nil
@@ -140,7 +146,8 @@ func (k *consumer) step(ctx context.Context) error {
 		k.push(events)
 		return nil
 	case own == nil && errors.As(err, &rejection) && rejection.Refused != nil && rejection.Refused.Call == 0:
-		// The cluster names only the first ack that it rejects, and the others may be stale too.
+		// The cluster reports only the first ack that it rejects. The remaining acks may be stale
+		// too, so bisect the rest of the batch.
 		k.bisect(k.dropSettled(ctx, events, rejection.Refused.Event))
 		return nil
 	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
@@ -165,7 +172,8 @@ var (
 	errFunctionFailed = errors.New("the function passed to Consume failed")
 )
 
-// outage reports whether err is due to the state of the cluster and not to the events of a batch.
+// outage reports whether err was caused by the state of the cluster, rather than by the events of a
+// batch.
 func outage(err error) bool {
 	var e *Error
 	if !errors.As(err, &e) || e == nil || neverStarted(e) {
@@ -175,20 +183,24 @@ func outage(err error) bool {
 	case ReasonUnknownOutcome, ReasonDiskFull, "quota_exceeded", "rate_limited":
 		return true
 	case ReasonUnauthenticated:
-		return true // the client logs in again, or else the subscription ends too
+		// The client will log in again. If that fails, the subscription ends, which ends the
+		// retries.
+		return true
 	}
 	return transient(e)
 }
 
-// clusterDown reports whether a call that the function made outside its transaction failed because
-// of an outage. Quota and authentication errors of such a call do not count as an outage, because
-// they do not indicate that a retry could succeed.
+// clusterDown reports whether err indicates a cluster outage. err comes from a call that the
+// application's function made outside its transaction. Unlike outage, clusterDown is false for
+// quota and authentication errors, because nothing suggests that a retry of that call would
+// succeed.
 func clusterDown(err error) bool {
 	reason := rejectedFor(err)
 	return outage(err) && reason != "quota_exceeded" && reason != ReasonUnauthenticated
 }
 
-// rejectedFor returns the reason of an error, or that of the event for which a commit was rejected.
+// rejectedFor returns the reason of err. If a commit was rejected because of one event, it returns
+// the reason for rejecting that event.
 func rejectedFor(err error) Reason {
 	var e *Error
 	if errors.As(err, &e) && e.Refused != nil {
@@ -197,7 +209,8 @@ func rejectedFor(err error) Reason {
 	return ReasonOf(err)
 }
 
-// fail nacks a single event that failed with err, and bisects a larger batch.
+// fail handles a batch that failed with err. It nacks a batch of one event, and bisects a larger
+// batch.
 func (k *consumer) fail(events []*Event, err error) error {
 	if len(events) > 1 {
 		k.bisect(events)
@@ -215,10 +228,10 @@ func (k *consumer) report(f ConsumeFailure) {
 	}
 }
 
-// dropSettled releases the event whose ack was rejected, and returns the events to retry. When
-// another member takes over events, it acks consecutive runs of them, so dropSettled also releases
-// the following events as long as the group has acked them. One lookup is cheaper than another call
-// of the function.
+// dropSettled removes the event whose ack was rejected from the batch and the inbox, and returns
+// the events to retry. It also removes the following events, up to the first that the group has not
+// acked. A member that takes over events usually acks several in a row, and looking up an event is
+// cheaper than running the application's function again.
 func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected int) []*Event {
 	settled := map[*Event]bool{}
 	for i := range events {
@@ -235,14 +248,15 @@ func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected in
 // acked reports whether the group is known to have acked an event.
 func (k *consumer) acked(ctx context.Context, e *Event) bool {
 	if e.Replayed {
-		return false // the group had settled it before this delivery
+		return false // an ack on record may be from before the replay
 	}
 	_, groups, _ := k.c.Events.Get(ctx, e.Topic, EventRef{Partition: e.Partition, Handle: e.Position})
 	return slices.ContainsFunc(groups, func(g EventGroup) bool { return g.Group == e.group && g.State == "acked" })
 }
 
-// stillHeld returns those events that the application has not settled, and that were not delivered
-// again after a missed deadline. It returns an error if the subscription has ended.
+// stillHeld returns the events that the application is still responsible for. It omits events that
+// the application has acked or nacked, and events that were redelivered after a missed ack
+// deadline. It returns an error if the subscription has ended.
 func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -253,7 +267,7 @@ func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 }
 
 // keepUnfinished stores batches for the next call of Consume. Their ack deadlines are not extended
-// meanwhile, so the events are redelivered if there is no such call.
+// meanwhile, so the cluster redelivers the events if Consume is not called again.
 func (s *Subscription) keepUnfinished(batches [][]*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

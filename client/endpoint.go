@@ -102,9 +102,9 @@ func connect(ctx context.Context, address string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", address)
 }
 
-// unreachable returns the error for a server that the client cannot connect to. If something other
-// than a node's client port listens at the address, it probes the protocol to give a more specific
-// error.
+// unreachable returns the error for a server that the client cannot connect to. If the port is
+// open, unreachable sends an HTTP probe to find out what listens there, so that the error is more
+// specific.
 func (s *server) unreachable(ctx context.Context) *Error {
 	e := &Error{
 		Reason:      ReasonUnavailable,
@@ -128,7 +128,9 @@ func (s *server) unreachable(ctx context.Context) *Error {
 		case 0:
 			e.Message += ": the port is open, but does not speak the Almanac client protocol"
 		case http.StatusUpgradeRequired:
-			if s.certs != "" { // the client also uses TLS, so the node must have just restarted
+			// The node requires TLS and the client already uses it, so the settings are not at
+			// fault. The node must have just restarted.
+			if s.certs != "" {
 				break
 			}
 			e.Reason, e.notSent = ReasonInvalid, false

@@ -49,8 +49,8 @@ type Error struct {
 	Remedy  string // a suggested action; may be empty
 	// RetryAfter is how long to wait before a retry. It is set with the reason "rate_limited".
 	RetryAfter time.Duration
-	// Refused identifies the event operation for which a transaction was rejected. It is set with
-	// ReasonItemRefused.
+	// Refused identifies the event operation that caused a transaction to be rejected. It is set if
+	// Reason is ReasonItemRefused.
 	Refused *Refusal
 
 	leader  string // with ReasonNotLeader: the address of the leader, if known
@@ -75,9 +75,9 @@ func (e *Error) Error() string {
 // Unwrap returns the cause; it may be nil.
 func (e *Error) Unwrap() error { return e.cause }
 
-// Is makes errors.Is(err, context.DeadlineExceeded) and errors.Is(err, context.Canceled) true
-// whenever the call failed because the caller's context ended, whether the client, gRPC or a server
-// noticed that first.
+// Is lets errors.Is match context.DeadlineExceeded or context.Canceled if the call failed because
+// the caller's context ended. It does not matter whether the client, gRPC or a server noticed that
+// first.
 func (e *Error) Is(target error) bool { return e.ended != nil && target == e.ended }
 
 // ReasonOf returns the reason of err. It is empty if err is nil, and ReasonInternal if err is
@@ -90,13 +90,13 @@ func ReasonOf(err error) Reason {
 	if !errors.As(err, &e) {
 		return ReasonInternal
 	}
-	if e == nil { // an error that holds a nil *Error, such as Published.Err
+	if e == nil { // err wraps a nil *Error, as Published.Err can be
 		return ""
 	}
 	return e.Reason
 }
 
-// errClosed returns the error for a use of something after it was closed.
+// errClosed returns the error for a use after close. The argument names the closed object.
 func errClosed(what string) *Error {
 	return &Error{Reason: ReasonClosed, Message: what + " is closed"}
 }
@@ -129,8 +129,8 @@ func fromStatus(err error) *Error {
 	return e
 }
 
-// RemedyUnreachable is the remedy of the error that is returned if no server responds. A program
-// that knows where its endpoints come from can replace it with more specific advice.
+// RemedyUnreachable is the Remedy text of the error for unreachable servers. A program that knows
+// how its endpoints were configured can replace this text with more specific advice.
 const RemedyUnreachable = "check that a node runs there, and that the endpoints are client addresses of nodes"
 
 // remedyOf returns the remedy for an error that gRPC generated itself, rather than a server.
@@ -173,9 +173,10 @@ func withDetail(code codes.Code, message string, d *almanacv1.ErrorDetail) *Erro
 	return e
 }
 
-// attributeToDeadline marks an unknown outcome as caused by the caller's deadline if that deadline
-// is about to expire. A server abandons a write slightly before the caller's deadline, so that its
-// response still arrives in time. The margin is a tenth of the caller's timeout, up to 100 ms.
+// attributeToDeadline makes an unknown-outcome error match context.DeadlineExceeded if the caller's
+// deadline is about to expire. A server abandons a write slightly before that deadline, so that its
+// response still arrives in time. The server's margin is a tenth of the caller's timeout, up to 100
+// ms.
 func (e *Error) attributeToDeadline(started, deadline time.Time) {
 	if e == nil || e.Reason != ReasonUnknownOutcome || e.ended != nil || deadline.IsZero() {
 		return
@@ -220,11 +221,11 @@ func fromContext(err error) *Error {
 	return &Error{Reason: ReasonCancelled, Message: "the call was cancelled", cause: context.Canceled}
 }
 
-// contextError returns the error for a call whose context ended with err. Its message includes
-// last, the most recent failure before that, which may be nil.
+// contextError returns the error for a call whose context ended with err. The argument last is the
+// call's most recent failure, or nil. Its message is appended to the error.
 func contextError(err error, last *Error) *Error {
 	e := fromContext(err)
-	if last != nil && last.cause == context.Canceled { // last is this same cancellation, so skip it
+	if last != nil && last.cause == context.Canceled { // last only reports this same cancellation
 		last = last.before
 	}
 	if last != nil {

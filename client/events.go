@@ -25,21 +25,28 @@ type Topic struct {
 	Replicas   uint32
 	Retention  time.Duration // how long events are kept after their due time; 0 means forever
 	Ranges     uint32        // number of ranges that hold its partitions
-	RangesLeft uint32        // number of ranges that have not finished a change of protocol
+	RangesLeft uint32        // ranges not yet converted after a change of Protocol
 	Bytes      uint64        // approximate size of its events
-	In         string        // placement constraint: a locality label such as region=eu; may be empty
-	LeadersIn  string        // leader preference: a locality label; may be empty
+	// In is the locality label, such as region=eu, that a node needs to hold a replica. It may be
+	// empty.
+	In string
+	// LeadersIn is the locality label of the nodes that are preferred as leaders. It may be empty.
+	LeadersIn string
 
 	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together; 0 means none
 	MaxHorizon    time.Duration // maximum scheduling delay; 0 means that the topic sets no limit
-	DedupWindow   time.Duration // how long a message ID is deduplicated; at least until its event is due
-	KeyIndex      bool          // whether NewEvent.ExpectLast can be used
+	// DedupWindow is how long a message ID is deduplicated. Deduplication always lasts at least
+	// until the event is due.
+	DedupWindow time.Duration
+	KeyIndex    bool // whether NewEvent.ExpectLast can be used
 
 	RetentionBytes uint64 // size above which the oldest events are deleted; 0 means no limit
-	RetentionHard  bool   // whether retention also deletes events that a group has not settled
-	QuotaBytes     uint64 // size above which publishes are rejected; 0 means no limit
-	RateEvents     uint64 // maximum number of events published per second; 0 means no limit
-	RateBytes      uint64 // maximum number of bytes published per second; 0 means no limit
+	// RetentionHard allows retention to delete events that a consumer group has not finished
+	// processing.
+	RetentionHard bool
+	QuotaBytes    uint64 // size above which publishes are rejected; 0 means no limit
+	RateEvents    uint64 // maximum number of events published per second; 0 means no limit
+	RateBytes     uint64 // maximum number of bytes published per second; 0 means no limit
 
 	// Pending describes the work that the cluster must still do before a new topic is ready.
 	// Requests to the topic may block until then. Only CreateTopic sets it.
@@ -58,17 +65,25 @@ type TopicOptions struct {
 
 	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together
 	MaxHorizon    time.Duration // maximum scheduling delay: how far ahead a due time may be
-	// DedupWindow is how long a message ID is deduplicated after its event is published. The ID
-	// always stays in use until the event falls due, and 0 releases it at that time. nil means 7
-	// days.
+	// DedupWindow is how long after a publish the topic ignores other events with the same message
+	// ID. Deduplication always lasts at least until the event falls due, so 0 means until then. nil
+	// means 7 days.
 	DedupWindow *time.Duration
-	KeyIndex    bool // index the ordering keys, which ExpectLast requires; cannot be changed later
+	// KeyIndex enables an index of ordering keys, which NewEvent.ExpectLast requires. It cannot be
+	// changed later.
+	KeyIndex bool
 
-	RetentionBytes uint64 // size of events and dead letters above which the oldest events are deleted
-	RetentionHard  bool   // let retention delete events that a group has not settled
-	QuotaBytes     uint64 // size of events and dead letters above which publishes are rejected
-	RateEvents     uint64 // maximum number of events published per second
-	RateBytes      uint64 // maximum number of bytes published per second
+	// RetentionBytes limits the total size of events and dead letters. Above the limit, the oldest
+	// events are deleted.
+	RetentionBytes uint64
+	// RetentionHard allows retention to delete events that a consumer group has not finished
+	// processing.
+	RetentionHard bool
+	// QuotaBytes limits the total size of events and dead letters. Above the limit, publishes are
+	// rejected.
+	QuotaBytes uint64
+	RateEvents uint64 // maximum number of events published per second
+	RateBytes  uint64 // maximum number of bytes published per second
 }
 
 // Position is the place of an event in its partition. Events are ordered by due time, then by
@@ -89,38 +104,46 @@ type Header struct {
 	Value []byte
 }
 
-// NewEvent is an event to publish. It falls due at Due, or after Delay, or immediately if neither
-// is set. The client rounds both up to whole milliseconds, and rejects a negative Delay. The
-// cluster rejects a due time that is too far ahead: by default, more than 100 years.
+// NewEvent is an event to publish. Set either Due or Delay to schedule it; if neither is set, the
+// event is due immediately. The client rounds Due and Delay up to whole milliseconds, and rejects a
+// negative Delay. The cluster rejects a due time that is too far ahead: by default, more than 100
+// years.
 type NewEvent struct {
 	Payload     []byte
 	Headers     []Header
-	MessageID   string // deduplication key: Publish ignores another event with it; may be empty
+	MessageID   string // optional deduplication key; Publish ignores duplicates
 	OrderingKey []byte // events with the same key go to the same partition; may be empty
 	Due         time.Time
 	Delay       time.Duration
-	// Replace makes this event replace a pending event with the same MessageID, including its due
-	// time. If there is no such event, this one is published, even if the message ID is in use.
+	// Replace makes this event replace the pending event that has the same MessageID. The due time
+	// is replaced too. If no pending event has that ID, this event is published as a new event, and
+	// is not treated as a duplicate.
 	Replace bool
 	// ExpectLast provides optimistic concurrency control per ordering key. The event is published
 	// only if the last event with its OrderingKey has this sequence number. -1 means that the key
 	// must have no event. The topic must have a KeyIndex.
 	ExpectLast *int64
-	// OnlyIf is the event's guard. It is evaluated when the event falls due, and the event is
-	// delivered only if it holds. Until then the event can be cancelled and rescheduled. The zero
-	// Guard always holds.
+	// OnlyIf is the event's guard: a condition on keys that is evaluated when the event falls due.
+	// The event is delivered only if the condition is true. Until the evaluation, the event can be
+	// cancelled or rescheduled. The zero Guard is always true.
 	OnlyIf Guard
 }
 
 // Published is the result of publishing one event.
 type Published struct {
-	Partition    uint32
-	Position     Position
-	Handle       Position // with Partition, identifies the event while it is kept, even if rescheduled
-	Outcome      PublishOutcome
-	Duplicate    bool   // the message ID was in use; Position is that of the existing event
-	LastSequence int64  // with PublishConflict: sequence of the ordering key's last event, or -1
-	Err          *Error // set if the publish failed; with ReasonUnknownOutcome, it may have succeeded
+	Partition uint32
+	Position  Position
+	// Handle and Partition together identify the event. Unlike Position, Handle does not change
+	// when the event is rescheduled.
+	Handle    Position
+	Outcome   PublishOutcome
+	Duplicate bool // the message ID was in use; Position is that of the existing event
+	// LastSequence is set if Outcome is PublishConflict. It is the sequence number of the last
+	// event with the same ordering key, or -1 if there is none.
+	LastSequence int64
+	// Err is set if the publish failed. If its reason is ReasonUnknownOutcome, the event may have
+	// been published anyway.
+	Err *Error
 }
 
 // PublishOutcome is the result of publishing an event. It is 0 if the outcome is unknown.
@@ -193,7 +216,7 @@ func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) 
 	return topic(response.GetTopic()), nil
 }
 
-// AlterTopic changes the policy fields of a topic that are set in the request.
+// AlterTopic changes the policy of a topic. Only the fields that are set in the request change.
 func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRequest) (Topic, error) {
 	response := new(almanacv1.AlterTopicResponse)
 	if err := e.c.unary(ctx, nonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
@@ -234,9 +257,9 @@ func topic(t *almanacv1.Topic) Topic {
 	}
 }
 
-// Publish adds events to a topic. By default, a call is limited to 10,000 events and 16 MiB, and
-// each event to 4 MiB. It returns one Published for each event, in the same order, and the error of
-// the first event that failed.
+// Publish adds events to a topic. It returns one Published for each event, in the same order. The
+// error is that of the first event that failed. By default, a call is limited to 10,000 events and
+// 16 MiB, and each event to 4 MiB.
 //
 // Each event succeeds or fails independently. Publish retries transient failures. The retries are
 // idempotent: each event is added at most once, even if a node crashes before it responds.
@@ -244,9 +267,9 @@ func (e *Events) Publish(ctx context.Context, topic string, events ...NewEvent) 
 	return e.publish(ctx, topic, false, events)
 }
 
-// PublishAtomic adds either all events to a topic or none. They must belong to one partition, so
-// give them the same ordering key. A call is limited to 1,000 events and 1 MiB. Every ExpectLast is
-// compared with the state before the first of the events.
+// PublishAtomic adds either all events to a topic or none. The events must belong to one partition,
+// so give them the same ordering key. A call is limited to 1,000 events and 1 MiB. Every ExpectLast
+// is checked against the state before the call, and so ignores the other events of the call.
 func (e *Events) PublishAtomic(ctx context.Context, topic string, events ...NewEvent) ([]Published, error) {
 	return e.publish(ctx, topic, true, events)
 }
@@ -306,13 +329,14 @@ var errPending = &Error{Reason: ReasonUnavailable}
 // pending reports whether the event has no result yet, or failed with a retryable error.
 func (p *Published) pending() bool { return p.Err != nil && idempotent.mayRetry(p.Err) }
 
-// open reports whether the event's partition has not decided its outcome yet. Each attempt carries
-// all events, so a retry may publish an open event even if another event caused the retry.
+// open reports whether the event's outcome is still undecided. Each attempt resends all events, so
+// any retry may publish an undecided event, whichever event caused the retry.
 func (p *Published) open() bool {
 	return p.Err != nil && (p.Outcome == 0 || p.pending())
 }
 
-// markOpenUnknown sets the error of all open events to e, which has ReasonUnknownOutcome.
+// markOpenUnknown sets e as the error of every event whose outcome is undecided. e has
+// ReasonUnknownOutcome.
 func markOpenUnknown(results []Published, e *Error) {
 	for i := range results {
 		if results[i].open() {
@@ -321,8 +345,8 @@ func markOpenUnknown(results []Published, e *Error) {
 	}
 }
 
-// failRest stores e for the events that are pending or whose outcome is unknown, and returns the
-// error of the first event that failed.
+// failRest ends a publish that failed with e. It records the failure for each event that has no
+// final result, and returns the error of the first event that failed.
 func failRest(results []Published, e *Error) error {
 	for i := range results {
 		switch p := &results[i]; {
@@ -347,8 +371,8 @@ func firstError(results []Published) error {
 	return nil
 }
 
-// maxStreamPublishBytes is the size above which a publish uses its own unary call. On the shared
-// stream, it would delay other calls.
+// maxStreamPublishBytes is the size of the largest publish request that is sent on the shared
+// stream. A larger request would delay the other calls on the stream, so it uses a unary call.
 const maxStreamPublishBytes = 64 << 10
 
 // publish makes one attempt to send the request. size is its estimated size in bytes.
@@ -395,7 +419,7 @@ func checkEvents(r *almanacv1.PublishRequest) *Error {
 
 // eventBytes estimates the size of an event in a request.
 func eventBytes(e *almanacv1.NewEvent) int {
-	const framing = 16 // for tags, lengths and times; a header needs less
+	const framing = 16 // bytes for tags, lengths and times; an overestimate for a header
 	n := framing + len(e.GetPayload()) + len(e.GetMessageId()) + len(e.GetOrderingKey())
 	for _, h := range e.GetHeaders() {
 		n += framing + len(h.GetName()) + len(h.GetValue())
@@ -403,8 +427,8 @@ func eventBytes(e *almanacv1.NewEvent) int {
 	return n
 }
 
-// recordResults stores the responses of one attempt in the results of the open events. If an event
-// should be retried, it returns that event's error.
+// recordResults copies the responses of one attempt into results, for the events that were still
+// undecided. If an event should be retried, it returns that event's error.
 func recordResults(results []Published, responses []*almanacv1.Published, check func(*Error)) (retryErr *Error) {
 	if len(responses) != len(results) {
 		retryErr = &Error{
@@ -432,7 +456,9 @@ func recordResults(results []Published, responses []*almanacv1.Published, check 
 		if to.pending() && (retryErr == nil || to.Err.Reason == ReasonUnknownOutcome) {
 			retryErr = to.Err
 		}
-		if before.ambiguous() && to.open() && !to.Err.final() { // the error covers only this attempt
+		// The new error applies only to this attempt. An earlier attempt may still have published
+		// the event.
+		if before.ambiguous() && to.open() && !to.Err.final() {
 			to.Outcome, to.Err = 0, unknownOutcome(before, to.Err)
 		}
 	}
@@ -475,14 +501,14 @@ func (p Position) proto() *almanacv1.Position {
 	return &almanacv1.Position{DueMs: p.DueMS, Sequence: p.Sequence}
 }
 
-// unary makes a unary call, and retries it as far as the retry class k allows.
+// unary makes a unary call. The retry class k determines after which errors the call is retried.
 func (c *Client) unary(ctx context.Context, k retryClass, method string, request, response proto.Message) error {
 	a := attempts{c: c, kind: k}
 	return a.unary(ctx, method, request, response)
 }
 
-// unaryWriteWithRetries makes a complete unary write, including its retries. id points to the
-// request's empty request ID, which is assigned once and makes the retries idempotent.
+// unaryWriteWithRetries makes a unary write and retries it if necessary. id must point to the empty
+// request ID inside request. The first attempt fills it in, which makes the retries idempotent.
 func (c *Client) unaryWriteWithRetries(
 	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
 ) error {

@@ -11,8 +11,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// EventRef identifies an event of a topic in one of two ways: by MessageID (plus OrderingKey, if
-// the event has one), or by Partition and Handle.
+// EventRef identifies an event of a topic in one of two ways:
+//   - By MessageID. If the event has an ordering key, OrderingKey must be set too.
+//   - By Partition and Handle.
 type EventRef struct {
 	MessageID   string
 	OrderingKey []byte
@@ -41,17 +42,21 @@ const (
 
 // StoredEvent is an event as it is stored in a topic.
 type StoredEvent struct {
-	Partition   uint32
-	Position    Position
-	Handle      Position // with Partition, identifies the event even after a reschedule
+	Partition uint32
+	Position  Position
+	// Handle and Partition together identify the event. Unlike Position, Handle does not change
+	// when the event is rescheduled.
+	Handle      Position
 	State       EventState
 	MessageID   string
 	OrderingKey []byte
 	Headers     []Header
 	Payload     []byte
 	Size        uint64 // stored size, in bytes
-	OnlyIf      Guard  // see NewEvent; if its keyspace was deleted, the ID replaces the name
-	Decided     uint64 // the revision at which OnlyIf was evaluated; 0 if it has not been yet
+	// OnlyIf is the event's guard: see [NewEvent]. If the guard's keyspace was deleted,
+	// OnlyIf.Keyspace contains the keyspace's ID instead of its name.
+	OnlyIf  Guard
+	Decided uint64 // the revision at which OnlyIf was evaluated; 0 if it has not been yet
 	// OnlyIfHidden is set if the event has a guard on keys that the caller may not read. OnlyIf is
 	// then empty.
 	OnlyIfHidden bool
@@ -89,10 +94,10 @@ func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
 type EventGroup struct {
 	Group string
 	State string // unsettled, in_flight, acked, retrying or dead
-	// Since is when the event was delivered to the member that holds it, and Until is its ack
-	// deadline. Until is zero while the member's application has not taken the event.
+	// Since is when the event was delivered to the group member that is processing it. Until is the
+	// event's ack deadline. Until is zero while the event waits in that member's prefetch buffer.
 	Since, Until time.Time
-	Failures     uint32    // if the event is to be retried: its number of nacks and missed deadlines
+	Failures     uint32    // nacks and missed ack deadlines so far, if a retry is planned
 	Next         time.Time // earliest time of the next retry; zero if the event is not waiting for one
 }
 
@@ -124,7 +129,7 @@ type EventFilter struct {
 	From, To    time.Time // select due times in the interval [From, To)
 	IDPrefix    string    // a prefix that the message ID must have
 	OrderingKey []byte
-	Headers     []Header // headers that the event must all have
+	Headers     []Header // the event must have all of these headers
 }
 
 func (f *EventFilter) proto() *almanacv1.EventFilter {
@@ -144,10 +149,10 @@ func (f *EventFilter) proto() *almanacv1.EventFilter {
 	return to
 }
 
-// List iterates over the events of a topic in order of due time, and stops after limit events if
-// limit is positive. It streams the events, so only a few are in memory at a time. If a node fails,
-// it resumes on another one. If the iteration fails, its last pair carries the error.
-// Options.Timeout does not apply: only ctx limits its duration.
+// List iterates over the events of a topic in order of due time. A positive limit is the maximum
+// number of events. List streams the events, so only a few are in memory at a time. If a node
+// fails, List resumes on another node. If the iteration fails, it yields the error and stops.
+// Options.Timeout does not apply: only ctx limits the duration.
 func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit int) iter.Seq2[StoredEvent, error] {
 	filter := proto.CloneOf(f.proto()) // the caller may reuse its buffers while the list is read
 	return func(yield func(StoredEvent, error) bool) {
@@ -172,8 +177,8 @@ func (s *server) list(
 	})
 }
 
-// yieldEvents yields events and subtracts their number from limit, unless limit is 0. It reports
-// whether the caller wants more events.
+// yieldEvents passes each event to yield, and reports whether more events are wanted. *limit is the
+// number of events still wanted, and yieldEvents decreases it. A limit of 0 means no limit.
 func yieldEvents(events []*almanacv1.StoredEvent, limit *uint32, yield func(StoredEvent, error) bool) bool {
 	for _, e := range events {
 		if !yield(storedEvent(e), nil) {
@@ -192,22 +197,25 @@ type EventAnswer string
 
 // These are the outcomes of Cancel and Reschedule.
 const (
-	AnswerCancelled EventAnswer = "cancelled" // it was pending, and will not be delivered
-	AnswerWithdrawn EventAnswer = "withdrawn" // it was due, but was not delivered and will not be
-	// AnswerHandedOut means that the event may already have been delivered to a subscriber. It will
-	// not be delivered again to groups that have not acked it.
+	AnswerCancelled EventAnswer = "cancelled" // the event was pending, and will not be delivered
+	// AnswerWithdrawn means that the event was already due, but was cancelled before any delivery.
+	AnswerWithdrawn EventAnswer = "withdrawn"
+	// AnswerHandedOut means that the event may already have been delivered to a subscriber. The
+	// event is cancelled anyway, so it is not redelivered even if a group has not acked it.
 	AnswerHandedOut        EventAnswer = "handed_out"
-	AnswerAlreadyCancelled EventAnswer = "already_cancelled" // an earlier call cancelled it
+	AnswerAlreadyCancelled EventAnswer = "already_cancelled" // an earlier call cancelled the event
 	AnswerNotFound         EventAnswer = "not_found"
 	AnswerMoved            EventAnswer = "moved"
-	AnswerAlreadyDue       EventAnswer = "already_due" // it is already due, so it was not rescheduled
+	AnswerAlreadyDue       EventAnswer = "already_due" // too late to reschedule: the event is due
 )
 
 // EventChange is the result of cancelling or rescheduling one event.
 type EventChange struct {
 	Answer    EventAnswer
 	Partition uint32
-	Position  Position // after a reschedule, the new position; zero if there is no such event
+	// Position is the event's position, which is the new position after a reschedule. It is zero if
+	// the event was not found.
+	Position Position
 }
 
 func eventChange(c *almanacv1.EventChange) EventChange {
@@ -237,9 +245,10 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 	return changes, nil
 }
 
-// Reschedule changes the due time of a pending event to to.Due, or to to.Delay from now, or to the
-// current time if neither is set. If to.Payload is not nil, it replaces the event's payload. The
-// other fields of to are ignored.
+// Reschedule changes the due time of a pending event. It uses only these fields of its last
+// argument:
+//   - Due or Delay sets the new due time. If neither is set, the event is due immediately.
+//   - Payload, if not nil, replaces the event's payload.
 func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
 	request, response := rescheduling(topic, &ref, &to), new(almanacv1.EventsRescheduleResponse)
 	request.RequestId = &almanacv1.RequestId{}
@@ -277,7 +286,7 @@ type CountOptions struct {
 type EventCount struct {
 	Start     time.Time // start of the bucket; zero if all events are counted together
 	Events    uint64
-	Bytes     uint64 // their stored size
+	Bytes     uint64 // stored size of the events
 	Estimated bool
 }
 
@@ -310,15 +319,17 @@ type Cancels struct {
 
 // CancelOptions are the settings of [Events.CancelWhere].
 type CancelOptions struct {
-	All    bool // must be set if the filter selects all pending events
+	// All confirms that every pending event should be cancelled. It is required if the filter does
+	// not narrow the selection.
+	All    bool
 	DryRun bool // only count the matching events
 	// Progress, if set, is called periodically with the totals so far.
 	Progress func(Cancels)
 }
 
-// CancelWhere cancels all pending events that match a filter. If a node fails, it resumes on
-// another one. It is safe to call again after an error. Options.Timeout does not apply: only ctx
-// limits its duration.
+// CancelWhere cancels all pending events that match a filter. If a node fails, CancelWhere resumes
+// on another node. After an error, it is safe to repeat the call. Options.Timeout does not apply:
+// only ctx limits the duration.
 func (e *Events) CancelWhere(
 	ctx context.Context, topic string, f EventFilter, o CancelOptions,
 ) (total Cancels, _ error) {

@@ -80,9 +80,9 @@ func (g *Groups) Delete(ctx context.Context, topic, group string) error {
 // DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group.
 type DeadLetters struct{ c *Client }
 
-// List iterates over the selected dead letters, sorted by partition and number, and stops after
-// limit of them if limit is positive. If a node fails, it resumes on another one. If the iteration
-// fails, its last pair carries the error.
+// List iterates over the dead letters that s selects, sorted by partition and dead letter number. A
+// positive limit is the maximum number of dead letters. If a node fails, List resumes on another
+// node. If the iteration fails, it yields the error and stops.
 func (d *DeadLetters) List(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, limit int,
 ) iter.Seq2[*almanacv1.DeadLetter, error] {
@@ -127,9 +127,10 @@ func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection)
 	return response.GetLetter(), nil
 }
 
-// Redrive delivers the selected dead letters to the group again, at most rate per second if rate is
-// positive. It waits while the group's retry list is full, and calls progress with the number
-// redriven so far. After an error, call it again to continue with the remaining dead letters.
+// Redrive delivers the selected dead letters to the group again. A positive rate is the maximum
+// number per second. Redrive waits while the group's retry list is full. It calls the progress
+// function with the number of dead letters redriven so far. After an error, call Redrive again to
+// continue with the remaining dead letters.
 func (d *DeadLetters) Redrive(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64),
 ) error {
@@ -144,7 +145,8 @@ func (d *DeadLetters) Redrive(
 	})
 }
 
-// Purge deletes the selected dead letters. It calls progress with the number deleted so far.
+// Purge deletes the selected dead letters. It calls the progress function with the number deleted
+// so far.
 func (d *DeadLetters) Purge(ctx context.Context, s *almanacv1.DeadLetterSelection, progress func(done uint64)) error {
 	r := &almanacv1.DeadLettersPurgeRequest{Select: s}
 	return d.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {

@@ -11,25 +11,25 @@ import (
 
 // These constants determine how long a call waits for its reply before the client reacts.
 const (
-	hedgeDelay        = 250 * time.Millisecond // after this, a read is also sent to a second server
-	writeStallTimeout = time.Second            // after this, later calls avoid an unresponsive server
-	// writeStallIntervals is the number of writeStallTimeout intervals that a write waits for an
-	// unresponsive server before the client retries it on another one. The number doubles with each
-	// attempt, so that a slow cluster does not receive many duplicate writes.
+	hedgeDelay        = 250 * time.Millisecond // wait before a read is also sent to a second server
+	writeStallTimeout = time.Second            // wait before a write checks if its server is unresponsive
+	// writeStallIntervals limits how long a write waits for an unresponsive server, in units of
+	// writeStallTimeout. The client then retries the write on another server. The limit doubles
+	// with each attempt, so that a slow cluster does not receive many duplicate writes.
 	writeStallIntervals = 2
 )
 
-// hedgeTimeout limits how long a hedged read waits for the second server. After that, it may try a
-// different one.
+// hedgeTimeout limits how long a hedged read waits for the second server. After this timeout, the
+// client may hedge the read to yet another server.
 const hedgeTimeout = time.Second
 
-// streamAttempt makes one attempt of a call on the shared stream of s. It also handles a server
-// that stops responding, for example because its machine is frozen, and makes later calls avoid
-// that server:
+// streamAttempt makes one attempt of a call on the shared stream of s. If the server stops
+// responding, for example because its machine is frozen, later calls avoid that server. The current
+// call is handled as follows:
 //   - A read is hedged: it is also sent to another server while the first request is in flight. The
 //     first request is abandoned once other calls have found s unresponsive too.
-//   - A write is never hedged, because only one response to it may count. It is abandoned after a
-//     while, so that the caller can retry it on another server.
+//   - A write is never hedged, because the client must act on only one response. The attempt is
+//     abandoned after a while, so that the caller can retry the write on another server.
 //
 // The last permitted attempt is never abandoned.
 func (a *attempts) streamAttempt(
@@ -79,8 +79,8 @@ func (a *attempts) streamAttempt(
 }
 
 // hedge sends the read to a second server and returns whichever response arrives first. A client
-// hedges only one read at a time, which limits the extra load on a slow cluster. The last result is
-// false if there is no usable response yet, and the first request is still in flight.
+// hedges only one read at a time, which limits the extra load on a slow cluster. The boolean result
+// is false if no usable response has arrived yet; the first request is then still in flight.
 func (c *Client) hedge(
 	ctx context.Context, s *server, m *mux, f *flight, deadline time.Time, call *almanacv1.StreamCall, round int,
 ) (*almanacv1.StreamReply, *Error, bool) {

@@ -9,20 +9,20 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// KeyVersion is the version of a key that one write created. If the write deleted the key, only Key
-// and ModRevision of the KeyValue are set.
+// KeyVersion is one version of a key. If Deleted is true, only the fields Key and ModRevision of
+// the embedded KeyValue are set.
 type KeyVersion struct {
 	KeyValue
 	Deleted bool
 	Written time.Time
 }
 
-// History iterates over the versions of a key that its keyspace still retains, newest first. A
-// delete is also a version.
+// History iterates over the retained versions of a key, newest first. A deletion also counts as a
+// version.
 func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, error] {
 	key = bytes.Clone(key)
 	return func(yield func(KeyVersion, error) bool) {
-		// most callers need only a few versions
+		// The first page is small, because most callers need only a few versions.
 		r := &almanacv1.HistoryRequest{Keyspace: kv.keyspace, Key: key, Limit: 20}
 		for {
 			response := new(almanacv1.HistoryResponse)

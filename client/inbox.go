@@ -10,29 +10,32 @@ import (
 // defaultAckTimeout is the ack deadline that applies if the server does not report one.
 const defaultAckTimeout = 30 * time.Second
 
-// delivery is an event that waits in the inbox or that the application has taken.
+// delivery is one delivery of an event. It waits in the inbox until the application takes it with
+// Next or NextBatch.
 type delivery struct {
-	event      Event     // belongs to the application once it has taken it
-	takenAt    time.Time // when the application took it; zero while it waits
-	dropped    bool      // skip it: the application holds or has acked another delivery of the event
-	usesCredit bool      // whether it occupies one of the stream's credits
-	attempt    uint32    // attempt number of the latest delivery of this event
-	// extendedBy is the argument of the last Extend, or 0. Extend also moves takenAt, so that the
-	// deadline is always takenAt plus the inbox's timeout.
+	event   Event     // belongs to the application once it has taken it
+	takenAt time.Time // when the application took it; zero while it waits
+	// dropped marks a duplicate that must be skipped, because the application has or has acked
+	// another delivery of the same event.
+	dropped    bool
+	usesCredit bool   // whether it occupies a flow-control credit of the stream
+	attempt    uint32 // attempt number of the latest delivery of this event
+	// extendedBy is the duration that was last passed to Extend, or 0. Extend also adjusts takenAt,
+	// so that the ack deadline is always takenAt plus inbox.timeout.
 	extendedBy time.Duration
 }
 
-// inbox is the queue of the deliveries of a stream. The application takes them in order of arrival,
-// and the inbox tracks the events that the application has not acked yet. Credits bound its size:
-// each delivery uses one credit from its arrival until it is acked or dropped. The mutex of the
-// Subscription protects the inbox.
+// inbox queues the deliveries of a stream until the application takes them, in order of arrival. It
+// also tracks the events that the application has not acked yet. Flow-control credits bound its
+// size: each delivery uses one credit from its arrival until it is acked or dropped. The mutex of
+// the Subscription protects the inbox.
 type inbox struct {
 	queue    []*delivery
-	held     map[eventID]*delivery // unacked events, whether queued or taken
+	held     map[eventID]*delivery // unacked events, queued or with the application
 	settled  settledAcks
 	credit   uint32        // free credits to return to the server
 	given    uint64        // number of events that the application took, on all streams
-	taken    uint64        // number of the stream's deliveries that the application took or that were dropped
+	taken    uint64        // number of deliveries dequeued on this stream, including dropped duplicates
 	reported uint64        // the value of taken that was last reported to the server
 	timeout  time.Duration // the group's ack deadline
 }
@@ -52,22 +55,22 @@ func (b *inbox) restart(now time.Time) {
 	b.credit, b.taken, b.reported = 0, 0, 0
 }
 
-// creditMessage returns the message that returns the free credits to the server, and reports how
-// many deliveries the application has taken.
+// creditMessage builds the message that gives the free credits back to the server. The message also
+// reports how many deliveries the application has taken from the inbox.
 func (b *inbox) creditMessage() *almanacv1.SubscribeRequest {
 	m := &almanacv1.SubscribeCredit{Credits: b.credit, Taken: b.taken}
 	b.credit, b.reported = 0, b.taken
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Credit{Credit: m}}
 }
 
-// overdue reports whether the ack deadline of a delivery has expired. It allows a margin by
-// treating the deadline as slightly earlier, because the server uses a different clock.
+// overdue reports whether the ack deadline of a delivery has expired. It treats the deadline as
+// slightly earlier than it is, because the server measures the deadline with a different clock.
 func (b *inbox) overdue(d *delivery, now time.Time) bool {
 	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, b.timeout))/10
 }
 
 // expire frees the credits of events whose ack deadline has expired, because the server redelivers
-// those events. A late ack is still valid, so the inbox keeps tracking them for a while.
+// those events. The inbox keeps tracking the events for a while, because a late ack is still valid.
 func (b *inbox) expire(now time.Time) {
 	for id, d := range b.held {
 		if late := now.Sub(d.takenAt); !d.takenAt.IsZero() && late >= b.timeout {
@@ -88,8 +91,8 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		d.dropped = true
 	case h != nil && (h.takenAt.IsZero() || !b.overdue(h, d.event.ReceivedAt)):
 		d.dropped = true
-		// If the held delivery came from an earlier stream, it uses no credit of this stream yet.
-		// It takes over the credit of the duplicate.
+		// d is a duplicate of h. If h came from an earlier stream, h uses no credit of this stream
+		// yet, so it takes over the credit of d.
 		d.usesCredit, h.usesCredit = h.usesCredit, true
 		h.attempt = max(h.attempt, d.attempt)
 	default: // the event is new, or the application missed its deadline and may have abandoned it
@@ -109,9 +112,9 @@ func (b *inbox) free(d *delivery) {
 	}
 }
 
-// skip removes dropped deliveries from the head of the queue. It leaves dropped deliveries further
-// back in place, because the original may still be queued ahead of its duplicate, and the server
-// counts both as not yet taken.
+// skip removes dropped duplicates from the head of the queue. Duplicates further back must stay,
+// because the server learns only how many deliveries were dequeued, in order. Removing a duplicate
+// early would make the server count a delivery that is still queued.
 func (b *inbox) skip() {
 	for len(b.queue) > 0 && b.queue[0].dropped {
 		b.free(b.pop())
@@ -146,7 +149,9 @@ func (b *inbox) ack(id eventID) (attempt uint32) {
 		return 0
 	}
 	delete(b.held, id)
-	if d.takenAt.IsZero() { // the event was redelivered, and the application acked the earlier delivery
+	// d is a redelivery that is still queued, so the application has acked an earlier delivery of
+	// the event.
+	if d.takenAt.IsZero() {
 		d.dropped = true
 		b.skip()
 		return d.attempt
@@ -155,8 +160,9 @@ func (b *inbox) ack(id eventID) (attempt uint32) {
 	return d.attempt
 }
 
-// settledAcks remembers the acks that the server has recently confirmed. A duplicate of such an
-// event may still arrive if the leader dispatched it before it applied the ack.
+// settledAcks remembers the acks that the server has recently confirmed, in order to drop
+// duplicates. An acked event can arrive again if the leader redelivered the event before applying
+// the ack.
 type settledAcks struct {
 	limit   int // number of positions to remember
 	batches []ackBatch

@@ -69,8 +69,8 @@ func (k *Keyspaces) Delete(ctx context.Context, name string) error {
 		new(almanacv1.KeyspacesDeleteResponse))
 }
 
-// Compact discards the MVCC history of a keyspace below a revision, or below the current revision
-// if revision is 0. It returns the oldest revision that is still readable.
+// Compact discards the MVCC history of a keyspace below the given revision. Revision 0 means the
+// current revision. Compact returns the oldest revision that is still readable.
 func (k *Keyspaces) Compact(ctx context.Context, name string, revision uint64) (uint64, error) {
 	response := new(almanacv1.KeyspacesCompactResponse)
 	request := &almanacv1.KeyspacesCompactRequest{Name: name, Revision: revision}

@@ -68,7 +68,8 @@ type DeleteResult struct {
 	Deleted  int64
 }
 
-// getCall and putCall hold everything that a call needs in one allocation. Pools reuse them.
+// getCall and putCall each combine the messages of one call into a single allocation, which a
+// sync.Pool reuses.
 type getCall struct {
 	call    almanacv1.StreamCall
 	wrap    almanacv1.StreamCall_Get
@@ -97,8 +98,8 @@ var putCalls = sync.Pool{New: func() any {
 	return p
 }}
 
-// Get returns the current version of a key, or the version that options select. It returns nil
-// if the key does not exist.
+// Get returns the current version of a key, or nil if the key does not exist. Read options can
+// select an older version.
 func (kv *KV) Get(ctx context.Context, key []byte, options ...ReadOption) (*KeyValue, error) {
 	o := mergeReadOptions(options)
 	g := getCalls.Get().(*getCall)
@@ -149,9 +150,9 @@ func (kv *KV) PutIfAbsent(ctx context.Context, key, value []byte) (revision uint
 	return kv.put(ctx, key, value, true, 0)
 }
 
-// CompareAndPut is a compare-and-swap: it writes a key only if the key's ModRevision equals last. A
-// last of 0 means that the key must not exist. If the condition does not hold, it fails with
-// ReasonCompareFailed.
+// CompareAndPut is a compare-and-swap: it writes a key only if the key's ModRevision equals the
+// argument last. If last is 0, the key must not exist. If the condition does not hold, the call
+// fails with ReasonCompareFailed.
 func (kv *KV) CompareAndPut(ctx context.Context, key, value []byte, last uint64) (revision uint64, err error) {
 	return kv.put(ctx, key, value, last == 0, last)
 }
@@ -182,10 +183,13 @@ func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 	return DeleteResult{Revision: d.GetRevision(), Deleted: d.GetDeleted()}, nil
 }
 
-// roundTrip makes a KV call on the shared stream, with retries. For a write, id points to the
-// request ID inside call, which roundTrip assigns; for a read, id is nil. The call goes to the
-// replica that to selects in the range of key, if the client knows that node. The error is nil or
-// an *Error.
+// roundTrip makes a KV call on the shared stream, with retries. The error is nil or an *Error.
+//
+// For a write, id points to the request ID inside call, and roundTrip fills it in. For a read, id
+// is nil.
+//
+// The argument key selects the range, and the argument to selects a replica of that range. If the
+// client does not know that replica's node, it uses another node.
 func (kv *KV) roundTrip(
 	ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, error) {
@@ -206,12 +210,12 @@ func (kv *KV) roundTrip(
 				return reply, nil
 			}
 		}
-		// Connecting and retrying need a context with the deadline. It is created only here, so
-		// that a call that succeeds immediately does not pay for it.
+		// Connecting and retrying need a context that carries the deadline. Creating the context
+		// this late saves its cost for calls that succeed immediately.
 		if !bounded && !deadline.IsZero() {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithDeadline(ctx, deadline)
-			defer cancel() // runs only once: after this the context is bounded
+			defer cancel() // deferred at most once, because bounded is set below
 			bounded = true
 		}
 		if m == nil {

@@ -13,8 +13,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// authenticator attaches credentials to calls. They are either Options.Token, or a login token that
-// it obtains with the user's password and renews before it expires.
+// authenticator attaches a bearer token to each call. It uses Options.Token, or else logs in with
+// the user's password to obtain a login token. It renews a login token before the token expires.
 type authenticator struct {
 	token          string
 	user, password string
@@ -22,7 +22,7 @@ type authenticator struct {
 	mu         sync.Mutex
 	login      string
 	loggedInAt time.Time // when the client logged in
-	renewAt    time.Time // when it logs in again: after four fifths of the token's lifetime
+	renewAt    time.Time // when to log in again: at 80% of the token's lifetime
 	// loginErr is the error with which a node rejected the password. Concurrent calls share it
 	// instead of logging in again, because nodes throttle password guessing.
 	loginErr   error
@@ -33,7 +33,8 @@ type authenticator struct {
 func (p *authenticator) attachToken(
 	ctx context.Context, method string, conn *grpc.ClientConn,
 ) (context.Context, error) {
-	// Earlier releases reject a login that carries an expired token.
+	// Send no token with a login, because older servers reject a login that carries an expired
+	// token.
 	if method == almanacv1.Access_Login_FullMethodName {
 		return ctx, nil
 	}
@@ -90,9 +91,10 @@ func (p *authenticator) onRenewal(f func(left time.Duration)) {
 	}
 }
 
-// shouldRelogin reports whether a stream failed because its login has expired or was revoked, so
-// that a new login may be accepted. failures is the number of streams that failed just before. If
-// their new logins were rejected too, another one will not help.
+// shouldRelogin reports whether a stream that failed with e should be reopened with a new login.
+// That helps if the login token has expired or was revoked. The argument failures counts the
+// preceding consecutive stream failures. After several of those, a recent login was rejected too,
+// so another login will not help.
 func (p *authenticator) shouldRelogin(e *Error, failures int) bool {
 	if e.Reason != ReasonUnauthenticated || p.user == "" {
 		return false
@@ -144,8 +146,8 @@ func (s *loginStream) RecvMsg(m any) error {
 	return s.auth.observe(s.method, s.ClientStream.RecvMsg(m))
 }
 
-// loginRejected replaces the shared stream after the node has rejected the login that it was opened
-// with. The calls in flight on it get a minute to finish.
+// loginRejected retires the shared stream m after the node has rejected the stream's login token.
+// The next call logs in again and opens a new stream. Calls in flight on m get a minute to finish.
 func (s *server) loginRejected(m *mux) {
 	if s.auth.user != "" && s.mux.CompareAndSwap(m, nil) {
 		s.auth.forget()

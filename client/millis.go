@@ -20,8 +20,8 @@ func dueMillis(t time.Time) int64 {
 	return max(1, s*1000+wholeMillis(time.Duration(t.Nanosecond())))
 }
 
-// wholeMillis returns a duration in milliseconds. It rounds away from zero, so that it never
-// shortens a delay and never turns a duration into 0, which would mean none.
+// wholeMillis returns a duration in milliseconds. It rounds away from zero, so that a delay is
+// never shortened. A tiny duration also never becomes 0, which the API treats as unset.
 func wholeMillis(d time.Duration) int64 {
 	ms := d.Milliseconds()
 	switch rest := d % time.Millisecond; {
@@ -42,7 +42,8 @@ func duration(ms int64) time.Duration {
 	return time.Duration(ms) * time.Millisecond
 }
 
-// timeOf converts milliseconds since 1970. 0 means that there is no time.
+// timeOf converts milliseconds since 1970 to a time. It converts 0, which means unset, to the zero
+// time.
 func timeOf(ms int64) time.Time {
 	if ms == 0 {
 		return time.Time{}

@@ -17,14 +17,15 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// A frame accepts calls until it has frameCalls calls or frameBytes bytes.
+// A frame is a batch of calls in one stream message. It is full at frameCalls calls or frameBytes
+// bytes.
 const (
 	frameCalls = 512
 	frameBytes = 1 << 20
 )
 
-// maxCallBytes is the documented size limit of a request, plus room for framing. A larger call
-// would make the server end the stream, which other calls share.
+// maxCallBytes is the documented size limit of a request, plus room for framing. The client rejects
+// a larger call itself, because the server would end the shared stream and so fail other calls too.
 const maxCallBytes = 16<<20 + 64<<10
 
 // mux multiplexes many calls over one gRPC stream. Each caller encodes its call into the next
@@ -57,7 +58,7 @@ type frame struct {
 	calls int
 }
 
-// flight is the state of one in-flight call. Between calls, it is kept in the pool of its mux.
+// flight is the state of one in-flight call. Idle flight values are reused through mux.flights.
 type flight struct {
 	id              uint64
 	frame           uint64
@@ -112,8 +113,8 @@ func openMux(s *server) (*mux, *Error) {
 // overdue is the value that remaining returns for a deadline that has passed.
 const overdue = time.Nanosecond
 
-// remaining returns the time until a deadline, which is at least overdue. It returns 0 if there is
-// no deadline.
+// remaining returns the time until a deadline, or 0 if there is no deadline. If the deadline has
+// passed, it returns the constant overdue (1 ns).
 func remaining(deadline time.Time) time.Duration {
 	if deadline.IsZero() {
 		return 0
@@ -121,9 +122,9 @@ func remaining(deadline time.Time) time.Duration {
 	return max(overdue, time.Until(deadline))
 }
 
-// begin sends a call. left is the call's timeout; 0 means no limit. begin overwrites the call's ID
-// and timeout, and encodes the call before it returns. The caller must then wait for the flight or
-// abandon it.
+// begin sends a call. The argument left is the call's timeout; 0 means no limit. begin overwrites
+// the call's ID and timeout, and encodes the call before it returns. The caller must pass the
+// returned flight to mux.wait or mux.abandon.
 func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *Error) {
 	f, ok := m.flights.Get().(*flight)
 	if !ok {
@@ -140,9 +141,11 @@ func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *E
 	return f, nil
 }
 
-// wait waits for the reply and releases the flight. It abandons the call if ctx ends or if the
-// timeout left expires (0 means no limit). If checkInterval is positive and elapses first, wait
-// returns with inFlight set and the call remains in flight.
+// wait waits for the reply to a call, and returns f to the pool. The argument left is the timeout;
+// 0 means no limit. If the timeout expires or ctx ends, wait abandons the call.
+//
+// If a positive checkInterval elapses first, wait returns with inFlight set, and the call stays in
+// flight.
 func (m *mux) wait(
 	ctx context.Context, f *flight, left, checkInterval time.Duration,
 ) (reply *almanacv1.StreamReply, e *Error, inFlight bool) {
@@ -196,8 +199,8 @@ func (m *mux) unresponsive(f *flight) bool {
 	return m.received == f.receivedAtStart
 }
 
-// abandon stops waiting for a call and returns cause. If the call has completed in the meantime, it
-// returns nil instead.
+// abandon stops waiting for a call, and returns the error given as cause. If the call has completed
+// in the meantime, it returns nil instead.
 func (m *mux) abandon(f *flight, cause error) error {
 	m.mu.Lock()
 	flying := m.inFlight[f.id] == f
@@ -361,7 +364,7 @@ func (m *mux) fail(e *Error) {
 		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || rejected
 		c.lost = !c.notSent
 		if !rejected && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
-			c.Reason = ReasonUnavailable // the stream's error does not apply to an individual call
+			c.Reason = ReasonUnavailable // the stream failed, not this particular call
 		}
 		f.err = &c
 		f.done <- struct{}{}

@@ -46,7 +46,8 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	return nil
 }
 
-// addNack adds an event to a queued nack with the same options, or queues a new one. s.mu is held.
+// addNack adds an event to a queued nack that has the same options. If there is none, it queues a
+// new nack. s.mu is held.
 func (s *Subscription) addNack(id eventID, attempt uint32, o *NackOptions) {
 	i := slices.IndexFunc(s.nacks, func(b ackBatch) bool {
 		return b.ackKey == id.ackKey && *b.nack == *o && len(b.positions) < maxAckPositions
@@ -104,7 +105,8 @@ func protoPositions(from []Position) []*almanacv1.Position {
 	return to
 }
 
-// Extend sets the ack deadline of the events to the duration by from now. The maximum is one day.
+// Extend moves the ack deadline of the events to the current time plus the given duration. The
+// maximum duration is one day.
 func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	if by <= 0 {
 		return &Error{
@@ -130,17 +132,17 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	return nil
 }
 
-// AckDeadline returns the time that the group allows for an ack after the application takes an
-// event.
+// AckDeadline returns how long the application has to ack an event after receiving it from
+// [Subscription.Next]. The group's policy sets this duration.
 func (s *Subscription) AckDeadline() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.inbox.timeout
 }
 
-// repeatExtension resends the extended deadline of an event after a duplicate delivery, for example
-// after a reconnect, because the server gives the duplicate the group's default deadline. s.mu is
-// held.
+// repeatExtension resends an event's deadline extension after the event was delivered again, for
+// example after a reconnect. Otherwise the server would apply the group's default ack deadline to
+// the new delivery. s.mu is held.
 func (s *Subscription) repeatExtension(id eventID, now time.Time) {
 	d := s.inbox.held[id]
 	if d == nil || d.extendedBy == 0 {
@@ -175,8 +177,8 @@ func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequ
 	return requests
 }
 
-// AckUpTo is a cumulative ack. It acks e, and all events of the same partition that the application
-// took from this subscription before e and has neither acked nor nacked.
+// AckUpTo is a cumulative ack. It acks e and every event of the same partition that this
+// subscription returned before e. It skips events that are already acked or nacked.
 func (s *Subscription) AckUpTo(e *Event) error {
 	events := []*Event{e}
 	s.mu.Lock()

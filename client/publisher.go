@@ -16,13 +16,15 @@ type PublisherOptions struct {
 	Linger     time.Duration // how long an event waits for a batch to fill; default 5 ms
 	BatchBytes int           // approximate maximum size of a request; default 512 KiB
 	InFlight   int           // maximum number of concurrent requests; default 4
-	Buffer     int           // queued and in-flight bytes above which Publish blocks; default 16 MiB
+	Buffer     int           // limit on queued and in-flight bytes; Publish blocks above it; default 16 MiB
 }
 
-// Publisher publishes events asynchronously, in batches. Events with the same ordering key, or with
-// the same message ID and no ordering key, are published in the order of the calls. A Publisher is
-// safe for concurrent use. It does not need to be closed, but events that have not been flushed are
-// lost when the process exits.
+// Publisher publishes events asynchronously, in batches. Events with the same ordering key are
+// published in the order of the calls. For events without an ordering key, the message ID serves as
+// that key.
+//
+// A Publisher is safe for concurrent use. It does not need to be closed, but events that have not
+// been flushed are lost when the process exits.
 type Publisher struct {
 	events *Events
 	topic  string
@@ -34,16 +36,20 @@ type Publisher struct {
 	held             int              // bytes that are queued or in flight
 	pendingCallbacks int              // number of completed requests whose callbacks have not finished
 	failed           error            // the first failure since the last Flush
-	released         chan struct{}    // closed and replaced when held or pendingCallbacks decreases
+	// released wakes waiters. It is closed and replaced whenever the field held or pendingCallbacks
+	// decreases.
+	released chan struct{}
 }
 
 // publisherShard is a queue of events that are published in order. The mutex of the Publisher
 // protects it.
 type publisherShard struct {
-	queue         []queuedEvent
-	bytes         int
-	running       bool          // a goroutine is executing run for this shard
-	callbacksDone chan struct{} // closed when the callbacks of its last request are done; nil at first
+	queue   []queuedEvent
+	bytes   int
+	running bool // a goroutine is publishing this shard's events
+	// callbacksDone is closed when the callbacks of the shard's last request have finished. It is
+	// nil before the first request.
+	callbacksDone chan struct{}
 	full          chan struct{} // signalled when the queue holds a full batch
 }
 
@@ -71,9 +77,11 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 }
 
 // Publish queues an event, and blocks while the buffer is full. It returns an error if ctx ends
-// first, or if the event is invalid. Once the outcome of the event is known, it is passed to done,
-// which may be nil. done should return quickly, and may publish other events. The event's slices
-// belong to the Publisher until its outcome is known.
+// first, or if the event is invalid. The event's slices belong to the Publisher until the event's
+// outcome is known.
+//
+// The optional callback done receives the outcome. The callback should return quickly, and may
+// publish other events.
 func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Published)) error {
 	proto := event.proto()
 	if e := checkEvents(&almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}); e != nil {
@@ -113,8 +121,9 @@ func (p *Publisher) waitUntil(ctx context.Context, holds func() bool) error {
 	return nil
 }
 
-// shardFor returns the shard for an event, by a hash of its ordering key or message ID. Events that
-// have neither fill one shard after another. p.mu is held.
+// shardFor returns the shard for an event, by a hash of its ordering key or message ID. Events
+// without an ordering key or message ID go to one shard until it has a full batch, and then to the
+// next shard. p.mu is held.
 func (p *Publisher) shardFor(e *NewEvent) *publisherShard {
 	if name := cmp.Or(string(e.OrderingKey), e.MessageID); name != "" {
 		h := fnv.New64a()
@@ -153,8 +162,9 @@ func (p *Publisher) run(l *publisherShard) {
 		p.pendingCallbacks++
 		p.release(size)
 		p.mu.Unlock()
-		// Run the callbacks in their own goroutine, in request order. A callback that publishes may
-		// block on a full buffer, and only the next requests of this loop can free it.
+		// Run the callbacks in their own goroutine, in request order. Running them here could
+		// deadlock: a callback that publishes may block on a full buffer, and only this loop frees
+		// buffer space.
 		go func() {
 			if before != nil {
 				<-before

@@ -6,12 +6,12 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ReadOption selects the consistency level of a read or the node that serves it, or requests
-// details of how it was served. Without options, a read is linearizable.
+// ReadOption configures a read. An option can select the consistency level, select the serving
+// node, or request details of how the read was served. Without options, a read is linearizable.
 type ReadOption struct {
 	consistency almanacv1.Consistency
 	revision    uint64
-	snapshot    bool  // revision is the snapshot of a transaction
+	snapshot    bool  // the field revision is a transaction's snapshot
 	staleness   int64 // in milliseconds
 	behind      uint32
 	from        ReadSource
@@ -31,15 +31,16 @@ func atSnapshot(revision uint64) ReadOption {
 	return o
 }
 
-// Bounded reads with bounded staleness: it returns a state that was current at most d before the
-// read arrived. d must be between 1 ms and 1 h. Frequent reads of this kind are cheaper than
-// linearizable ones.
+// Bounded reads with bounded staleness: the result is at most d out of date when the read arrives.
+// d must be between 1 ms and 1 h. If reads are frequent, bounded reads are cheaper than
+// linearizable reads.
 func Bounded(d time.Duration) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_BOUNDED, staleness: d.Milliseconds()}
 }
 
-// Versions reads a state that may miss up to n in-flight writes of the keys. n must be between 1
-// and 1,000. It applies only to chain replication; in a Raft range, the read is linearizable.
+// Versions allows a read to miss up to n in-flight writes to the keys that it reads. n must be
+// between 1 and 1,000. The option applies only to chain replication; in a Raft range, the read is
+// linearizable.
 func Versions(n uint32) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_VERSIONS, behind: n}
 }
@@ -53,11 +54,11 @@ func Local() ReadOption {
 type ReadSource uint64
 
 const (
-	// Auto is the default. If the range is a chain, it balances reads over the nodes that can serve
-	// them without the leader, and prefers nodes with low latency and load.
+	// Auto is the default. With chain replication, it balances reads over the nodes that can serve
+	// reads without consulting the leader. It prefers nodes with low latency and load.
 	Auto ReadSource = 0
-	// Leader is the node that leads the range, or the head of its chain, as far as the client
-	// knows.
+	// Leader selects the range's Raft leader or the head of its chain, according to the client's
+	// routing table.
 	Leader ReadSource = 1<<64 - 1
 )
 
@@ -88,8 +89,8 @@ type ReadInfo struct {
 	// Staleness is an upper bound on the staleness of the result, with a resolution of 1 ms. It is
 	// negative if the node cannot determine it.
 	Staleness time.Duration
-	Behind    uint32 // number of writes of the keys that the node knew of, but the result misses
-	Epoch     uint64 // configuration epoch of the range; 0 if the keys span several ranges
+	Behind    uint32 // number of writes to the keys that the node knew of, but that the result omits
+	Epoch     uint64 // version of the range's replica configuration; 0 if the keys span several ranges
 }
 
 // Explain requests details of how a read was served. They are stored in info if the read succeeds.

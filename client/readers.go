@@ -25,8 +25,8 @@ func (p *readLoad) end(began time.Time) {
 	p.latency.Store(max(1, took+(int64(time.Since(began))-took)/8))
 }
 
-// server returns the node that a call about a key should go to, if the client knows it and is
-// connected to it.
+// server returns the node that should receive a call for a key. It returns nil if the client does
+// not know that node or is not connected to it.
 func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	switch to {
 	case Leader:
@@ -47,15 +47,15 @@ func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	return r.leader(in, key)
 }
 
-// fewCalls is the number of calls below which a pending frame attracts reads that could also go to
-// another server. Batching them pays off, because each frame costs the client and the server about
-// as much as ten reads.
+// fewCalls is the size below which a frame (a batch of calls waiting to be sent) counts as small. A
+// read prefers a server that has a small frame waiting, and joins that frame. This pays off because
+// each frame costs the client and the server about as much as ten reads.
 const fewCalls = 32
 
 // pickReader chooses the server for a read, or returns nil if none is available. It considers only
-// the near servers: those whose latency is at most twice that of the fastest. If one of them has a
-// small frame pending, the read joins that frame. Otherwise pickReader returns the less loaded of
-// two random near servers (the power of two choices).
+// servers whose latency is at most twice that of the fastest server. If one of these has a small
+// batch of calls waiting to be sent, the read joins that batch. Otherwise pickReader picks two of
+// these servers at random and returns the less loaded (the power of two choices).
 func pickReader(all []*server) (best *server) {
 	var few [8]*server
 	list, fastest := few[:0], int64(math.MaxInt64/2)

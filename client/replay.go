@@ -13,21 +13,22 @@ import (
 
 // ReplayOptions select the due events to replay, and the pace of the replay.
 type ReplayOptions struct {
-	Filter    EventFilter // its Due and All fields are ignored
+	Filter    EventFilter // Filter.Due and Filter.All are ignored
 	Partition *uint32     // replay only this partition; nil means all
 	From      Position    // the position in Partition at which to start
 	Count     int         // maximum number of events; 0 means no limit
 	Speed     float64     // multiple of the original pace; 0 means as fast as possible
-	// Follow keeps streaming events as they fall due, until ctx ends. Without Token, From or
-	// Filter.From, the replay starts at the current time. Follow cannot be combined with Speed or
-	// Filter.To.
+	// Follow keeps streaming events as they fall due, until ctx ends. The replay then starts at the
+	// current time by default; use Token, From or Filter.From to start elsewhere. Follow cannot be
+	// combined with Speed or Filter.To.
 	Follow bool
 	// Token, if not nil, points to a continuation token. If the token is not empty, the replay
 	// starts there. The replay stores its progress in the token, so that a later replay with the
 	// same options can resume. The token is empty after the last event.
 	Token *[]byte
-	// Gone, if set, is called before the first event if the topic's retention has deleted events at
-	// the start of the replay. It receives the due time of the last deleted event.
+	// Gone, if set, is called if the topic's retention has already deleted the oldest of the
+	// requested events. It is called before the first event is returned, and receives the due time
+	// of the last deleted event.
 	Gone func(time.Time)
 }
 
@@ -58,10 +59,10 @@ func (o *ReplayOptions) proto(topic string) *almanacv1.EventsReplayRequest {
 	return r
 }
 
-// Replay iterates over the events of a topic that were due when it started, in order of due time.
-// Cancelled events are omitted. It streams the events, so only a few are in memory at a time. If a
-// node fails, it resumes on another one. If the iteration fails, its last pair carries the error.
-// Options.Timeout does not apply: only ctx limits its duration.
+// Replay iterates over the events of a topic that are already due when the replay starts, in order
+// of due time. Cancelled events are omitted. Replay streams the events, so only a few are in memory
+// at a time. If a node fails, Replay resumes on another node. If the iteration fails, it yields the
+// error and stops. Options.Timeout does not apply: only ctx limits the duration.
 func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter.Seq2[StoredEvent, error] {
 	filter := proto.CloneOf(o.proto(topic).GetFilter())
 	return func(yield func(StoredEvent, error) bool) {
@@ -88,8 +89,8 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 func (s *server) replay(
 	ctx context.Context, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
-	// left is set if the caller stopped in the middle of a chunk. The token is then not advanced,
-	// so a later replay starts with that whole chunk.
+	// The variable left is set if the caller stopped iterating in the middle of a response. The
+	// continuation token then does not advance, so a later replay repeats that whole response.
 	left := false
 	take := func(e StoredEvent, err error) bool {
 		left = !yield(e, err)
@@ -105,10 +106,11 @@ func (s *server) replay(
 	})
 }
 
-// Replay redelivers to a group the events that were due when the call started, regardless of their
-// state in that group. It delivers at most rate events per second if rate is positive, and waits
-// while the group's retry list is full. It calls progress with the number of events so far. If a
-// node fails, it resumes on another one, and the group may then receive some events twice.
+// Replay redelivers to a group the events that are already due when the call starts, whether or not
+// the group has acked them. A positive rate is the maximum number of events per second. Replay
+// waits while the group's retry list is full. It calls the progress function with the number of
+// events so far. If a node fails, Replay resumes on another node, and the group may then receive
+// some events twice.
 func (g *Groups) Replay(
 	ctx context.Context, topic, group string, o ReplayOptions, rate int, progress func(done uint64),
 ) error {

@@ -14,7 +14,7 @@ import (
 // report on the KV stream.
 type requestIDs struct {
 	timeKnown   chan struct{} // closed once a server has reported the time
-	unsupported chan struct{} // closed if the server's version is too old to report it
+	unsupported chan struct{} // closed if the server is too old to report the time
 
 	mu     sync.Mutex
 	client uint64 // the random client ID
@@ -30,10 +30,12 @@ func newRequestIDs() *requestIDs {
 // counterBits is the width of the counter in the lower bits of a request number.
 const counterBits = 20
 
-// observeTime records the cluster's time as a server reported it. That time may be behind the last
-// request number, for example if a different node reports it. Further numbers would then be ahead
-// of the cluster's time and would have to wait for it, so the client restarts its numbering under a
-// new client ID.
+// observeTime records the cluster's time, as reported by a server.
+//
+// Request numbers contain a timestamp and must increase. The reported time can be earlier than the
+// timestamp in the last number, for example if a different node reports it. The next requests would
+// then have future timestamps, and would have to wait. To avoid that, the client restarts its
+// numbering under a new client ID.
 func (r *requestIDs) observeTime(ms int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -52,8 +54,9 @@ func (r *requestIDs) now() int64 {
 	return r.ms + (age - age/500).Milliseconds() // the local clock may run faster than the cluster's
 }
 
-// assign fills in id, unless an earlier attempt has already done so. If no server has reported the
-// cluster's time yet, it waits for the server of m to report it.
+// assign fills in the request ID, unless an earlier attempt has already done so. A request ID
+// contains the cluster's time. If no server has reported that time yet, assign waits for a report
+// on the stream m.
 func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id *almanacv1.RequestId) *Error {
 	if id.Number != 0 {
 		return nil

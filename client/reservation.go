@@ -10,14 +10,16 @@ import (
 // reserveAfter is the number of consecutive conflicts after which a transaction reserves its keys.
 const reserveAfter = 2
 
-// LockForUpdate reserves the keys of the spans, so that no other writer can change them, and
-// advances the transaction's snapshot to the time at which the reservation was granted. It fails if
-// the transaction's read set has changed in the meantime; [Client.Update] then retries the
-// transaction. Other writers block until the transaction ends, for at most 3 s. Call it before you
-// read the keys, and avoid slow work afterwards.
+// LockForUpdate reserves the keys of the spans, so that no other writer can change them. Other
+// writers block until the transaction ends, for at most 3 s. Call it before you read the keys, and
+// avoid slow work afterwards.
 //
-// Few transactions need it, because a transaction reserves its keys automatically after two
-// conflicts.
+// The transaction's snapshot advances to the time at which the reservation is granted. If a key
+// that the transaction has already read has changed by then, LockForUpdate fails, and
+// [Client.Update] retries the transaction.
+//
+// Few transactions need LockForUpdate, because a transaction reserves its keys automatically after
+// two conflicts.
 func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 	if tx.ended {
 		return errClosed("the transaction")
@@ -65,9 +67,10 @@ func (t *transaction) releaseReservation() {
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 }
 
-// touched returns the transaction's read set and write set as spans. If wide is set, it adds the
-// unread remainder of scans that stopped early. That blocks more writers, but the next attempt may
-// scan further, for example to the new head of a queue.
+// touched returns the transaction's read set and write set as spans, for the next attempt to
+// reserve. If wide is set, it also includes the full span of each scan that stopped early.
+// Reserving those spans blocks more writers, but helps if the next attempt scans further, for
+// example to the new head of a queue.
 func (t *transaction) touched(wide bool) []*almanacv1.RangeRequest {
 	all := t.reads
 	if wide {

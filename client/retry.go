@@ -19,8 +19,8 @@ type retryClass uint8
 const (
 	// idempotent calls are reads, and writes that have a request ID (see request.go).
 	idempotent retryClass = iota
-	// unhedged calls change nothing, but are too expensive to send a second time while an attempt
-	// is in flight.
+	// unhedged calls are reads that are too expensive to hedge. They may be retried, but two
+	// attempts are never in flight at once.
 	unhedged
 	// rerunnable calls are writes without a request ID that are safe to execute twice in sequence.
 	rerunnable
@@ -61,19 +61,20 @@ type attempts struct {
 	c                *Client
 	kind             retryClass
 	id               *almanacv1.RequestId // the request ID of a write; nil for other calls
-	ambiguous        *Error               // why an earlier attempt's outcome is unknown; nil if none is
+	ambiguous        *Error               // error of an earlier attempt whose outcome is unknown, or nil
 	began            time.Time            // when the call, or its last attempt, began
 	until            time.Time            // no attempt starts after this time
 	n                int
 	lastErr          *Error // the error of the previous attempt; nil during the first one
 	in               place
-	to               ReadSource // the replica to use in the range of key
+	to               ReadSource // which replica of the key's range to use
 	key              []byte     // the routing key; nil means that any node will do
 	next             *server    // overrides routing for the next attempt; may be nil
-	unreachableSince time.Time  // since when no server has been reachable; zero if one is
+	unreachableSince time.Time  // when all servers became unreachable; otherwise zero
 	notified         bool       // Options.Trying has been called for this outage
 	singleServer     bool       // never connect to another server
-	// reserves is set if id belongs to a transaction's key reservation, which writes nothing.
+	// reserves is set if the call is a key reservation. A reservation has a request ID, but writes
+	// nothing.
 	reserves bool
 }
 
@@ -82,9 +83,9 @@ func (a *attempts) writes() bool {
 	return a.id != nil && !a.reserves || a.kind == rerunnable || a.kind == nonIdempotent
 }
 
-// expired returns the error for a call that must not be sent because its context is done or its
-// deadline has passed, and otherwise nil. left is the result of remaining. The deadline is checked
-// separately because a context's timer fires slightly after it.
+// expired returns an error if a call's context has ended or its deadline has passed, and nil
+// otherwise. The argument left is the time until the deadline, as returned by remaining(deadline).
+// Checking only ctx is not enough, because a context's timer fires slightly after the deadline.
 func expired(ctx context.Context, left time.Duration) *Error {
 	err := ctx.Err()
 	if err == nil && left == overdue {
@@ -94,7 +95,8 @@ func expired(ctx context.Context, left time.Duration) *Error {
 		return nil
 	}
 	e := fromContext(err)
-	e.notSent, e.ended, e.cause = true, err, nil // with a cause, backOff would blame the server
+	// Clear the cause, because backOff treats a deadline error with a cause as a hung server.
+	e.notSent, e.ended, e.cause = true, err, nil
 	return e
 }
 
@@ -106,8 +108,8 @@ func neverStarted(err error) bool {
 }
 
 // resume runs the retry loop of a resumable call, in which each attempt continues where the
-// previous one failed. attempt sets further if it made progress, which resets the backoff and the
-// retry time limit.
+// previous attempt failed. The attempt function returns true if it made progress. Progress resets
+// the backoff and the retry time limit.
 func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server) (further bool, e *Error)) *Error {
 	a := attempts{c: c, kind: k}
 	for {
@@ -127,8 +129,8 @@ func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server)
 	}
 }
 
-// streamed makes one attempt of a server-streaming call. It passes each message to take, until take
-// returns false. got reports whether any message arrived.
+// streamed makes one attempt of a server-streaming call. It passes each message to the callback
+// take, until the callback returns false. The boolean result reports whether any message arrived.
 func streamed[Request, Response any](
 	ctx context.Context, call func(
 		context.Context, *Request, ...grpc.CallOption,
@@ -161,9 +163,9 @@ func streamed[Request, Response any](
 	return got, e
 }
 
-// resumeWithProgress is like resume for a write that reports progress. Each attempt calls report
-// with the number of events that it has changed so far, and progress receives the total over all
-// attempts.
+// resumeWithProgress is like Client.resume, but for a write that reports progress. Each attempt
+// calls its report function with the number of events that this attempt has changed so far. The
+// progress function receives the total over all attempts.
 func (c *Client) resumeWithProgress(
 	ctx context.Context, progress func(done uint64), attempt func(s *server, report func(done uint64)) *Error,
 ) error {
@@ -225,8 +227,9 @@ func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *E
 // last reports whether the current attempt is the last one permitted.
 func (a *attempts) last() bool { return a.c.opts.RetryFor < 0 || a.n > 0 && time.Now().After(a.until) }
 
-// backOff makes the retry decision for handleFailure, without considering whether an earlier
-// attempt may have taken effect. It also chooses the server for the next attempt.
+// backOff decides whether to retry, chooses the server for the next attempt, and waits for the
+// backoff delay. Unlike its caller handleFailure, it ignores whether an earlier attempt may have
+// taken effect.
 func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	if deadline, ok := ctx.Deadline(); ok {
 		e.attributeToDeadline(a.began, deadline)
@@ -255,8 +258,8 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 		a.c.failOver(from)
 	}
 	if hint != nil && hint != from && a.n <= 3 {
-		// Follow the first leader hints immediately. Later ones back off, in case two nodes point
-		// to each other.
+		// Follow the first few leader hints immediately. Back off before following later hints, in
+		// case two nodes point to each other.
 		pause = 0
 	}
 	a.next = hint
@@ -292,28 +295,30 @@ func markAmbiguous(e *Error) *Error {
 }
 
 // ambiguous reports whether a write whose attempt failed with e may have taken effect, or may still
-// do so. That includes an attempt that the client stopped waiting for. A server that responds with
-// ReasonDeadline knows that it wrote nothing, and its error has no cause.
+// do so. That includes an attempt that the client stopped waiting for. It excludes a timeout that
+// the server itself reports, because the server has then written nothing. A server's timeout is
+// recognized by its nil cause.
 func (e *Error) ambiguous() bool {
 	stopped := (e.Reason == ReasonDeadline || e.Reason == ReasonCancelled) && e.cause != nil
 	return e.Reason == ReasonUnknownOutcome || stopped && !e.notSent
 }
 
-// final reports whether e proves that the earlier attempts of a write failed too. Most errors do
-// not: a token may have expired since, a keyspace may have been deleted, or another node may be
-// busy.
+// final reports whether e proves that the earlier attempts of a write failed too. Most errors prove
+// nothing about earlier attempts, because conditions can change between attempts. For example, a
+// token can expire, a keyspace can be deleted, or a different node can be busy.
 func (e *Error) final() bool {
 	switch e.Reason {
 	case ReasonCompareFailed, ReasonConflict, ReasonItemRefused, ReasonCompacted, "future_revision":
-		return true // the range checked for an earlier attempt before it decided
+		return true // the range looks for an earlier attempt before it returns these
 	case ReasonInvalid:
 		return !e.unreachable // all attempts carry the same request
 	}
 	return false
 }
 
-// unknownOutcome returns the error for a write whose final attempt failed with last, after an
-// attempt failed ambiguously with earlier. If last is a context error, errors.Is still matches it.
+// unknownOutcome returns the error for a write that may have taken effect. Its arguments are the
+// error of the earlier, ambiguous attempt and the error of the last attempt. If the last error is a
+// context error, errors.Is still matches it.
 func unknownOutcome(earlier, last *Error) *Error {
 	if last.Reason == ReasonUnknownOutcome {
 		return last
@@ -331,7 +336,8 @@ func unknownOutcome(earlier, last *Error) *Error {
 	return e
 }
 
-// sleep waits for d. If ctx ends earlier, it returns an error that includes last.
+// sleep waits for d. If ctx ends earlier, it returns an error that also mentions the last failure
+// of the call.
 func sleep(ctx context.Context, d time.Duration, last *Error) *Error {
 	if ctx.Err() != nil {
 		return contextError(ctx.Err(), last)

@@ -14,20 +14,22 @@ import (
 )
 
 const (
-	// followDelay is how long after its first call a client starts to watch the routing table. A
-	// short-lived program does not need the table.
+	// followDelay is the delay between a client's first call and the start of its watch on the
+	// routing table. The delay spares short-lived programs from fetching the table.
 	followDelay = 200 * time.Millisecond
 	// avoidFor is how long calls avoid a node that was unresponsive or failed a call.
 	avoidFor = 30 * time.Second
 )
 
-// routes is the client's cached routing table, which sends each call to the leader of its range.
-// Any node accepts any call, so a stale or missing route only costs an extra network hop.
+// routes is the client's cached routing table. The client uses it to send each call to the leader
+// of the call's range. Any node accepts any call, so a stale or missing route only costs an extra
+// network hop.
 type routes struct {
 	table atomic.Pointer[table] // nil until the first table has arrived
 }
 
-// table holds the nodes, and the ranges of each keyspace and topic sorted by start key.
+// table is one version of the routing table. It holds the cluster's nodes and the ranges of each
+// keyspace and topic. The ranges are sorted by start key.
 type table struct {
 	ranges map[place][]route
 	nodes  map[uint64]*server // by node ID
@@ -39,7 +41,7 @@ type place struct{ keyspace, topic string }
 
 type route struct {
 	start, end []byte
-	partitions uint32    // number of partitions, if the range belongs to a topic
+	partitions uint32    // the topic's partition count; 0 for a keyspace
 	leader     *server   // nil if it is unknown
 	readers    []*server // the servers that can serve reads without the leader
 }
@@ -108,7 +110,9 @@ func (c *Client) followSoon() {
 // follow keeps the routes up to date until ctx ends.
 func (c *Client) follow(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
-		if c.opts.auth.passwordRejected() { // each wrong password also delays the user's other clients on this host
+		// Do not keep retrying a wrong password: each failure also delays logins by the user's
+		// other clients on this host.
+		if c.opts.auth.passwordRejected() {
 			_ = sleep(ctx, time.Second, nil)
 			continue
 		}
@@ -119,7 +123,8 @@ func (c *Client) follow(ctx context.Context) {
 				c.learn(known, addresses)
 				return true
 			})
-			// A node without the Routes call also predates reporting the cluster's time.
+			// A node that lacks the Routes RPC is also too old to report the cluster's time, which
+			// request IDs need.
 			if e.Reason == ReasonUnimplemented {
 				close(c.requests.unsupported)
 				return
@@ -136,8 +141,8 @@ func (c *Client) follow(ctx context.Context) {
 }
 
 // followRoutes watches the routes of a keyspace, or of all ranges if keyspace is empty. After each
-// change, it calls f with the routes by range ID and the node addresses by node ID. It returns nil
-// once f returns false.
+// change, it calls f with two maps: range ID to route, and node ID to address. It returns nil once
+// f returns false.
 func (s *server) followRoutes(
 	ctx context.Context, keyspace string, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool,
 ) *Error {
@@ -168,12 +173,12 @@ func (s *server) followRoutes(
 	}
 }
 
-// learn installs a new routing table. It also records the cluster's nodes as failover candidates
-// for the case that no endpoint responds.
+// learn installs a new routing table. It also records the cluster's nodes, so that the client can
+// fail over to them if no configured endpoint responds.
 func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]string) {
 	nodes := make(map[uint64]*server)
 	for id, address := range addresses {
-		if s, err := c.server(address); err == nil { // otherwise calls use another node
+		if s, err := c.server(address); err == nil { // on error, calls use another node
 			nodes[id] = s
 		}
 	}

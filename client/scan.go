@@ -21,8 +21,8 @@ type ScanOptions struct {
 }
 
 // Scan iterates over all keys of a span in order, at one revision. It streams the keys, so the span
-// may have any size. If a node fails, the scan resumes on another one. If the iteration fails, its
-// last pair carries the error. Options.Timeout does not apply: only ctx limits its duration.
+// may have any size. If a node fails, the scan resumes on another node. If the iteration fails, it
+// yields the error and stops. Options.Timeout does not apply: only ctx limits the duration.
 func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return kv.scan(ctx, span, o, false)
 }
@@ -65,10 +65,12 @@ func (s *server) scan(
 			break
 		}
 		if r.Revision == 0 {
-			// A resumed scan must not continue in a different keyspace that has the same name.
+			// Pin the revision and the keyspace. If the keyspace is deleted and recreated, a
+			// resumed scan must not continue in the new keyspace.
 			r.Revision, r.SameKeyspace = c.revision, true
 		}
-		if n := len(c.kvs); n > 0 { // must precede yield, which may modify the keys
+		// Record where to resume before calling yield, because yield may modify the keys.
+		if n := len(c.kvs); n > 0 {
 			found = true
 			if last := c.kvs[n-1].Key; r.Reverse {
 				r.End = bytes.Clone(last)

@@ -72,8 +72,8 @@ func (s *Subscription) joinedBefore() bool {
 	}
 }
 
-// resume waits for the backoff delay before the next stream, or returns the error that ends the
-// subscription.
+// resume decides whether to reconnect after a stream failed with e. To reconnect, it waits for the
+// backoff delay and returns nil. Otherwise it returns the error that ends the subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
 	broken := e.cause != nil && e.Reason == ReasonInternal // gRPC's own error for a lost stream
 	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
@@ -152,8 +152,9 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	return e
 }
 
-// restart prepares the next stream and returns its first message. It requeues unconfirmed acks, and
-// drops the deliveries that the application has not taken, because they will be redelivered.
+// restart prepares the next stream and returns the first message to send on it. It requeues
+// unconfirmed acks. It also drops the prefetched deliveries, because the server will redeliver
+// those events.
 func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -172,15 +173,17 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 		open.Start = almanacv1.StartRule_START_RULE_LATEST
 	}
 	if s.closing || !s.started {
-		open.Credits = 0 // the stream only confirms acks, or Next has not been called yet
+		// Request no deliveries: either the stream is needed only to finish the acks, or the
+		// application has not called Next yet.
+		open.Credits = 0
 	}
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
 }
 
 type subscribeStream = almanacv1.Events_SubscribeClient
 
-// reportInterval is how often the client reports the number of deliveries that the application has
-// taken, if it has nothing else to send.
+// reportInterval is how often an otherwise idle client reports how many deliveries the application
+// has taken from the inbox.
 const reportInterval = time.Second
 
 // send sends acks and credits until the stream ends. Once the caller has closed the
@@ -211,9 +214,10 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 	}
 }
 
-// outgoing returns the messages to send now, and whether they are the last ones. While an ack of a
-// partition is in flight, later acks of that partition are queued, so the batches grow when commits
-// are slow. report is set when the periodic report of taken deliveries is due.
+// outgoing returns the messages to send now, and whether they are the stream's final messages.
+// While an ack of a partition is in flight, later acks of that partition are queued, so the batches
+// grow when commits are slow. The argument report is true once per reportInterval, and triggers a
+// report of how many deliveries the application has taken.
 func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -250,11 +254,14 @@ func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeReq
 		}
 	}
 	requests = append(requests, s.outgoingNacks()...)
-	if b := &s.inbox; s.closing { // events that the application has not taken do not count as delivered
+	// When closing, send a final report, so that the server does not count prefetched events as
+	// delivered to the application.
+	if b := &s.inbox; s.closing {
 		b.credit = 0
 		return append(requests, b.creditMessage()), true
 	} else if b.credit > 0 || (report || len(s.extended) > 0) && b.taken > b.reported {
-		// Report before extending, because the server extends only events known to be taken.
+		// Send the report before the deadline extensions. The server extends an event's deadline
+		// only if it knows that the application has taken the event.
 		requests = append(requests, b.creditMessage())
 	}
 	return append(requests, s.outgoingExtensions()...), false
@@ -309,7 +316,8 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 }
 
 // alreadySettled reports whether the application has already acked or nacked an arriving event. If
-// an unconfirmed ack exists, it is updated to refer to this latest delivery. s.mu is held.
+// the event has an unconfirmed ack, alreadySettled updates that ack to the attempt number of the
+// new delivery. s.mu is held.
 func (s *Subscription) alreadySettled(e *Event) bool {
 	was, ok := s.unsettled[e.id()]
 	if ok && !was.nack && e.Attempt > was.attempt {
@@ -373,9 +381,10 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	return nil
 }
 
-// confirm processes the outcomes of a batch, and returns the events whose acks must be resent. That
-// is necessary if the group's ack window was full, or if an ordered group has redelivered the event
-// in the meantime. s.mu is held.
+// confirm processes the outcomes of a batch, and returns the events whose acks must be resent. s.mu
+// is held. An ack must be resent in two cases:
+//   - The group's ack window was full.
+//   - The group is ordered, and has redelivered the event in the meantime.
 func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) (again []Position) {
 	// Reusing the array is safe, because the positions to resend are copied.
 	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]}

@@ -17,18 +17,19 @@ import (
 // same messages and commands.
 type partitioner struct {
 	mu     sync.Mutex
-	number uint32 // the chosen partition, modulo the partition count of any topic
+	number uint32 // a topic's partition is this number modulo its partition count
 	until  time.Time
 	bytes  int // bytes left before another partition is chosen
 }
 
 const (
-	// A choice of partition expires after this time or this many bytes. With 64 KiB, batches of
-	// events cost the nodes about 10% more CPU than with 1 MiB. The time matters less.
+	// The partitioner switches partitions after stickyFor or after stickyBytes, whichever comes
+	// first. With a byte limit of 64 KiB instead of 1 MiB, nodes use about 10% more CPU for batches
+	// of events. The time limit has less effect.
 	stickyFor   = 200 * time.Millisecond
 	stickyBytes = 1 << 20
-	// maxPartitionProbes is how many random partitions choose tries in search of one with a
-	// responsive leader.
+	// maxPartitionProbes is the maximum number of random partitions that the partitioner tries when
+	// it looks for a partition with a responsive leader.
 	maxPartitionProbes = 16
 )
 
@@ -51,9 +52,11 @@ func (s *partitioner) choose(ranges []route, bytes int) uint32 {
 	return s.number
 }
 
-// routePublish sets the partition for the events of a request that may go to any partition, so that
-// every attempt uses the same one. It returns the routing key of the first event's partition, whose
-// leader should receive the request, or nil if the client does not know the topic's ranges.
+// routePublish chooses the partition for the request's events that have no ordering key or message
+// ID. It stores the choice in r, so that every attempt uses the same partition.
+//
+// It returns the routing key of the first event's partition, so that the request goes to that
+// partition's leader. The result is nil if the client does not know the topic's ranges.
 func (c *Client) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
 	ranges := c.routes.in(place{topic: r.GetTopic()})
 	number := c.partitioner.choose(ranges, bytes)
@@ -75,8 +78,8 @@ func partitionKey(ranges []route, number uint32) []byte {
 	return binary.BigEndian.AppendUint32(nil, number%ranges[0].partitions)
 }
 
-// partitionBound converts a bound of a topic's range from a decimal partition number to a routing
-// key. An empty bound becomes nil.
+// partitionBound converts the start or end of a topic's range, which is a decimal partition number,
+// to a routing key. An empty bound becomes nil.
 func partitionBound(decimal []byte) []byte {
 	n, err := strconv.ParseUint(string(decimal), 10, 32)
 	if err != nil {

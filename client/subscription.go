@@ -27,11 +27,12 @@ const (
 type SubscribeOptions struct {
 	Topic, Group string
 	Start        Start
-	// Mode determines whether events with the same ordering key are delivered one at a time. If it
-	// is set, an existing group must have this mode. If it is not set, a new group is shared.
+	// Mode determines whether events with the same ordering key are delivered one at a time. If
+	// Mode is set and the group exists, the group must have this mode. If Mode is not set, a new
+	// group gets the shared mode, which has no such restriction.
 	Mode almanacv1.GroupMode
-	// Policy is the policy for a new group. An existing group must match every field that is set.
-	// nil accepts any policy.
+	// Policy is the policy to use if the group does not exist yet. If the group exists, its policy
+	// must match every field that is set here. A nil Policy matches any group.
 	Policy *almanacv1.GroupPolicy
 	// Prefetch is the maximum number of events that are delivered and not acked. 0 means 1,000.
 	Prefetch int
@@ -49,13 +50,13 @@ type Event struct {
 	// Attempt is the number of this delivery to the group, as far as the cluster knows. A value of
 	// 1 does not guarantee that the event was never delivered before.
 	Attempt    uint32
-	Replayed   bool      // the group had settled the event, and a replay or redrive delivers it again
+	Replayed   bool      // a replay or redrive delivered this already processed event again
 	Failures   uint32    // number of earlier deliveries that were nacked or missed their deadline
 	ReceivedAt time.Time // arrival time, by this machine's clock
 
 	group      string
 	groupID    uint64 // 0 if the node did not report it
-	generation uint64 // the group's generation
+	generation uint64 // the group's generation, which increases with each reset
 	taken      uint64 // number of events that the application took before this one
 }
 
@@ -71,8 +72,9 @@ type ackKey struct {
 	generation uint64 // the group's generation, which increases with each reset
 }
 
-// eventID identifies an event within a subscription. It includes the group's generation, so after a
-// reset the event has a new ID and is processed again.
+// eventID identifies an event within a subscription. It includes the group's generation, which
+// increases when the group is reset. An event that is redelivered after a reset therefore has a new
+// ID, and is not dropped as a duplicate.
 type eventID struct {
 	ackKey
 	position Position
@@ -115,12 +117,12 @@ type Subscription struct {
 	streamErr *Error // why there is currently no stream
 	notice    *Error // the server's latest notice; cleared by a delivery
 
-	unfinished [][]*Event // batches that Consume took and left behind when it returned or panicked
+	unfinished [][]*Event // batches that Consume had not finished when it returned or panicked
 }
 
 // settling is an ack or a nack of one event.
 type settling struct {
-	attempt uint32 // the attempt number of the delivery that it settles
+	attempt uint32 // attempt number of the delivery that is acked or nacked
 	nack    bool
 }
 
@@ -141,7 +143,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	if e := checkText(&almanacv1.SubscribeOpen{Topic: o.Topic, Group: o.Group}); e != nil {
 		return nil, e
 	}
-	o.Policy = proto.CloneOf(o.Policy) // every reconnect sends it again
+	o.Policy = proto.CloneOf(o.Policy) // copied, because every reconnect resends the policy
 	life, cancel := context.WithCancel(context.Background())
 	s := &Subscription{
 		c: e.c, options: o, cancel: cancel,
@@ -173,9 +175,9 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	}
 }
 
-// Next waits for the next event. Ack the event before the group's ack deadline, 30 s by default, or
-// the cluster redelivers it to this or another member. Until it is acked, the event counts against
-// Prefetch.
+// Next waits for the next event. Ack the event before the group's ack deadline, which is 30 s by
+// default. Otherwise the cluster redelivers the event to this or another member. Until it is acked,
+// the event counts against SubscribeOptions.Prefetch.
 //
 // Prefetching starts with the first call of Next. Prefetched events stay with this member as long
 // as its connection is open.
@@ -231,8 +233,8 @@ func (s *Subscription) tryNext() (*Event, error) {
 	return e, nil
 }
 
-// signal wakes a caller of Next if there are events, and the sender if there are credits to
-// return. s.mu is held.
+// signal wakes a caller of Next if events are queued. It also wakes the sender goroutine if there
+// are credits to return to the server. s.mu is held.
 func (s *Subscription) signal() {
 	if len(s.inbox.queue) > 0 {
 		select {
@@ -245,7 +247,8 @@ func (s *Subscription) signal() {
 	}
 }
 
-// NextBatch waits for at least one event, and returns up to limit events that have already arrived.
+// NextBatch waits for one event, and returns it together with any further events that have already
+// arrived. It returns at most limit events.
 func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, error) {
 	first, err := s.Next(ctx)
 	if err != nil {
@@ -324,8 +327,8 @@ func (s *Subscription) Flush(ctx context.Context) error {
 	}
 }
 
-// closeTimeout is how long Close waits for the server to confirm that it returned the remaining
-// events to the group.
+// closeTimeout is how long Close waits for the server to confirm that the unacked events have
+// returned to the group.
 const closeTimeout = 250 * time.Millisecond
 
 // Close leaves the group. Unacked events return to the group immediately. Close waits until every

@@ -10,8 +10,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// checkText rejects a request with a string that is not valid UTF-8, which protobuf cannot encode.
-// It inspects every field by reflection, so use it only for infrequent requests.
+// checkText rejects a request that contains invalid UTF-8 in a string field, because protobuf
+// cannot encode such a string. It inspects every field by reflection, so use it only for infrequent
+// requests.
 func checkText(request proto.Message) *Error {
 	field := badText(request.ProtoReflect())
 	if field == "" {

@@ -5,8 +5,9 @@ import "fmt"
 // nodeMessageBytes is the size above which a node's gRPC server drops a message unread.
 const nodeMessageBytes = 32 << 20
 
-// explainTooLarge rewrites gRPC's error for a request that a node dropped unread. That error names
-// the limit of the transport, but a request just below it would still exceed the node's own limits.
+// explainTooLarge rewrites gRPC's error for an oversized request, so that it states the node's
+// request limits. gRPC's own message is misleading: it states the transport's limit, which is
+// higher than the node's limits.
 func (e *Error) explainTooLarge() {
 	var size, limit int
 	_, err := fmt.Sscanf(e.Message, "grpc: received message larger than max (%d vs. %d)", &size, &limit)

@@ -14,9 +14,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Tx is a transaction of [Client.Update]. It reads keys from one snapshot, sees its own writes, and
-// buffers its changes to keys and events until the commit. A Tx is not safe for concurrent use, and
-// is valid only until the function that received it returns.
+// Tx is the transaction that [Client.Update] passes to its callback. It reads keys from one
+// snapshot and sees its own writes. Changes to keys and events are buffered until the commit. A Tx
+// is not safe for concurrent use, and is valid only until the callback returns.
 type Tx struct {
 	*transaction
 	keyspace string
@@ -32,13 +32,13 @@ type transaction struct {
 	writes       map[txKey]*almanacv1.TxnItem
 	eventOps     []txEventOp // buffered operations on events
 	holds        []func()    // functions that stop extending ack deadlines
-	invalid      *Error      // why it cannot be committed; nil if it can
+	invalid      *Error      // why the transaction cannot commit; nil if it can
 	readErr      error       // the error of the last failed read; see readFailed
 	ended        bool
 
 	request  *almanacv1.RequestId      // the request ID of its commit
-	first    *almanacv1.RequestId      // the request ID of the first attempt; nil in that attempt
-	reserved []*almanacv1.RangeRequest // the spans that it has reserved
+	first    *almanacv1.RequestId      // the request ID of the first attempt; nil if this is the first
+	reserved []*almanacv1.RangeRequest // the spans that the transaction has reserved
 }
 
 type txKey struct{ keyspace, key string }
@@ -62,7 +62,8 @@ func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64
 	return c.update(ctx, f)
 }
 
-// update is Update without a default timeout for the whole transaction. Each call still has one.
+// update is like Update, but does not apply Options.Timeout to the transaction as a whole. The
+// timeout still applies to each call within the transaction.
 func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) {
 	var last *transaction
 	for n := 0; ; n++ {
@@ -96,8 +97,8 @@ func outdated(err error) bool {
 	return reason == ReasonConflict || reason == ReasonCompacted
 }
 
-// run makes one attempt: it calls f and commits. Even if f panics, it releases the reservation and
-// stops extending the deadlines of acked events.
+// run makes one attempt: it calls f and commits. It then releases the key reservation and stops
+// extending ack deadlines. That cleanup also happens if f panics.
 func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error) {
 	defer func() {
 		t.ended = true
@@ -120,9 +121,9 @@ func (c *Client) Revision(ctx context.Context) (uint64, error) {
 	return reply.GetBegin().GetSnapshot(), err
 }
 
-// WithKeyspace returns a view of the same transaction that operates on another keyspace. That
-// keyspace also becomes the default for the guards of the events that the view publishes. An empty
-// name means the default keyspace.
+// WithKeyspace returns a view of the same transaction that operates on another keyspace. An empty
+// name means the default keyspace. If you publish an event through the view, the event's guard also
+// defaults to this keyspace.
 func (tx *Tx) WithKeyspace(name string) *Tx {
 	if name == "default" {
 		name = "" // the read and write sets must know each keyspace by one name
@@ -130,8 +131,9 @@ func (tx *Tx) WithKeyspace(name string) *Tx {
 	return &Tx{tx.transaction, name}
 }
 
-// Get returns a key as the transaction sees it, or nil if the key does not exist. A key that the
-// transaction has written has no revisions yet.
+// Get returns a key as the transaction sees it, or nil if the key does not exist. If the
+// transaction itself has written the key, the revision fields of the result are 0, because the
+// write is not committed yet.
 func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	if tx.ended {
 		return nil, errClosed("the transaction")
@@ -171,11 +173,12 @@ func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 }
 
 // Scan iterates over all keys of a span in order, as the transaction sees them. o.Revision must be
-// 0. If the iteration fails, its last pair carries the error.
+// 0. If the iteration fails, it yields the error and stops.
 //
-// The loop may write keys. The scan returns a key with the value that it has when the scan reaches
-// it, and skips deleted keys. It does not return keys that the loop creates, so it always ends. A
-// key that the transaction had deleted before the scan is returned if the loop puts it again.
+// The loop body may write keys. The scan returns each key's latest value, and skips deleted keys.
+// It does not return keys that the loop body creates, so it always ends. There is one exception: if
+// the transaction deleted a key before the scan and the loop body recreates that key, the scan
+// returns it.
 func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		if o.Revision != 0 {
@@ -253,7 +256,7 @@ func (tx *Tx) Put(key, value []byte) error {
 	}}})
 }
 
-// Delete deletes the keys of a span that the transaction sees.
+// Delete deletes all keys in a span, as the transaction sees them.
 func (tx *Tx) Delete(ctx context.Context, span Span) error {
 	if !span.prefix && !span.toEnd && len(span.end) == 0 {
 		return tx.delete(span.key)
@@ -306,8 +309,9 @@ func written(w *almanacv1.TxnItem) *KeyValue {
 	return nil
 }
 
-// readFailed records the error of a read. A read that never started, because the context had ended,
-// does not replace an earlier error, which may explain the timeout.
+// readFailed records the error of a read in t.readErr. If the read never started because the
+// context had ended, an earlier error is kept instead. The earlier error may explain why time ran
+// out.
 func (t *transaction) readFailed(err error) {
 	if t.readErr == nil || !neverStarted(err) {
 		t.readErr = err
@@ -349,7 +353,8 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if len(t.reads) > 0 {
 		r.Snapshot = t.snapshot
 	}
-	// Event operations come first, so that an item index in a Refusal equals the index of the call.
+	// Event operations come first, so that the item index that the server reports in a rejection
+	// can be used as Refusal.Call.
 	for i := range t.eventOps {
 		r.Items = append(r.Items, t.eventOps[i].item)
 	}

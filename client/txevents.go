@@ -18,11 +18,15 @@ type Refusal struct {
 	// Cancel, CancelIfPending, Reschedule and Ack. Calls without events are not counted.
 	Call  int
 	Event int // zero-based index of the event within that call
-	// Answer is the result that the operation would have had outside a transaction: a
-	// PublishOutcome, an EventAnswer or, for an ack, "already", "not_found" or "expired".
-	Answer       string
-	Reason       Reason // why the topic rejected a published or rescheduled event; otherwise empty
-	LastSequence int64  // if ExpectLast did not match: the ordering key's last sequence, or -1
+	// Answer is the result that the operation would have had outside a transaction:
+	//   - For a publish, the name of a PublishOutcome.
+	//   - For a cancel or a reschedule, an EventAnswer.
+	//   - For an ack, "already", "not_found" or "expired".
+	Answer string
+	Reason Reason // why the topic rejected a published or rescheduled event; otherwise empty
+	// LastSequence is set if ExpectLast did not match. It is the sequence number of the last event
+	// with the same ordering key, or -1 if there is none.
+	LastSequence int64
 }
 
 func refusalFromProto(r *almanacv1.RefusedItem) *Refusal {
@@ -49,12 +53,12 @@ type txEventOp struct {
 	acked []*Event
 }
 
-// Publish publishes events when the transaction commits, and copies them. To cancel an event later,
-// give it a MessageID. An event whose message ID is a duplicate counts as published. A guard that
-// names no keyspace is evaluated in the keyspace of tx.
+// Publish copies the events and buffers them, to be published when the transaction commits. To
+// cancel an event later, give it a MessageID. A duplicate message ID does not fail the transaction.
+// If an event's guard names no keyspace, the guard uses the keyspace of tx.
 //
-// As with all methods of Tx that change events, you need not check the error: Update returns it
-// too, unless the transaction has already ended.
+// You need not check the error, because Update returns it too. The same is true of all methods of
+// Tx that change events. The exception is a call after the transaction has ended.
 func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 	r := &almanacv1.PublishRequest{Topic: topic, Events: make([]*almanacv1.NewEvent, len(events))}
 	for i := range events {
@@ -67,15 +71,16 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 
-// Cancel cancels events when the transaction commits. If one of them is not pending, Update fails
-// with ReasonItemRefused. Use it if the transaction must not commit once the event is due.
+// Cancel cancels events when the transaction commits. If any of the events is not pending, Update
+// fails with ReasonItemRefused. Use Cancel if the transaction must not commit once an event is due;
+// otherwise see [Tx.CancelIfPending].
 func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(topic, refs, false) }
 
-// CancelIfPending cancels those of the events that are pending when the transaction commits. The
-// transaction also commits if an event is already due, was cancelled or does not exist. An event
-// that is due is still delivered.
+// CancelIfPending cancels events when the transaction commits, but skips events that are not
+// pending. Unlike with [Tx.Cancel], the transaction still commits if an event is already due, was
+// cancelled or does not exist. An event that is due is still delivered.
 //
-// Until all nodes of the cluster support it, CancelIfPending behaves like [Tx.Cancel].
+// Until all nodes of the cluster support CancelIfPending, it behaves like [Tx.Cancel].
 func (tx *Tx) CancelIfPending(topic string, refs ...EventRef) error {
 	return tx.cancel(topic, refs, true)
 }
@@ -98,8 +103,9 @@ func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 }
 
 // Ack acks events of a subscription when the transaction commits, and extends their ack deadlines
-// until the transaction ends. If one of them has already been settled, for example by another
-// member, Update fails with ReasonItemRefused. [Events.Consume] handles all of this automatically.
+// until the transaction ends. If any of the events was already acked or nacked, for example by
+// another group member, Update fails with ReasonItemRefused. [Events.Consume] handles all of this
+// automatically.
 func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	events = slices.Clone(events)
 	r := &almanacv1.TxnAck{Topic: s.options.Topic, Group: s.options.Group}
@@ -112,8 +118,9 @@ func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	return err
 }
 
-// addEventOp buffers an operation on the given number of events. If invalid is not nil, it is the
-// operation's validation error, and the transaction cannot commit.
+// addEventOp buffers an event operation. The argument events is the number of events that the
+// operation affects. The argument invalid is the operation's validation error, or nil. After a
+// validation error, the transaction cannot commit.
 func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error {
 	switch {
 	case t.ended:
@@ -172,7 +179,8 @@ func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	}
 	s.mu.Unlock()
 	if late {
-		_ = s.Extend(timeout, events...) // if the subscription has ended, the ack reports that
+		// The error can be ignored: if the subscription has ended, the ack fails too.
+		_ = s.Extend(timeout, events...)
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	go func() {
@@ -190,8 +198,9 @@ func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	return stop
 }
 
-// release removes events from the inbox without sending an ack on this subscription. If settled is
-// set, a transaction has acked them, so duplicates that are still in flight will be dropped.
+// release removes events from the inbox without sending an ack on this subscription. Pass true for
+// settled if a transaction has acked the events. The inbox then drops any duplicates of the events
+// that arrive later.
 func (s *Subscription) release(settled bool, events ...*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

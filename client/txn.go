@@ -20,7 +20,8 @@ const (
 	NotEqual
 )
 
-// Compare is a condition of a transaction. For a span it holds if it holds for every key.
+// Compare is a condition of a transaction. A Compare on a span is true if it is true for every key
+// in the span.
 type Compare struct{ p *almanacv1.Compare }
 
 // CompareVersion compares the number of writes since the key was created. 0 means that the key
@@ -50,10 +51,12 @@ func CompareValue(key []byte, r Relation, value []byte) Compare {
 	}}
 }
 
-// String formats the compare in the script syntax of "almanac txn", such as orders/17 value =
-// "paid". For a span, it also includes the end key.
+// String formats the compare in the script syntax of "almanac txn". For a span, the text also
+// includes the end key. An example:
+//
+//	orders/17 value = "paid"
 func (c Compare) String() string {
-	is := c.p.GetRelation().String() // fallback for a relation from a later version
+	is := c.p.GetRelation().String() // fallback for a relation that this client does not know
 	if known := [...]string{"=", ">", "<", "!="}; int(c.p.GetRelation()) < len(known) {
 		is = known[c.p.GetRelation()]
 	}
@@ -86,7 +89,9 @@ func word(key []byte) string {
 
 // Guard is a condition on keys that is attached to an event. It holds if all its compares hold.
 type Guard struct {
-	Keyspace string // empty means the default keyspace, or in [Tx.Publish] the keyspace of the Tx
+	// Keyspace is the keyspace of the compared keys. If it is empty, [Tx.Publish] uses the
+	// transaction's keyspace, and other calls use the default keyspace.
+	Keyspace string
 	Compares []Compare
 }
 
@@ -148,8 +153,9 @@ func OpTxn(t Txn) Op {
 	return Op{&almanacv1.Op{Op: &almanacv1.Op_Txn{Txn: t.request()}}}
 }
 
-// Txn is an etcd-style conditional transaction. It runs Then if all conditions in If hold, and Else
-// otherwise. Its operations take effect atomically.
+// Txn is an etcd-style conditional transaction. If all conditions in the If list hold, the
+// operations in the Then list run. Otherwise the operations in the Else list run. The operations
+// take effect atomically.
 type Txn struct {
 	If   []Compare
 	Then []Op
@@ -163,7 +169,8 @@ type TxnResult struct {
 	Results   []OpResult // in the order of the operations
 }
 
-// OpResult is the result of an Op. Only the field for the Op's kind is set, and none for OpPut.
+// OpResult is the result of an Op. Only the field for that kind of operation is set. For OpPut, no
+// field is set.
 type OpResult struct {
 	Range   *RangeResult // the result of OpRange
 	Deleted int64        // the number of keys that OpDelete deleted

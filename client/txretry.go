@@ -35,16 +35,17 @@ func (c *Client) retryLimit(ctx context.Context, limit time.Duration, chosen boo
 	if _, bounded := ctx.Deadline(); bounded || c.opts.Timeout < 0 {
 		return unlimited
 	}
-	return c.opts.Timeout // a scan has no default timeout that would end its retries
+	// A scan has no default timeout, so without this limit its retries would never end.
+	return c.opts.Timeout
 }
 
-// minRetryTime is the time that must remain to retry a call that timed out on the server. A server
-// also times out just before the caller's deadline, and a commit that is retried at that point
-// would end with an unknown outcome instead of a definite one.
+// minRetryTime is the minimum time that must remain until the caller's deadline for the client to
+// retry after a server-side timeout. A server also times out shortly before the caller's deadline.
+// Retrying a commit that late would turn a definite failure into an unknown outcome.
 const minRetryTime = time.Second
 
-// outlastsServer reports whether a call of a transaction has time left after the server's own
-// timeout ended it. The server has then written nothing.
+// outlastsServer reports whether a call within a transaction timed out on the server while the
+// caller still has time to retry. After a server-side timeout, nothing has been written.
 func outlastsServer(ctx context.Context, e *Error) bool {
 	deadline, bounded := ctx.Deadline()
 	return e.Reason == ReasonDeadline && e.cause == nil && ctx.Value(transactionalKey{}) != nil &&

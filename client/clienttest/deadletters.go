@@ -85,8 +85,8 @@ func (x deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream al
 	return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done})
 }
 
-// take removes the selected dead letters, and redelivers their events if redrive is set. If dry is
-// set, it only counts them.
+// take removes the selected dead letters. If redrive is set, it also redelivers their events. In a
+// dry run, it only counts the dead letters.
 func (x deadLettersServer) take(r *almanacv1.DeadLetterSelection, dry, redrive bool) (done uint64, err error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()

@@ -22,7 +22,7 @@ type eventsServer struct {
 	unimplemented
 }
 
-// unimplemented provides the methods that neither eventsServer nor Server implements.
+// unimplemented supplies stubs for the Events methods that the fake server does not implement.
 type unimplemented struct {
 	almanacv1.UnimplementedEventsServer
 }

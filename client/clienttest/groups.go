@@ -16,9 +16,11 @@ import (
 
 // group is a consumer group.
 type group struct {
-	t           *topic
-	info        *almanacv1.Group // copy-on-write, because responses share it
-	generations []uint64         // per partition; deliveries of an earlier generation are obsolete
+	t    *topic
+	info *almanacv1.Group // copy-on-write, because responses share it
+	// generations holds the group's generation in each partition. A reset increases the generation,
+	// which invalidates earlier deliveries.
+	generations []uint64
 	events      map[*event]*progress
 	letters     []*almanacv1.DeadLetter // sorted by partition and number
 	numbers     []uint64                // the next dead letter number of each partition
@@ -28,12 +30,12 @@ type group struct {
 
 // progress is the delivery state of an event in a group.
 type progress struct {
-	standing almanacv1.EventStanding // acked, retrying or dead; otherwise zero, even while in flight
+	standing almanacv1.EventStanding // acked, retrying or dead; zero in any other state
 	holder   *session                // the member that holds the event; nil if none does
 	sinceMS  int64                   // when the event was delivered to holder
 	untilMS  int64                   // the ack deadline; 0 until the application takes the event
 	attempts uint32                  // number of deliveries
-	untaken  uint32                  // deliveries that do not count, because no application took them
+	untaken  uint32                  // deliveries that were only prefetched, and so do not count
 	failed   uint32                  // attempt number of the last failed delivery
 	failures uint32
 	nextMS   int64 // earliest time of the next delivery
@@ -111,7 +113,8 @@ func (g *group) redeliver(e *event) {
 	}
 }
 
-// startCursor returns the cursor for a group that starts at m. Delivery begins after that position.
+// startCursor returns the initial cursor for a group with the start setting m. Delivery begins
+// after the cursor.
 func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error) {
 	now, at := time.Now().UnixMilli(), m.GetPosition()
 	out := &almanacv1.Position{}
@@ -135,8 +138,8 @@ func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error
 	return out, nil
 }
 
-// begin resets the group's cursor in a partition to behind, and returns the effect of the reset. If
-// dry is set, it changes nothing.
+// begin resets the group's cursor in a partition, and returns the effect of the reset. The argument
+// behind is the new cursor. In a dry run, begin changes nothing.
 func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *almanacv1.GroupReset {
 	out := &almanacv1.GroupReset{Partition: partition, Cursor: behind}
 	for _, e := range g.t.due() {
@@ -282,7 +285,7 @@ func (x groupsServer) Alter(
 	if err != nil {
 		return nil, err
 	}
-	if p.GetMode() != g.info.GetPolicy().GetMode() { // held events are redelivered
+	if p.GetMode() != g.info.GetPolicy().GetMode() { // a mode change redelivers the events in flight
 		for _, e := range g.events {
 			e.holder = nil
 		}
@@ -338,7 +341,9 @@ func (g *group) describe(partition uint32) *almanacv1.GroupPartition {
 	case g.members == 0:
 		out.State = almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
 	}
-	passes := true // whether all events so far are settled or retrying, so the cursor advances
+	// The cursor advances while passes is true: while every event so far is acked, dead-lettered or
+	// waiting for a retry.
+	passes := true
 	for _, e := range g.t.due() {
 		if e.GetPartition() != partition {
 			continue

@@ -9,8 +9,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// evaluateGuards evaluates the guards of due events. It must be called before every write of keys
-// and every read of events. mu is held.
+// evaluateGuards evaluates the guards (conditions on keys) of all events that have fallen due. It
+// must be called before every write of keys and before every read of events. mu is held.
 func (s *Server) evaluateGuards() {
 	now := time.Now().UnixMilli()
 	for _, t := range s.topics {

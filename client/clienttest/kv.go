@@ -137,7 +137,7 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 			}
 		})
 	case *almanacv1.StreamCall_Begin:
-		s.revision++ // later than all writes so far, and earlier than the next one
+		s.revision++ // the snapshot lies between the last write and the next write
 		return &almanacv1.StreamReply{
 			Response: &almanacv1.StreamReply_Begin{Begin: &almanacv1.BeginResponse{Snapshot: s.revision}},
 		}, nil
@@ -164,8 +164,9 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 	return nil, invalid("the call has no request")
 }
 
-// write executes a write with do and returns its reply, deduplicating retries by request ID. If
-// invalidErr is not nil, it returns that error instead. mu is held.
+// write executes a write by calling the function do, and returns the reply. It deduplicates retries
+// by request ID. If invalidErr is not nil, write returns that error and executes nothing. mu is
+// held.
 func (s *Server) write(
 	id *almanacv1.RequestId, invalidErr error, do func(*almanacv1.StreamReply),
 ) (*almanacv1.StreamReply, error) {
@@ -438,6 +439,6 @@ func (k keyspace) delete(r *almanacv1.DeleteRequest, revision uint64) *almanacv1
 	return out
 }
 
-// boundSize is the size of a span's bound without the zero byte that makes it the successor of a
-// key.
+// boundSize returns the size of a span's start or end key, excluding a trailing zero byte. Clients
+// append that byte to form the successor of a key, so it does not count against the key size limit.
 func boundSize(bound []byte) int { return len(bytes.TrimSuffix(bound, []byte{0})) }

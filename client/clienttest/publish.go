@@ -19,15 +19,17 @@ import (
 type event struct {
 	*almanacv1.Delivery                     // the fields that are specific to one delivery are unset
 	handle              *almanacv1.Position // its original position
-	freeMS              int64               // its message ID is in use until this time, and until it is due
-	cancelled           bool
-	gone                bool // it was cancelled or replaced before it was due
-	onlyIf              *almanacv1.Guard
-	decided             uint64 // the revision at which onlyIf was evaluated
-	skipped             bool   // onlyIf did not hold
+	// freeMS is when the deduplication window of the message ID ends. The ID also stays in use
+	// until the event is due.
+	freeMS    int64
+	cancelled bool
+	gone      bool // it was cancelled or replaced before it was due
+	onlyIf    *almanacv1.Guard
+	decided   uint64 // the revision at which onlyIf was evaluated
+	skipped   bool   // onlyIf did not hold
 }
 
-// messageID identifies an event for as long as its message ID is in use.
+// messageID is the deduplication key of an event: its partition and its message ID.
 type messageID struct {
 	partition uint32
 	id        string
@@ -38,7 +40,8 @@ func inOrder(a, b *almanacv1.Position) int {
 	return cmp.Or(cmp.Compare(a.GetDueMs(), b.GetDueMs()), cmp.Compare(a.GetSequence(), b.GetSequence()))
 }
 
-// search returns the index at which an event with this position is, or would be inserted.
+// search returns the index of the event at position p, and whether that event exists. If it does
+// not, the index is the insertion point.
 func (t *topic) search(p *almanacv1.Position) (int, bool) {
 	return slices.BinarySearchFunc(t.events, p, func(e *event, p *almanacv1.Position) int {
 		return inOrder(e.GetPosition(), p)
@@ -130,8 +133,8 @@ func rejected(cause *almanacv1.Error) *almanacv1.Published {
 	return &almanacv1.Published{Outcome: almanacv1.PublishOutcome_PUBLISH_OUTCOME_REFUSED, Error: cause}
 }
 
-// check returns the result for an event that cannot be published, or nil if it can be. If expects
-// is set, it also checks expect_last.
+// check returns nil if an event can be published, and otherwise the result that explains why not.
+// It checks the event's expect_last only if the argument expects is true.
 func (t *topic) check(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
 	if cause := t.validate(e); cause != nil {
 		return rejected(cause)
@@ -199,8 +202,8 @@ func (t *topic) byMessageID(partition uint32, id string) *event {
 	return e
 }
 
-// partitionOf returns the partition of an event or of an event reference. It hashes the ordering
-// key or the message ID, and uses the partition that the client chose if there is neither.
+// partitionOf returns the partition of an event or of an event reference, by hashing the ordering
+// key or the message ID. If both are empty, it uses the partition that the client chose.
 func (t *topic) partitionOf(e interface {
 	GetOrderingKey() []byte
 	GetMessageId() string
@@ -317,8 +320,8 @@ func contents(e interface {
 	return uint64(n)
 }
 
-// bucket is a token bucket for a rate limit. The balance may become negative, so the last admitted
-// event may be larger than the remaining tokens.
+// bucket is a token bucket for a rate limit. It admits an event whenever the balance is positive,
+// so a large event can make the balance negative.
 type bucket struct {
 	left float64
 	at   time.Time

@@ -23,20 +23,23 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Faults are hooks that inject failures into the server's responses. The server calls each hook
-// that is set before it acts. If the hook returns nil, the server proceeds as usual. A hook may
-// block. Set the hooks before you use the server.
+// Faults are optional hooks that inject failures into the server's responses. Unless noted
+// otherwise, the server calls a hook before it handles the request. If the hook returns nil, the
+// server proceeds as usual. A hook may block. Set the hooks before you use the server.
 type Faults struct {
-	// Call may return a reply that replaces the handling of a call on the KV stream.
+	// Call intercepts each call on the KV stream. If it returns a reply, the server sends that
+	// reply and does not execute the call.
 	Call func(*almanacv1.StreamCall) *almanacv1.StreamReply
-	// Lose may return true to drop the reply to a call on the KV stream. The call has then taken
-	// effect, and the connection breaks.
+	// Lose simulates a lost reply on the KV stream. It is called after a call has taken effect. If
+	// it returns true, the server drops the reply and breaks all streams.
 	Lose func(*almanacv1.StreamCall) bool
 	// Unary may return an error to fail a unary call. method is the full gRPC method name.
 	Unary func(method string, request any) error
-	// Publish may return a result that replaces the publishing of one event.
+	// Publish intercepts each published event. If it returns a result, the server reports that
+	// result and does not publish the event.
 	Publish func(*almanacv1.NewEvent) *almanacv1.Published
-	// Ack may return a result that replaces the handling of an ack.
+	// Ack intercepts each ack. If it returns a result, the server reports that result and does not
+	// apply the ack.
 	Ack func(*almanacv1.Ack) *almanacv1.AckResult
 	// Notice returns a notice that is sent to each new subscriber.
 	Notice func() *almanacv1.Error
@@ -64,7 +67,9 @@ type Server struct {
 	NodeList     []*almanacv1.Node
 	RangeList    []*almanacv1.RangeInfo
 	ChainList    []*almanacv1.Chain
-	RouteList    []*almanacv1.Route // sent with NodeList by Routes, which is unimplemented if this is nil
+	// RouteList is sent by the Routes call, together with NodeList. If RouteList is nil, Routes
+	// fails as unimplemented.
+	RouteList []*almanacv1.Route
 
 	listener *bufconn.Listener
 	grpc     *grpc.Server

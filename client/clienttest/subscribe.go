@@ -30,7 +30,8 @@ func (s *Server) count(topic, group string, fits func(*progress) bool) (n int) {
 	return n
 }
 
-// Acked returns how many events a group has acked, including those before its start position.
+// Acked returns how many events a group has acked. Events before the group's start position count
+// as acked.
 func (s *Server) Acked(topic, group string) int {
 	return s.count(topic, group, func(p *progress) bool {
 		return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED
@@ -56,15 +57,19 @@ func (s *Server) Redeliver(topic, group string) {
 
 // session is a Subscribe stream.
 type session struct {
-	s             *Server
-	t             *topic
-	g             *group
-	credits       uint32
-	reportsTaken  bool                  // the client reports how many deliveries its application has taken
-	claimed       []*event              // deliveries that were sent and not taken, in order
-	taken         uint64                // number of deliveries that precede those in claimed
-	movedMS       int64                 // time of the last progress: a take, an extension, or a delivery when idle
-	stalled       bool                  // its events were reclaimed; it gets no more until it makes progress
+	s            *Server
+	t            *topic
+	g            *group
+	credits      uint32
+	reportsTaken bool     // the client reports how many deliveries its application has taken
+	claimed      []*event // deliveries that are still in the client's prefetch buffer, in order
+	taken        uint64   // number of deliveries that the application has taken
+	// movedMS is when the member last made progress: it took an event, extended a deadline, or
+	// received a delivery while idle.
+	movedMS int64
+	// stalled is set once prefetched events were taken away from this member. It receives no more
+	// events until it makes progress.
+	stalled       bool
 	held          []*almanacv1.Delivery // deliveries that the client has neither acked nor nacked, in order
 	pauseNotified bool                  // the client has been notified that the group is paused
 
@@ -180,7 +185,8 @@ func (x *session) release() {
 	x.t.wake()
 }
 
-// uncount removes a delivery that no application took from the event's delivery count.
+// uncount decreases an event's delivery count for a delivery that was prefetched but never reached
+// the application.
 func (g *group) uncount(p *progress) {
 	if g.info.GetPolicy().GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED {
 		p.untaken++ // the next delivery still needs a new attempt number
@@ -189,9 +195,10 @@ func (g *group) uncount(p *progress) {
 	}
 }
 
-// reclaimStalled takes a prefetched event away from a stalled member if x can receive it instead. A
-// member is stalled if its application has neither taken an event nor extended a deadline for the
-// length of the ack deadline. The result is the time at which to check again, or 0.
+// reclaimStalled takes a prefetched event away from a stalled member, provided that x can receive
+// the event instead. A member is stalled if it has been inactive for a whole ack deadline. Taking
+// an event and extending a deadline both count as activity. The result is the time at which to
+// check again, or 0.
 func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	h := p.holder
 	if h == nil || h == x || p.untilMS > 0 {
@@ -202,13 +209,15 @@ func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	}
 	if x.credits > 0 && !x.stalled {
 		h.stalled, p.holder = true, nil
-		p.untaken++ // h may still take it, so the next delivery needs a new attempt number
+		// h may still process its copy, so the next delivery needs a new attempt number.
+		p.untaken++
 	}
 	return 0
 }
 
-// take returns the deliveries or the notice to send, if any, and channels that signal when to call
-// take again. It fails if the group was deleted.
+// take returns the next response to send, which holds deliveries or a notice, or nil if there is
+// nothing to send. The two channels signal when to call take again. It fails if the group was
+// deleted.
 func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{}, next <-chan time.Time, err error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
@@ -406,7 +415,8 @@ type settling interface {
 	GetAttempts() []uint32
 }
 
-// settle calls one for each event of an ack or a nack that the group has not settled yet.
+// settle applies an ack or a nack by calling the given function for each event in m. It skips
+// events that the group has already acked or dead-lettered.
 func (x *session) settle(
 	m settling, one func(e *event, p *progress, attempt uint32) almanacv1.AckOutcome,
 ) *almanacv1.AckResult {

@@ -48,7 +48,7 @@ func checkName(name string) error {
 	return nil
 }
 
-// with returns a copy of the topic with the fields that the request sets.
+// with returns a copy of t in which every field that the request sets is overwritten.
 func with(t *almanacv1.Topic, request proto.Message) (*almanacv1.Topic, error) {
 	t = proto.CloneOf(t)
 	to := t.ProtoReflect()

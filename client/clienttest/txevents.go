@@ -8,8 +8,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// eventOp is the operation of a transaction item on one event. check returns "" if the operation
-// can be applied, and otherwise the outcome that it would have outside a transaction.
+// eventOp is one operation of a transaction on one event. Its check function returns "" if the
+// operation can be applied. Otherwise check returns the outcome that the operation would have
+// outside a transaction.
 type eventOp struct {
 	check func() string
 	do    func()

@@ -23,8 +23,8 @@ func (w *writes) deletesKey(key string) bool {
 	return slices.ContainsFunc(w.deletes, func(r spanned) bool { return in(key, r) })
 }
 
-// add merges further writes. It rejects them if one side puts a key that the other side also
-// writes.
+// add merges another set of writes into w. It fails if a key is put in one set, and is also put or
+// deleted in the other set.
 func (w *writes) add(more writes) error {
 	again := func(key string) bool { return slices.Contains(w.puts, key) || w.deletesKey(key) }
 	if slices.ContainsFunc(more.puts, again) || slices.ContainsFunc(w.puts, more.deletesKey) {
@@ -132,7 +132,7 @@ func (b branches) decide(k keyspace, r *almanacv1.TxnRequest, revision uint64) {
 	}
 }
 
-// ops returns the operations of a transaction that run.
+// ops returns the operations of the branch that the transaction takes.
 func (b branches) ops(r *almanacv1.TxnRequest) []*almanacv1.Op {
 	if b[r] {
 		return r.GetThen()
@@ -140,8 +140,8 @@ func (b branches) ops(r *almanacv1.TxnRequest) []*almanacv1.Op {
 	return r.GetElse()
 }
 
-// holds reports whether the compare holds for all keys in its span. A span without keys is treated
-// as one key without a value.
+// holds reports whether the compare holds for all keys in its span. An empty span is compared like
+// a single key that does not exist.
 func (k keyspace) holds(c *almanacv1.Compare, revision uint64) bool {
 	kvs := k.span(compared{c}, revision)
 	if len(kvs) == 0 {

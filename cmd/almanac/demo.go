@@ -23,7 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
-// demoTimeout limits the tour, which normally takes about half of that time.
+// demoTimeout limits the run time of the demo, which normally takes about half as long.
 const demoTimeout = 90 * time.Second
 
 // demoDownAfter is how long a node must be unreachable before its replicas are replaced. It is the
@@ -61,7 +61,7 @@ After the tour, the cluster keeps running until you press Ctrl-C. To stop it aut
 	return cmd
 }
 
-// demo is a run of the tour.
+// demo is the state of one run of `almanac demo`, a guided tour on a local cluster.
 type demo struct {
 	*cli.App
 	nodes  int
@@ -131,8 +131,8 @@ func (d *demo) certs() certs.Dir {
 	return certs.Dir{Path: filepath.Join(d.dir, "certs"), Now: time.Now}
 }
 
-// makeCerts creates certificates for the nodes and for root, unless the directory already has those
-// of an earlier demo.
+// makeCerts creates certificates for the nodes and for the user root. It does nothing if the
+// directory already has certificates from an earlier demo.
 func (d *demo) makeCerts() error {
 	dir := d.certs()
 	d.Certs = filepath.Join(dir.Path, certs.Root)
@@ -189,8 +189,9 @@ func (d *demo) tour(ctx context.Context) error {
 	return nil
 }
 
-// invocation returns the shell command that runs this program from the current directory. "go run"
-// deletes its binary on exit, so for such a binary the command is "go run" again.
+// invocation returns the shell command that runs this program from the current directory. If the
+// program was started with "go run", the result is a "go run" command, because the temporary binary
+// is deleted on exit.
 func invocation(binary, temporary string) string {
 	if under, err := filepath.Rel(temporary, binary); err == nil && strings.HasPrefix(under, "go-build") {
 		return "go run ./cmd/almanac"
@@ -287,8 +288,8 @@ func (d *demo) schedule(ctx context.Context) error {
 
 func clockTime(ms int64) string { return time.UnixMilli(ms).Format("15:04:05.000") }
 
-// victim returns the node to kill. It picks the node that runs the timestamp oracle, because that
-// is the hardest failure to recover from.
+// victim returns the node to kill. It picks the node that runs the timestamp oracle, because losing
+// that node is the hardest failure to recover from.
 func (d *demo) victim(ctx context.Context) (*localcluster.Node, error) {
 	st, err := d.client.Cluster.Status(ctx)
 	if err != nil {

@@ -88,8 +88,9 @@ func (d *demo) checkOrder(ctx context.Context, order int) (bool, error) {
 	return paid, err
 }
 
-// killDuringOrders commits a series of orders through the node at address, and calls kill in the
-// middle of it. It then checks that the interrupted order was committed completely or not at all.
+// killDuringOrders commits a series of orders through the node at the given address, and calls the
+// kill function while a commit is in progress. It then checks that the interrupted order was
+// committed completely or not at all.
 func (d *demo) killDuringOrders(ctx context.Context, address string, kill func() error) error {
 	c, err := d.dial(ctx, d.Options([]string{address}))
 	if err != nil {
@@ -115,7 +116,8 @@ func (d *demo) killDuringOrders(ctx context.Context, address string, kill func()
 	case err := <-ended:
 		return err
 	}
-	// Wait up to the duration of one commit, so that the node can die in any phase of it.
+	// Wait a random fraction of a commit's duration, so that the node can die in any phase of the
+	// commit.
 	<-time.After(rand.N(5 * time.Millisecond))
 	if err := kill(); err != nil {
 		return err
@@ -123,8 +125,8 @@ func (d *demo) killDuringOrders(ctx context.Context, address string, kill func()
 	stop()
 	<-ended
 	d.printf("   The node was committing orders, each with a receipt and a cancelled reminder. The last one:")
-	// Another node may still be completing the transaction between the separate reads of
-	// checkOrder. A partial order is therefore an error only if it persists.
+	// checkOrder makes several reads, and another node may complete the transaction between them. A
+	// partially visible order is therefore an error only if it stays partial.
 	for end := time.Now().Add(5 * time.Second); ; {
 		if _, err = d.checkOrder(ctx, order); !errors.Is(err, errPartialOrder) || time.Now().After(end) {
 			return err

@@ -78,7 +78,8 @@ Exit codes: 0 success, 1 error, 2 invalid usage, 3 timeout.`
 // run executes one command line and returns its exit code.
 func run(ctx context.Context, a *cli.App, args []string) int {
 	code := a.Run(ctx, newRootCommand(a), args)
-	if log, ok := a.Err.(*logging.Writer); ok { // "almanac start" has installed its log writer, which must be drained
+	// "almanac start" replaces a.Err with a buffered log writer. Flush it before the process exits.
+	if log, ok := a.Err.(*logging.Writer); ok {
 		log.Close(logDrainTimeout)
 	}
 	return code

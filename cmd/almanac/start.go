@@ -102,9 +102,9 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	return failed
 }
 
-// redirectStderr replaces a.Err with a non-blocking log writer, and sends the output of package log
-// and of gRPC through it as well. A reader of stderr that stalls or exits can then neither block
-// the node nor kill it with SIGPIPE.
+// redirectStderr replaces a.Err with a non-blocking log writer. It also sends the logs of the
+// standard library and of gRPC to that writer. If the process that reads stderr stalls or exits,
+// the node then neither blocks nor dies of SIGPIPE.
 func redirectStderr(a *cli.App) *logging.Writer {
 	signal.Ignore(syscall.SIGPIPE)
 	if a.Err == os.Stderr {

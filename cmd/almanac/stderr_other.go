@@ -4,6 +4,6 @@ package main
 
 import "os"
 
-// nonblockingStderr returns the file to write the log to. Only on Linux can it make a pipe
-// non-blocking for this process alone, so here it returns os.Stderr unchanged.
+// nonblockingStderr returns os.Stderr unchanged. Only Linux can make a pipe non-blocking without
+// affecting the other processes that share the pipe.
 func nonblockingStderr() *os.File { return os.Stderr }

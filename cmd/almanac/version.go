@@ -39,8 +39,8 @@ func parseArchiveCommit(text string) (hash string, at time.Time, ok bool) {
 	return hash, time.Unix(n, 0).UTC(), err == nil
 }
 
-// buildCommit returns the commit from which the binary was built. It is empty if neither the build
-// nor an archive recorded it.
+// buildCommit returns the commit from which the binary was built. The commit is empty if neither
+// the Go build information nor git archive recorded it.
 func buildCommit() (commit, when string, modified bool) {
 	info, _ := debug.ReadBuildInfo()
 	if info == nil {

@@ -28,7 +28,7 @@ A grant is a permission. These examples show the forms that GRANT can take:
   view                   view the state of the cluster
   admin                  change the cluster and manage permissions`
 
-// NewCommand returns almanac access.
+// NewCommand returns the `almanac access` command.
 func NewCommand(a *cli.App) *cobra.Command {
 	access := &cobra.Command{
 		Use:     "access",
@@ -66,8 +66,9 @@ func newSetCommand(a *cli.App, name string, on bool, short string) *cobra.Comman
 	}
 }
 
-// pendingSuffix formats the server's description of the work that nodes have not finished yet, as a
-// suffix for a message. It returns "" if nothing is pending.
+// pendingSuffix returns a suffix for a success message, such as ", but ...". Its argument is the
+// server's description of the work that the nodes have not finished yet. If that is empty, so is
+// the suffix.
 func pendingSuffix(pending string) string {
 	if pending == "" {
 		return ""
@@ -106,7 +107,7 @@ func newCheckCommand(a *cli.App) *cobra.Command {
 	}
 }
 
-// NewWhoAmICommand returns almanac whoami.
+// NewWhoAmICommand returns the `almanac whoami` command.
 func NewWhoAmICommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "whoami",
@@ -130,7 +131,8 @@ func NewWhoAmICommand(a *cli.App) *cobra.Command {
 	}
 }
 
-// addExpiry adds the expiry time of a credential to r. An ms of 0 means that it never expires.
+// addExpiry adds the expiry time of a credential to r. ms is in milliseconds since 1970, and 0
+// means that the credential never expires.
 func addExpiry(r *cli.Record, ms int64) *cli.Record {
 	text := "never"
 	if ms != 0 {

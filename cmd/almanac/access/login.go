@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewLoginCommand returns almanac login.
+// NewLoginCommand returns the `almanac login` command.
 func NewLoginCommand(a *cli.App) *cobra.Command {
 	var file string
 	var ttl time.Duration

@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewUserCommand returns almanac user.
+// NewUserCommand returns the `almanac user` command.
 func NewUserCommand(a *cli.App) *cobra.Command {
 	user := &cobra.Command{
 		Use:     "user",
@@ -114,8 +114,9 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 
 const newPasswordFile = "new-password-file"
 
-// readNewPassword returns the password that --new-password-file names, or "" without that flag. It
-// rejects an empty password, because to the API that means no password.
+// readNewPassword reads the password from the file given with --new-password-file. It returns "" if
+// the flag is not set. It rejects an empty password, because the API would treat that as no
+// password.
 func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error) {
 	if !cmd.Flags().Changed(newPasswordFile) {
 		return "", nil
@@ -132,20 +133,20 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 }
 
 // newPasswordFlag adds --new-password-file, which sets the password of the user being created or
-// changed. The global --password-file authenticates the caller instead.
+// changed. The flag differs from the global --password-file, which authenticates the caller.
 func newPasswordFlag(cmd *cobra.Command, file *string) {
 	cmd.Flags().StringVar(file, newPasswordFile, "",
 		"file that contains the user's new password. Pass - to read the password from stdin")
 }
 
-// removeFlag adds --remove. A grant for a key span contains a comma, so the flag is repeated for
-// each grant instead of taking a comma-separated list.
+// removeFlag adds --remove. The flag takes one grant at a time and may be repeated. A
+// comma-separated list would not work, because a grant for a key span contains a comma.
 func removeFlag(cmd *cobra.Command, grants *[]string) {
 	cmd.Flags().StringArrayVar(grants, "remove", nil,
 		"grant to remove, written exactly as \"almanac user list\" or \"almanac role list\" shows it. May be repeated")
 }
 
-// NewRoleCommand returns almanac role.
+// NewRoleCommand returns the `almanac role` command.
 func NewRoleCommand(a *cli.App) *cobra.Command {
 	role := &cobra.Command{
 		Use:     "role",
@@ -219,7 +220,7 @@ func newRoleAlterCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// NewTokenCommand returns almanac token.
+// NewTokenCommand returns the `almanac token` command.
 func NewTokenCommand(a *cli.App) *cobra.Command {
 	token := &cobra.Command{
 		Use:     "token",

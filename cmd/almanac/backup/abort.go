@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// abortTimeout is the extra time for an abort, which deletes keyspaces and topics one by one.
+// abortTimeout is added to the request timeout of `almanac restore --abort`, which is slow because
+// it deletes keyspaces and topics one by one.
 const abortTimeout = 10 * time.Minute
 
 // abortRestores discards the data of all unfinished restores.

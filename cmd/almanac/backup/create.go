@@ -21,7 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// NewCommand returns almanac backup.
+// NewCommand returns the `almanac backup` command.
 func NewCommand(a *cli.App) *cobra.Command {
 	backup := &cobra.Command{
 		Use:     "backup",
@@ -106,8 +106,8 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 		s.manifest.Name, cli.ByteCount(s.bytes), cli.ByteCount(into.Sent()))
 }
 
-// warn prints warnings about conditions that could surprise the user in a later restore from this
-// location.
+// warn prints warnings about anything that could surprise a user who later restores from this
+// backup location.
 func (s *backupRun) warn() {
 	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
 		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of other "+
@@ -127,8 +127,8 @@ func (s *backupRun) omissions(m *almanacv1.BackupsBeginResponse) (list []archive
 	for _, o := range m.GetOmitted() {
 		list = append(list, archive.Owner{Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId()})
 	}
-	// An older node does not report omissions. Each excluded name may be a keyspace or a topic, so
-	// list both.
+	// An older node does not report what it excluded, so use the names from --exclude. A name may
+	// refer to a keyspace or a topic, so record it as both.
 	if len(list) == 0 {
 		for _, name := range s.exclude {
 			list = append(list, archive.Owner{Keyspace: name}, archive.Owner{Topic: name})
@@ -164,8 +164,8 @@ type backupRun struct {
 	bytes uint64 // size of the records saved so far
 }
 
-// snapshotTimeout is roughly how long a node takes to exhaust all its attempts at a consistent
-// snapshot.
+// snapshotTimeout is the extra time allowed for taking a consistent snapshot. It is roughly how
+// long a node keeps retrying before it reports a failure.
 const snapshotTimeout = 3 * time.Minute
 
 // begin asks the cluster to take a consistent snapshot (rule S7).
@@ -214,8 +214,8 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	for finished := false; !finished && err == nil; {
 		s.bytes, s.manifest.Ranges = 0, make([]archive.Range, len(m.GetRanges()))
 		all, shared := errgroup.WithContext(ctx)
-		// Read from all nodes concurrently, because a node releases its snapshot if it receives no
-		// requests for it.
+		// Read from all nodes concurrently. A node that had to wait for the others would release
+		// its snapshot as idle.
 		for _, ranges := range nodes {
 			all.Go(func() error {
 				for _, i := range ranges {
@@ -233,8 +233,8 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	return err
 }
 
-// save stores the chunks of the i-th range of the snapshot. It reuses those that the previous
-// backup already has.
+// save stores the chunks of the i-th range of the snapshot. It reuses chunks that the previous
+// backup has already stored.
 func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse, i int) error {
 	from, r := m.GetRanges()[i], &s.manifest.Ranges[i]
 	*r = archive.Range{

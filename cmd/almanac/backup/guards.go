@@ -18,21 +18,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An event guard contains the ID of the keyspace that it reads, and a restore assigns new IDs, so
-// it must translate them. A restored guard reads the keyspace that is restored together with its
-// topic, or else the cluster's keyspace of the same name. If there is neither, the guard gets a
-// reference to the name, and waits until such a keyspace exists.
+// An event guard (a delivery condition on keys) refers to a keyspace by ID. A restore assigns new
+// keyspace IDs, so it must translate the IDs in guards. A restored guard reads the first of these
+// that applies:
+//   1. The keyspace that is restored together with the guard's topic.
+//   2. The cluster's existing keyspace of the same name.
+//   3. A future keyspace of that name. The guard then refers to the name, and waits until that
+//      keyspace exists.
 
-// guardedKeyspace is a keyspace of the backed-up cluster, and its counterpart in this cluster.
+// guardedKeyspace links a keyspace of the backed-up cluster to its counterpart in the cluster that
+// is being restored.
 type guardedKeyspace struct {
 	owner    *archive.Owner
-	omitted  bool    // the backup lacks its keys
+	omitted  bool    // the keyspace was excluded from the backup
 	restored *target // nil if this restore does not include the keyspace
 	existing uint64  // ID of the cluster's keyspace of the same name; 0 if there is none
 }
 
-// id returns the keyspace ID to write into restored guards. The targets must already have been
-// created.
+// id returns the keyspace ID to write into restored event guards. Call it only after the restore
+// has created its keyspaces.
 func (k *guardedKeyspace) id() uint64 {
 	switch {
 	case k.restored != nil:
@@ -43,8 +47,8 @@ func (k *guardedKeyspace) id() uint64 {
 	return uint64(catalogue.NameRef(k.owner.Keyspace))
 }
 
-// guardedKeyspaces returns the keyspaces that the backup contains or omits, indexed by every ID
-// under which a guard may refer to them.
+// guardedKeyspaces returns all keyspaces of the backed-up cluster, including those excluded from
+// the backup. The map has an entry for every ID by which an event guard may refer to a keyspace.
 func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
 	list, err := w.client.Keyspaces.List(ctx)
 	if err != nil {
@@ -60,12 +64,15 @@ func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedK
 			continue
 		}
 		omitted := n >= len(w.backup.Owners)
-		if omitted { // guards must not wait for the interim name of an unfinished restore
+		// The keyspace may have been in the middle of a restore, under a temporary name. Guards
+		// must wait for its final name.
+		if omitted {
 			o.Keyspace = strings.TrimSuffix(o.Keyspace, catalogue.InterimSuffix)
 		}
 		k := &guardedKeyspace{owner: &o, omitted: omitted, existing: existing[o.Keyspace]}
 		for i := range w.targets {
-			// Of several copies, the one that keeps its name takes precedence.
+			// If the keyspace is restored under several names, prefer the copy with the original
+			// name.
 			if t := &w.targets[i]; t.owner.Keyspace == o.Keyspace && (k.restored == nil || t.Name == o.Keyspace) {
 				k.restored = t
 			}
@@ -77,7 +84,8 @@ func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedK
 	return byID, nil
 }
 
-// mapKeyspaces gives each topic target the mapping from old to new keyspace IDs for its guards.
+// mapKeyspaces gives each restored topic the mapping from old to new keyspace IDs, which is needed
+// to rewrite the topic's event guards.
 func (w *restoreRun) mapKeyspaces() {
 	ids := make(map[uint64]uint64, len(w.keyspaces))
 	for old, k := range w.keyspaces {
@@ -90,8 +98,8 @@ func (w *restoreRun) mapKeyspaces() {
 	}
 }
 
-// checkGuards warns about guards that have not been evaluated yet and that will read a different
-// keyspace after the restore.
+// checkGuards warns about unevaluated event guards that will read a different keyspace after the
+// restore.
 func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	if w.keyspaces, err = w.guardedKeyspaces(ctx); err != nil {
 		return err
@@ -123,8 +131,9 @@ func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	return nil
 }
 
-// checkGuarded checks one keyspace that a topic's unevaluated guards read. It warns, or returns an
-// error if the guards could not work.
+// checkGuarded checks a keyspace that is read by unevaluated event guards of a topic. It prints a
+// warning if the guards may behave differently after the restore, and returns an error if they
+// could not work.
 func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64) error {
 	switch k := w.keyspaces[id]; {
 	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
@@ -158,9 +167,10 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 	return nil
 }
 
-// checkFilled rejects a topic whose guards would read an empty keyspace instead of one that had
-// keys, or may have had them. Such guards would be evaluated at once, because guards wait only for
-// a keyspace that does not exist.
+// checkFilled rejects the restore of a topic whose event guards would read a wrongly empty
+// keyspace. That is a keyspace that is empty in this cluster, but had keys or may have had keys at
+// the time of the backup. Guards wait only for a keyspace that does not exist, so they would be
+// evaluated immediately against the empty keyspace.
 func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
 	name := k.owner.Keyspace
 	if !k.omitted && !slices.ContainsFunc(w.backup.RangesOf(k.owner), func(r *archive.Range) bool {
@@ -190,17 +200,17 @@ func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedK
 	return fault.New(fault.Invalid, "%s", problem).WithRemedy("%s; to restore the topic anyway, add --yes", remedy)
 }
 
-// sameCluster reports whether the backup was taken from the cluster that it is restored into.
+// sameCluster reports whether the backup is being restored into the cluster that it was taken from.
 func (w *restoreRun) sameCluster(ctx context.Context) (bool, error) {
 	status, err := w.client.Cluster.Status(ctx)
 	return status.GetClusterId() == w.backup.Cluster, err
 }
 
-// scanGuards adds to used the IDs of the keyspaces that unevaluated guards in one range of a topic
-// read.
+// scanGuards finds the unevaluated event guards in one range of a topic. It adds the IDs of the
+// keyspaces that those guards read to the map used.
 func (w *restoreRun) scanGuards(ctx context.Context, r *archive.Range, used map[uint64]bool) error {
-	// The index of unevaluated guards is the last key family of a range. So for most ranges,
-	// reading the last chunk is enough to show that there are none.
+	// The index of unevaluated guards sorts after all other records of a range. For most ranges,
+	// reading the last chunk is therefore enough to show that the index is empty.
 	indexed := false
 	for i := range slices.Backward(r.Chunks) {
 		chunk, err := w.from.Get(ctx, &r.Chunks[i])

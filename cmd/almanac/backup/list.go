@@ -74,8 +74,8 @@ reports an error for each backup that is not intact.`,
 	}
 }
 
-// listBackups prints the backups at place that pass check, and returns how many did. The returned
-// error describes each of the others.
+// listBackups prints the backups in a location that pass the check function, and returns their
+// number. The returned error describes each backup that failed the check.
 func listBackups(
 	ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error,
 ) (int, error) {
@@ -124,7 +124,7 @@ func record(e archive.Entry) *cli.Record {
 		omitted = append(omitted, o.Keyspace+o.Topic)
 	}
 	slices.Sort(omitted)
-	omitted = slices.Compact(omitted) // --exclude omits the keyspace and the topic of a name.
+	omitted = slices.Compact(omitted) // an --exclude name can be listed as both a keyspace and a topic
 	text := cmp.Or(cli.Printable([]byte(strings.Join(omitted, ", "))), "none")
 	if !m.OmissionsKnown() {
 		text = "unknown"

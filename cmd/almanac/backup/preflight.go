@@ -15,12 +15,12 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// chooseBackup returns the named backup, or the latest one if name is empty. If the location holds
-// backups of several clusters, a name is required, because the latest backup may be that of the
-// new, empty cluster.
+// chooseBackup returns the named backup, or the latest backup if name is empty. A name is required
+// if the location holds backups of several clusters. Otherwise the user could accidentally restore
+// a recent backup of the empty replacement cluster.
 func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*archive.Manifest, error) {
 	if name != "" {
-		return from.Read(ctx, strings.TrimSuffix(name, ".json")) // the name of its file is accepted too
+		return from.Read(ctx, strings.TrimSuffix(name, ".json")) // also accept the manifest's file name
 	}
 	entries, err := from.Entries(ctx)
 	if err != nil {
@@ -31,7 +31,7 @@ func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*arc
 		if len(entries) > 0 {
 			name = entries[len(entries)-1].Name
 		}
-		return from.Read(ctx, name) // without a name, it reports that there is no backup
+		return from.Read(ctx, name) // with an empty name, Read reports that there is no backup
 	}
 	choices := make([]string, len(clusters))
 	for _, e := range entries {
@@ -69,7 +69,8 @@ func (w *restoreRun) check(ctx context.Context, dry bool) error {
 	return w.checkGuards(ctx)
 }
 
-// checkChunks verifies that the chunks to load exist and, if read is set, that they are intact.
+// checkChunks verifies that all chunks needed for the restore exist. If the argument read is true,
+// it also reads the chunks to verify their integrity.
 func (w *restoreRun) checkChunks(ctx context.Context, read bool) error {
 	var needed []*archive.Chunk
 	for _, t := range w.targets {

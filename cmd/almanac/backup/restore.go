@@ -27,7 +27,7 @@ type restoreFlags struct {
 	abort, yes        bool
 }
 
-// NewRestoreCommand returns almanac restore.
+// NewRestoreCommand returns the `almanac restore` command.
 func NewRestoreCommand(a *cli.App) *cobra.Command {
 	var r restoreFlags
 	cmd := &cobra.Command{
@@ -96,8 +96,9 @@ almanac restore --abort`,
 	return cmd
 }
 
-// checkArgs validates the arguments. With --abort it rejects FROM and all restore flags, because
-// they would wrongly suggest that the abort is limited to them, or harmless.
+// checkArgs validates the arguments. It rejects --abort in combination with FROM or a restore flag.
+// --abort discards all unfinished restores, and flags such as --keyspace or --dry-run would wrongly
+// suggest a smaller effect.
 func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
@@ -176,7 +177,8 @@ func (t *target) kind() string {
 	return "keyspace"
 }
 
-// setRestoreRevision makes the keyspaces among targets restore as of when, a time or a revision.
+// setRestoreRevision sets the point in time to which the keyspaces in targets are restored. The
+// argument when is a time or a revision.
 func setRestoreRevision(targets []target, when string) error {
 	at, err := cli.ParseRevision(when)
 	if err != nil {
@@ -228,7 +230,7 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 			has, found := []string{}, false
 			for i := range m.Owners {
 				switch o := &m.Owners[i]; name(o) {
-				case "": // a topic when looking for a keyspace, or the reverse
+				case "": // o is of the other kind (keyspace or topic)
 				case old:
 					found = true
 					add(o, renamed)

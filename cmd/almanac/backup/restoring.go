@@ -43,12 +43,12 @@ type restoreRun struct {
 }
 
 const (
-	// maxConcurrency is how many targets are created concurrently, and how many chunks are in
-	// flight.
+	// maxConcurrency limits both the number of keyspaces or topics that are created concurrently
+	// and the number of chunks in flight.
 	maxConcurrency = 8
-	// throttledConcurrency is how many of those chunks a throttled restore sends to the cluster at
-	// a time. A node's workers store chunks one at a time, and the requests of other clients queue
-	// behind them.
+	// throttledConcurrency is how many chunks a throttled restore sends to the cluster at a time.
+	// It is low because a node's workers store chunks one at a time, and the requests of other
+	// clients queue behind the chunks.
 	throttledConcurrency = 2
 	// perRangeTimeout is added to the request timeout of a restore step for each range that the
 	// step involves.
@@ -94,8 +94,8 @@ func (w *restoreRun) run(ctx context.Context) error {
 	if err := w.load(ctx); err != nil {
 		return err
 	}
-	// Restore users before the targets get their final names, because an interrupted restore can be
-	// resumed only until then.
+	// Restore users before the keyspaces and topics get their final names. After that renaming, an
+	// interrupted restore can no longer be resumed.
 	if w.users {
 		usersStep := w.step()
 		usersStep.Users, usersStep.Roles = w.backup.Users, w.backup.Roles
@@ -109,7 +109,7 @@ func (w *restoreRun) run(ctx context.Context) error {
 	return err
 }
 
-// makeAll creates all targets of one kind.
+// makeAll creates all restore targets of one kind: "keyspace" or "topic".
 func (w *restoreRun) makeAll(ctx context.Context, kind string) error {
 	making, ctx := errgroup.WithContext(ctx)
 	making.SetLimit(maxConcurrency)
@@ -160,8 +160,8 @@ func (w *restoreRun) load(caller context.Context) error {
 	return cmp.Or(work.Wait(), caller.Err()) // the loop above also stops if the caller cancels
 }
 
-// chunk reads one chunk from the backup and sends it to the cluster. It holds one of the slots
-// while the cluster processes it.
+// chunk reads one chunk from the backup and sends it to the cluster. The channel slots is a
+// semaphore that limits how many chunks the cluster processes at once.
 func (w *restoreRun) chunk(ctx context.Context, t *target, c *archive.Chunk, slots chan struct{}) error {
 	records, err := w.from.Get(ctx, c)
 	if err != nil {
@@ -199,7 +199,8 @@ func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error 
 			t.kind(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).
 			WithRemedy("restart the nodes with more --memory")
 	}
-	// Send the halves in order, because a resumed restore checks only the last record of a request.
+	// Send the halves in order. A resumed restore checks only the last record of a request to
+	// decide whether the request was already loaded.
 	for half := range slices.Chunk(list, (len(list)+1)/2) {
 		var part []byte
 		for _, r := range half {
@@ -212,8 +213,8 @@ func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error 
 	return nil
 }
 
-// printNotes reports the targets that an earlier run had already restored, and settings that differ
-// from the backup.
+// printNotes reports the keyspaces and topics that an earlier run had already restored. It also
+// reports settings that differ from those in the backup.
 func (w *restoreRun) printNotes() {
 	for _, t := range w.targets {
 		if t.Complete {
@@ -226,8 +227,9 @@ func (w *restoreRun) printNotes() {
 	}
 }
 
-// showPausedGroups lists the restored consumer groups with the number of events that each would
-// receive, and the commands to resume it or to skip those events.
+// showPausedGroups lists the restored consumer groups, which are paused. For each group, it shows
+// how many events the group would receive. It also prints the commands that resume a group or skip
+// those events.
 func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 	var list []*cli.Record
 	for i := range w.targets {

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// retention is the value of --keep: a duration that may also have months and years.
+// retention is the value of --keep. It is a duration that also accepts months and years as units.
 type retention struct {
 	duration      time.Duration
 	mayMeanMonths bool // set for a value such as 6m, which other backup tools read as months

@@ -77,7 +77,7 @@ The benchmark creates its own topic, and deletes it afterwards. With --pending, 
 kept.`,
 }
 
-// NewCommand returns almanac bench.
+// NewCommand returns the `almanac bench` command.
 func NewCommand(a *cli.App) *cobra.Command {
 	bench := &cobra.Command{
 		Use:     "bench",
@@ -99,7 +99,8 @@ func NewCommand(a *cli.App) *cobra.Command {
 	return bench
 }
 
-// newWorkCommand returns the bench subcommand named work, which runs do and prints its result.
+// newWorkCommand returns a subcommand of `almanac bench`. The argument work is the subcommand's
+// name. The subcommand calls the given benchmark function and prints its result.
 func newWorkCommand(
 	a *cli.App, work, short string, do func(context.Context, *cli.App, *benchFlags) (*cli.Record, error),
 ) *cobra.Command {
@@ -131,8 +132,8 @@ func newWorkCommand(
 	return cmd
 }
 
-// hiddenFlags lists, for each benchmark, the shared flags that do not apply to it. They are hidden
-// from its help but still accepted, because existing scripts may pass them.
+// hiddenFlags lists, for each benchmark, the shared flags that do not apply to that benchmark.
+// These flags are hidden from the help but still accepted, because existing scripts may pass them.
 var hiddenFlags = map[string][]string{
 	"kv":    {"ids", "groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
 	"txn":   {"groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
@@ -140,7 +141,7 @@ var hiddenFlags = map[string][]string{
 	"timer": {"api", "op", "duration"},
 }
 
-// register adds the flags of the benchmark named work.
+// register adds the flags of a benchmark. The argument work is the benchmark's name.
 func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
 	flags.StringVar(&f.api, "api", "almanac",
 		"API to use: \"almanac\" or \"etcd\". With \"etcd\", you can benchmark any server that implements the "+
@@ -215,8 +216,8 @@ func (f *benchFlags) source() client.ReadSource {
 	return client.Node(f.node())
 }
 
-// dial opens one of the clients that generate the load. With --target all, the client connects only
-// to endpoint.
+// dial opens one of the clients that generate the load. With `--target all`, the client connects
+// only to the given endpoint.
 func (f *benchFlags) dial(ctx context.Context, a *cli.App, endpoint string) (*client.Client, error) {
 	o := a.Options([]string{endpoint})
 	if f.target == "all" {
@@ -229,7 +230,9 @@ func (f *benchFlags) check(work string) error {
 	consumes := work == "txn" && f.op == "consume"
 	if f.batch == 0 {
 		f.batch = 1
-		if work == "timer" || consumes { // timer measures delivery, so publishing must not be the bottleneck
+		// These benchmarks measure delivery, so publish in batches to keep publishing from being
+		// the bottleneck.
+		if work == "timer" || consumes {
 			f.batch = 100
 		}
 	}
@@ -276,8 +279,8 @@ func (f *benchFlags) check(work string) error {
 	return nil
 }
 
-// load returns the load that the flags describe. --duration limits it, unless only --count was
-// given.
+// load returns the load that the flags describe. --duration limits the run time. If the user passed
+// --count without --duration, there is no time limit.
 func (f *benchFlags) load(count int64, request func(client int) workload.Request) workload.Load {
 	l := workload.Load{Clients: f.clients, Batch: f.batch, Rate: f.rate, Seed: f.seed, Count: count, Request: request}
 	if f.durationSet || !f.countSet {

@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// chainFlags are the flags of bench chain.
+// chainFlags are the flags of `almanac bench chain`.
 type chainFlags struct {
 	members, sizes []int
 	clients        int
@@ -22,7 +22,8 @@ type chainFlags struct {
 	seed           uint64
 }
 
-// figure is one experiment, named after the corresponding figure in the CRAQ paper.
+// figure is one experiment of `almanac bench chain`. Each experiment reproduces a figure of the
+// CRAQ paper (chain replication with apportioned queries).
 type figure struct {
 	name           string
 	members, sizes []int // default chain lengths and value sizes
@@ -147,7 +148,7 @@ func (f *chainFlags) check(names []string) error {
 	return nil
 }
 
-// show measures a figure and prints it.
+// show runs the experiment and prints its results.
 func (f *figure) show(ctx context.Context, a *cli.App, flags *chainFlags) error {
 	members, sizes := flags.members, flags.sizes
 	if len(members) == 0 {
@@ -179,8 +180,8 @@ func (f *figure) show(ctx context.Context, a *cli.App, flags *chainFlags) error 
 	return err
 }
 
-// points starts a temporary cluster with a chain of n members, and measures the figure for each
-// value size.
+// points starts a temporary cluster with a chain of n members, and runs the experiment once for
+// each value size.
 func (f *figure) points(
 	ctx context.Context, a *cli.App, flags *chainFlags, n int, sizes []int,
 ) (points []*point, err error) {
@@ -203,7 +204,7 @@ func (f *figure) points(
 	return points, nil
 }
 
-// point is one row of a figure. Values that were not measured are NaN.
+// point is one row of an experiment's results. Values that were not measured are NaN.
 type point struct {
 	figure, mode           string
 	members, size, clients int
@@ -213,9 +214,11 @@ type point struct {
 	p50, p95, p99          float64 // latency in ms
 	at                     float64 // ms since the load began
 
-	share float64 // write rate as a fraction of the chain's maximum; figures mixed and split
-	// writeGap and readGap are the longest intervals without a successful write or read since the
-	// node was killed. Only the figure "failure" sets them.
+	// share is the write rate as a fraction of the chain's maximum. Only the experiments "mixed"
+	// and "split" set it.
+	share float64
+	// writeGap and readGap are the longest intervals without a successful write and without a
+	// successful read, since the node was killed. Only the experiment "failure" sets them.
 	writeGap, readGap time.Duration
 }
 

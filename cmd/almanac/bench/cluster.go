@@ -24,8 +24,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// chain is a temporary cluster with a keyspace that consists of one chain, with a replica on every
-// node. A second keyspace uses Raft, for comparison.
+// chain is a temporary cluster for benchmarks. One of its keyspaces is a single replication chain
+// with a replica on every node. A second keyspace uses Raft, for comparison.
 type chain struct {
 	a       *cli.App
 	flags   *chainFlags
@@ -124,7 +124,7 @@ func (c *chain) state(ctx context.Context) (*almanacv1.Chain, error) {
 	return list[0], nil
 }
 
-// process returns the index of the node with the given ID in cluster.Nodes and in readers.
+// process maps a node ID to the node's index in c.cluster.Nodes and c.readers.
 func (c *chain) process(ctx context.Context, node uint64) (int, error) {
 	nodes, err := c.client.Cluster.Nodes(ctx)
 	if err != nil {
@@ -140,7 +140,7 @@ func (c *chain) process(ctx context.Context, node uint64) (int, error) {
 	return 0, fmt.Errorf("node %d is not one of the benchmark's processes", node)
 }
 
-// everywhere returns one store per node, each of which reads the keyspace from that node.
+// everywhere returns one workload.Store per node. Each Store reads the keyspace from its own node.
 func (c *chain) everywhere(keyspace string) (stores []workload.Store) {
 	for _, r := range c.readers {
 		stores = append(stores, workload.Almanac(r, keyspace))
@@ -148,7 +148,7 @@ func (c *chain) everywhere(keyspace string) (stores []workload.Store) {
 	return stores
 }
 
-// atTail returns a single store that reads the chain's keyspace from its tail.
+// atTail returns a single workload.Store that reads from the tail of the chain.
 func (c *chain) atTail(ctx context.Context) ([]workload.Store, error) {
 	now, err := c.state(ctx)
 	if err != nil {
@@ -170,7 +170,8 @@ func (c *chain) load(clients int, request func(int) workload.Request) workload.L
 	return workload.Load{Clients: clients, Batch: 1, Duration: c.flags.duration, Seed: c.flags.seed, Request: request}
 }
 
-// keys returns a generator of requests that apply op to keys chosen at random from n keys.
+// keys returns a request generator. Each request applies op to a key that is chosen at random from
+// n keys.
 func (c *chain) keys(op workload.Op, n, size int, stores ...workload.Store) func(int) workload.Request {
 	return workload.Keys{
 		Stores: stores, Op: op, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute,
@@ -212,7 +213,7 @@ func (c *chain) cpu(ctx context.Context) (total time.Duration, err error) {
 	return total, nil
 }
 
-// nodeCPU reads the CPU time that a node has used from its metrics.
+// nodeCPU returns the CPU time that a node has used, according to the node's metrics endpoint.
 func nodeCPU(ctx context.Context, address string) (time.Duration, error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/metrics", nil)
 	if err != nil {

@@ -146,8 +146,8 @@ func benchTimer(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	return f.record("timer", fired.Tally).Num("early", fired.Early).Num("missing", fired.Missing), nil
 }
 
-// publishPending publishes events that stay pending, and reports the publish rate and the nodes'
-// memory use before and after.
+// publishPending publishes events that are due far in the future. It reports the publish rate, and
+// the nodes' memory use before and after publishing.
 func (b *eventBench) publishPending(ctx context.Context) (*cli.Record, error) {
 	before, err := b.memory(ctx)
 	if err != nil {

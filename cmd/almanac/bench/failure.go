@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// sampleInterval is the time between two points of the figure "failure".
+// sampleInterval is the time between two measurements in the experiment "failure".
 const sampleInterval = 250 * time.Millisecond
 
 // gapMeter counts operations, and tracks the longest interval between two of them.
@@ -61,7 +61,7 @@ func (p *gapMeter) counted(request func(int) workload.Request) func(int) workloa
 	}
 }
 
-// outage is one run of the figure "failure".
+// outage is one run of the experiment "failure", which kills members of the chain under load.
 type outage struct {
 	*chain
 	began         time.Time
@@ -85,7 +85,8 @@ func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	defer work.Wait()
 	defer end()
 	reads := c.load(c.flags.clients, o.reads.counted(c.keys(workload.Get, chainKeys, size, c.everywhere(byChain)...)))
-	// The writes use different keys than the reads, so that the reads are clean.
+	// The writes use different keys than the reads, so that the reads are clean (served without
+	// querying the tail).
 	writes := c.load(c.flags.clients, o.writes.counted(c.compareAndSet(size)))
 	for _, l := range []workload.Load{reads, writes} {
 		l.Duration = 0 // run until background is cancelled
@@ -115,8 +116,9 @@ func (o *outage) follow(ctx context.Context) {
 	}
 }
 
-// kill kills the member at place, waits until the chain continues without it, restarts it, and
-// waits until it is serving again. It records points throughout.
+// kill kills the chain's head, middle or tail member, and waits until the chain continues without
+// that member. It then restarts the member and waits until the member is serving again. It records
+// measurements throughout.
 func (o *outage) kill(ctx context.Context, place string) error {
 	now, err := o.state(ctx)
 	if err != nil {
@@ -167,8 +169,8 @@ func (o *outage) role() string {
 	return "gone"
 }
 
-// sample records points until holds returns true, and then for the duration of one more
-// measurement.
+// sample records measurements until the given condition is true. It then keeps recording for the
+// time given by --duration.
 func (o *outage) sample(ctx context.Context, holds func() bool) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	chainKeys = 1000 // number of keys in most figures
+	chainKeys = 1000 // number of keys in most experiments
 	hotKeys   = 16   // number of keys that are read and written concurrently
 )
 
@@ -93,8 +93,8 @@ func (c *chain) throughput(ctx context.Context, size int) (points []*point, err 
 	return points, nil
 }
 
-// compareAndSet returns a generator of conditional writes, each of which requires the key to be
-// unchanged since the client's previous write. Each client has its own key.
+// compareAndSet returns a generator of compare-and-swap writes. Each client writes its own key, on
+// the condition that the key is unchanged since that client's previous write.
 func (c *chain) compareAndSet(size int) func(int) workload.Request {
 	kv, values := c.client.WithKeyspace(byChain), workload.NewFiller(c.flags.seed, size)
 	return func(i int) workload.Request {
@@ -134,7 +134,7 @@ func compareThroughput(points []*point) (lines []string) {
 	return lines
 }
 
-// mixed measures reads of a few hot keys while the rate of writes to them rises to the chain's
+// mixed measures reads of a few hot keys while the write rate on those keys rises to the chain's
 // maximum.
 func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, hotKeys, size); err != nil {
@@ -189,8 +189,8 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// compareMixed summarizes how many reads per CPU second remain at half of the maximum write rate,
-// relative to no writes.
+// compareMixed summarizes how writes reduce the reads per CPU second. It compares half of the
+// maximum write rate with no writes.
 func compareMixed(points []*point) (lines []string) {
 	paper := map[string]string{"craq": "all members (the paper: 68 %)", "cr": "the tail alone (the paper: 34 %)"}
 	for _, half := range points {
@@ -206,8 +206,9 @@ func compareMixed(points []*point) (lines []string) {
 	return lines
 }
 
-// split counts clean and dirty reads while the rate of writes to the same keys rises. It leaves out
-// the tail, where every read is clean.
+// split counts clean and dirty reads while the write rate on the same keys rises. A clean read is
+// served locally, and a dirty read must query the tail. No reads are sent to the tail itself, where
+// every read is clean.
 func (c *chain) split(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, hotKeys, size); err != nil {
 		return nil, err
@@ -252,7 +253,8 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// pathCounted returns a generator of reads of the hot keys, which counts them as clean or dirty.
+// pathCounted returns a generator of reads of the hot keys. It counts each read as clean (served
+// locally) or dirty (the tail was queried).
 func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int) workload.Request {
 	return func(i int) workload.Request {
 		kv := readers[i%len(readers)].WithKeyspace(byChain)
@@ -271,7 +273,8 @@ func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int)
 	}
 }
 
-// compareSplit summarizes the share of reads that were clean at the maximum write rate.
+// compareSplit summarizes the share of reads that were clean (served without querying the tail) at
+// the maximum write rate.
 func compareSplit(points []*point) (lines []string) {
 	for _, p := range points {
 		if p.share == 1 {
@@ -283,7 +286,8 @@ func compareSplit(points []*point) (lines []string) {
 	return lines
 }
 
-// latency measures reads and writes of one client, and of many.
+// latency measures the latency of reads and writes, first with one client and then with many
+// clients.
 func (c *chain) latency(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, chainKeys, size); err != nil {
 		return nil, err

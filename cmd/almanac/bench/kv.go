@@ -79,9 +79,9 @@ func benchUpdates(ctx context.Context, a *cli.App, f *benchFlags) (r *cli.Record
 	return r.Num("conflicts", f.conflicts.Load()), nil
 }
 
-// recoveries returns, for each node, how many transactions it has resolved on behalf of an
-// unresponsive coordinator. Nodes that do not respond quickly are omitted: a node may have died
-// under the load, and that must not discard the benchmark's result.
+// recoveries returns, for each node, how many transactions the node has resolved on behalf of an
+// unresponsive coordinator. It omits nodes that do not respond quickly, so that a node that died
+// under the load does not cost the benchmark its result.
 func recoveries(ctx context.Context, a *cli.App) map[uint64]int64 {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
@@ -96,8 +96,8 @@ func recoveries(ctx context.Context, a *cli.App) map[uint64]int64 {
 	return by
 }
 
-// nodeStates returns the status of each live node that responds, ordered by node ID, and the errors
-// of those that do not.
+// nodeStates returns the status of each live node, ordered by node ID. Nodes that do not respond
+// are omitted, and the error describes their failures.
 func nodeStates(ctx context.Context, a *cli.App, in *client.Client) (states []*almanacv1.NodeStatus, err error) {
 	nodes, err := in.Cluster.Nodes(ctx)
 	for _, n := range nodes {
@@ -124,8 +124,8 @@ func nodeState(ctx context.Context, a *cli.App, address string) (*almanacv1.Node
 	return s.GetNode(), err
 }
 
-// benchStores opens the stores that the clients share: one for each endpoint, or one for the
-// leader.
+// benchStores opens the connections (workload.Store values) that the benchmark's clients share. It
+// opens one per endpoint, or only one if the target is the leader.
 func benchStores(ctx context.Context, a *cli.App, f *benchFlags) ([]workload.Store, error) {
 	endpoints := a.Options(a.Endpoints).Endpoints
 	read, err := keys.ReadOption(f.consistency)

@@ -37,7 +37,7 @@ type App struct {
 
 	// Terminal makes the commands treat stdin and stderr as a terminal. Only tests set it.
 	Terminal bool
-	// TerminalOut makes Changed treat stdout as a terminal. Only tests set it.
+	// TerminalOut makes [App.Changed] treat stdout as a terminal. Only tests set it.
 	TerminalOut bool
 	// Dial opens a client. Tests replace it.
 	Dial func(ctx context.Context, o client.Options) (*client.Client, error)
@@ -95,8 +95,8 @@ func (a *App) Run(ctx context.Context, root *cobra.Command, args []string) int {
 // JSON reports whether the user requested JSON output.
 func (a *App) JSON() bool { return a.output == "json" }
 
-// requestsJSON reports whether args select JSON output. It serves to format the error for a command
-// line that could not be parsed.
+// requestsJSON reports whether args select JSON output. It is used when the command line cannot be
+// parsed, to choose the format of the error.
 func requestsJSON(args []string) bool {
 	for i, arg := range args {
 		switch arg {
@@ -161,7 +161,8 @@ func (a *App) Options(endpoints []string) client.Options {
 }
 
 // ExtendTimeout returns a context for a slow request. Its timeout is the default request timeout
-// plus more. If the user passed --request-timeout, that value applies unchanged.
+// plus the given duration. If the user passed --request-timeout, that value applies without
+// extension.
 func (a *App) ExtendTimeout(ctx context.Context, more time.Duration) (context.Context, context.CancelFunc) {
 	if a.timeoutSet {
 		more = 0
@@ -169,7 +170,7 @@ func (a *App) ExtendTimeout(ctx context.Context, more time.Duration) (context.Co
 	return context.WithTimeout(ctx, a.Timeout+more)
 }
 
-// With calls f with a client and closes the client.
+// With opens a client, calls f with it, and then closes the client.
 func (a *App) With(ctx context.Context, f func(*client.Client) error) error {
 	c, err := a.Open(ctx)
 	if err != nil {

@@ -20,9 +20,11 @@ func YesFlag(cmd *cobra.Command, yes *bool) {
 	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
 }
 
-// Confirm asks the user to confirm an irreversible action, which doing describes, and returns an
-// error if the user declines. Without a terminal it cannot ask, and the action proceeds. The
-// exception is an action that deletes everything (all is set), which then requires --yes.
+// Confirm asks the user to confirm an irreversible action, and returns an error if the user
+// declines. The argument doing describes the action, and yes is the value of --yes.
+//
+// Without a terminal, Confirm cannot ask, and normally allows the action. Set the argument all for
+// an action that deletes everything. Without a terminal, that action requires --yes.
 func (a *App) Confirm(yes, all bool, doing string) error {
 	switch {
 	case yes:
@@ -60,8 +62,8 @@ func (a *App) interactive() bool {
 	return a.Terminal || IsTerminal(a.In) && IsTerminal(a.Err)
 }
 
-// Content returns the contents of file or, if file is empty, arg itself. In both, "-" means stdin.
-// what names the value in error messages.
+// Content returns the contents of the named file, or arg itself if no file is named. If the file
+// name or arg is "-", Content reads stdin. The last argument names the value in error messages.
 func (a *App) Content(arg, file, what string) (b []byte, err error) {
 	switch {
 	case file == "-", file == "" && arg == "-":

@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// credentials are the token, or the user name and password, with which the client authenticates.
+// credentials holds either a token or a user name and password for authenticating the client.
 // Client certificates are configured separately, in App.Certs.
 type credentials struct {
 	tokenFile, passwordFile string
@@ -40,8 +40,8 @@ func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 	p := &a.credentials
 	switch {
 	case cmd.CommandPath() == "almanac login" && p.user == "":
-		// Login needs no token, and the shell may have just truncated the token file to receive the
-		// new one.
+		// Do not read the token file, because `almanac login` needs no token. The file may be empty
+		// if the shell has just redirected the command's output to it.
 		return nil
 	case p.user != "" && cmd.Flags().Changed("token-file"):
 		return Usage(errors.New("--user and --token-file cannot be combined"),
@@ -74,8 +74,8 @@ func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 	return nil
 }
 
-// ReadPassword reads a password from file, or from stdin if file is "-". If file is empty, it
-// prompts on the terminal. what is the text of the prompt.
+// ReadPassword reads a password from the named file, or from stdin if the name is "-". If the name
+// is empty, it prompts on the terminal. The last argument is the text of the prompt.
 func (a *App) ReadPassword(ctx context.Context, file, what string) (string, error) {
 	if file == "" {
 		in := terminal(a.In)

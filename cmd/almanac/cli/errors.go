@@ -91,9 +91,9 @@ func describe(cmd *cobra.Command, err error) failure {
 	return out
 }
 
-// remedies holds the default remedy for each error reason. It applies to errors that have no
-// remedy, or only the client library's generic one, which does not mention flags. Most of these
-// errors arise in this process or in the connection, so no server could supply a remedy.
+// remedies holds the default remedy for each error reason. A default is used if an error has no
+// remedy. It also replaces the client library's generic remedy, which does not mention flags. Most
+// of these errors arise in this process or in the connection, so no server could supply a remedy.
 var remedies = map[string]string{
 	string(client.ReasonUnavailable): "start a node with `almanac start`, or specify other nodes with --endpoints",
 	string(client.ReasonDeadline): "check --endpoints and that the nodes are running, or allow more time with " +

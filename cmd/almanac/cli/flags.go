@@ -23,8 +23,8 @@ func PlacementFlags(flags *pflag.FlagSet, in, leaders *string) {
 		"as zone=a. An empty value means no preference")
 }
 
-// Alias makes alias a hidden second name for the flag name, which must already be defined. Both
-// names set the same value, but pflag tracks separately whether each was passed.
+// Alias adds a hidden second name for a flag that is already defined. Both names set the same
+// value, but pflag tracks separately whether each name was passed.
 func Alias(flags *pflag.FlagSet, name, alias string) {
 	f := *flags.Lookup(name)
 	f.Name, f.Shorthand, f.Hidden = alias, "", true

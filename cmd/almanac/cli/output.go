@@ -27,8 +27,8 @@ import (
 // or as a row of a table.
 type Record struct{ fields []field }
 
-// field is a value of a record. It can have several JSON members, such as a revision and the
-// same number as a string.
+// field is one value of a record. A field can produce several JSON members: for example, a revision
+// appears both as a number and as a string.
 type field struct {
 	name string
 	head string // column header in text output
@@ -75,14 +75,15 @@ func (r *Record) Flag(name string, v bool) *Record {
 	return r.add(name, text, member(name, strconv.FormatBool(v)))
 }
 
-// Revision adds a revision. JSON output repeats it as a string in <name>_str, because many JSON
-// parsers use float64, which cannot represent it exactly.
+// Revision adds a revision. JSON output repeats the revision as a string in <name>_str, because
+// many JSON parsers use float64, which cannot represent a revision exactly.
 func (r *Record) Revision(name string, v uint64) *Record {
 	s := strconv.FormatUint(v, 10)
 	return r.add(name, s, member(name, s), member(name+"_str", `"`+s+`"`))
 }
 
-// Bytes adds a string. If v is not valid UTF-8, it adds <name>_base64 instead.
+// Bytes adds v as a string. If v is not valid UTF-8, JSON output has it in base64, under
+// <name>_base64.
 func (r *Record) Bytes(name string, v []byte) *Record {
 	if utf8.Valid(v) {
 		return r.add(name, Printable(v), member(name, jsonString(string(v))))
@@ -212,7 +213,8 @@ func (a *App) EmitJSON(r *Record) error {
 	return err
 }
 
-// Emit writes one result to w as a line: r in JSON mode, and text otherwise.
+// Emit writes one result to w as a single line. It writes the record r in JSON mode, and the given
+// text otherwise.
 func (a *App) Emit(w io.Writer, r *Record, text string) error {
 	var line []byte
 	if a.JSON() {
@@ -245,7 +247,7 @@ func (a *App) List(records []*Record) error {
 
 // Changed writes the result of a command that created or altered something. On a terminal it prints
 // a one-line confirmation, made from format and args. For a pipe or in JSON mode it writes the
-// records as List does, because scripts parse them.
+// records as [App.List] does, because scripts parse the records.
 func (a *App) Changed(records []*Record, format string, args ...any) error {
 	if a.JSON() || !a.TerminalOut && !IsTerminal(a.Out) {
 		return a.List(records)

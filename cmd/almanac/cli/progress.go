@@ -32,13 +32,13 @@ type partialError struct {
 
 func (e partialError) Unwrap() error { return e.error }
 
-// Partial marks err as the error of a partly completed operation. remedy explains how to complete
-// it. An empty remedy means that the user can run the same command again.
+// Partial marks err as the error of a partly completed operation. The remedy explains how to
+// complete the operation. An empty remedy means that the user can run the same command again.
 func Partial(err error, remedy string) error { return partialError{err, remedy} }
 
-// RunWithCount runs work and displays the number of changed events that work reports through
-// progress. It then prints r with the final count in a field named by done, even if work failed
-// after making some progress.
+// RunWithCount calls the work function and displays a live count of the events that it has changed.
+// Afterwards it prints r with the final count. The argument done names the count, such as "purged".
+// The count is also printed if the function fails after making some progress.
 func (a *App) RunWithCount(done string, r *Record, work func(progress func(uint64)) error) error {
 	n, m := uint64(0), NewMeter(a)
 	err := work(func(so uint64) {

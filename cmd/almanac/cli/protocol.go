@@ -20,15 +20,15 @@ func (p *ProtocolChange) Flags(cmd *cobra.Command) {
 	p.WaitFlags.Flags(cmd)
 }
 
-// ProtocolProgress is the progress of a protocol change: Left of the Ranges still have to switch to
-// Protocol.
+// ProtocolProgress is the progress of a switch to another replication protocol. Ranges is the total
+// number of ranges, and Left is the number that have not switched yet.
 type ProtocolProgress struct {
 	Protocol     string
 	Ranges, Left uint32
 }
 
-// Show prints the progress of the change until all ranges have switched, and then the result. now
-// is the initial progress, and poll fetches the current one.
+// Show prints the progress of the change until all ranges have switched, and then prints the
+// result. The argument now is the initial progress, and the poll function fetches updates.
 func (p *ProtocolChange) Show(
 	ctx context.Context, a *App, kind, name string, now ProtocolProgress,
 	poll func(context.Context) (ProtocolProgress, error),

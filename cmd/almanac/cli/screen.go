@@ -8,8 +8,9 @@ import (
 	"github.com/charmbracelet/x/term"
 )
 
-// Frame replaces the contents of the terminal with lines, truncated to fit. It reads no keyboard
-// input, so the terminal stays in its normal mode and the last frame remains visible on exit.
+// Frame replaces the contents of the terminal with the given lines, truncated to fit. It reads no
+// keyboard input, so the terminal stays in its normal mode and the last frame remains visible on
+// exit.
 func (a *App) Frame(lines []string) error {
 	width, height := 80, 24
 	if r, ok := a.Out.(*stdoutWriter); ok {

@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// SpanText formats a duration in a readable form, such as "1d12h", that config.ParseSpan accepts.
+// SpanText formats a duration in a readable form, such as "1d12h". config.ParseSpan can parse the
+// result.
 func SpanText(d time.Duration) string {
 	switch {
 	case d < time.Second:
@@ -31,7 +32,7 @@ func SpanText(d time.Duration) string {
 	return text
 }
 
-// span is a duration flag whose default the help prints with SpanText.
+// span is the value of a duration flag. The help shows its default in the format of SpanText.
 type span time.Duration
 
 // SpanVar adds a flag for a duration.

@@ -63,7 +63,9 @@ func (in *stdinReader) Read(p []byte) (int, error) {
 		n   int
 		err error
 	}
-	done, own := make(chan result, 1), make([]byte, len(p)) // after an abandoned read, p belongs to the caller again
+	// Read into a private buffer, because an abandoned read must not write to p after Read has
+	// returned.
+	done, own := make(chan result, 1), make([]byte, len(p))
 	go func() {
 		n, err := in.from.Read(own)
 		done <- result{n, err}

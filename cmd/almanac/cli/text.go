@@ -9,7 +9,8 @@ import (
 )
 
 // DecodeText returns the content of a text file as UTF-8 without a byte-order mark. It also accepts
-// UTF-16, which Windows PowerShell writes for redirected output and Notepad calls "Unicode".
+// UTF-16, because Windows PowerShell uses that encoding for redirected output, and Notepad offers
+// it as "Unicode".
 func DecodeText(b []byte) (string, error) {
 	if order, ok := UTF16Order(b); ok {
 		decoded, err := unicode.UTF16(order, unicode.UseBOM).NewDecoder().Bytes(b)
@@ -27,8 +28,8 @@ func DecodeText(b []byte) (string, error) {
 var errNotText = errors.New("the text is neither UTF-8 nor UTF-16")
 
 // UTF16Order reports whether a text that starts with these bytes is UTF-16, and in which byte
-// order. Without a byte-order mark, it recognizes UTF-16 by the zero byte of a first Latin
-// character.
+// order. Without a byte-order mark, it looks for a zero in the first two bytes, as every Latin
+// character has in UTF-16.
 func UTF16Order(start []byte) (unicode.Endianness, bool) {
 	switch {
 	case len(start) < 2:

@@ -27,8 +27,8 @@ func Usage(err error, hint string) error { return usageError{err, hint} }
 // Usagef formats a usage error that needs no separate remedy.
 func Usagef(format string, args ...any) error { return Usage(fmt.Errorf(format, args...), "") }
 
-// Positional returns the names of a command's positional arguments, taken from its usage line, and
-// how many of them are required. The required ones come first.
+// Positional returns the names of a command's positional arguments, taken from its usage line. It
+// also returns how many arguments are required; those come first in the list.
 func Positional(cmd *cobra.Command) (names []string, required int) {
 	for _, word := range strings.Fields(cmd.Use)[1:] {
 		name, optional := strings.CutPrefix(word, "[")
@@ -72,7 +72,8 @@ func CheckArgs(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
-// missingFlag returns the first flag that the usage line requires and the user did not pass, or "".
+// missingFlag returns the first required flag that the user did not pass, or "". The command's
+// usage line determines which flags are required.
 func missingFlag(cmd *cobra.Command) string {
 	for _, word := range strings.Fields(cmd.Use) {
 		if name, ok := strings.CutPrefix(word, "--"); ok && !cmd.Flags().Changed(name) {
@@ -96,9 +97,9 @@ func Group(cmd *cobra.Command, args []string) error {
 	return cmd.Help()
 }
 
-// commandsLike returns the commands whose names resemble word. It searches the subcommands of cmd
-// first, and then those of all groups, because users of other tools often omit the group ("put" for
-// "kv put").
+// commandsLike returns the commands whose names resemble the given word. It searches the
+// subcommands of cmd first, and then the subcommands of all command groups. Users of other tools
+// often omit the group, and type "put" for "kv put".
 func commandsLike(cmd *cobra.Command, word string) []string {
 	var near []string
 	for _, c := range cmd.Commands() {
@@ -164,8 +165,9 @@ func didYouMean(near []string) string {
 	return "did you mean " + strings.Join(near, " or ") + "?"
 }
 
-// similar reports whether word is probably a misspelling of name: it is a prefix of name, or within
-// an edit distance of two (one for short names).
+// similar reports whether word is probably a misspelling of name. That is the case if word is a
+// prefix of name, or if their edit distance is at most two. For short names, the distance must be
+// at most one.
 func similar(word, name string) bool {
 	if len(word) > 1 && strings.HasPrefix(name, word) {
 		return true

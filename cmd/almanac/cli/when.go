@@ -17,9 +17,13 @@ const timeFormatsRemedy = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", 
 // TimeParser is the signature of ParseWhen, ParsePast and ParseDue.
 type TimeParser func(s string, now time.Time, zone *time.Location) (time.Time, error)
 
-// ParseWhen parses a time given as RFC 3339, as milliseconds since 1970, or as a day and a time of
-// day in zone. It rejects a time that is ambiguous or does not exist. A recurring day, such as
-// "monday", means its next occurrence.
+// ParseWhen parses a time in one of these forms:
+//   - RFC 3339.
+//   - Milliseconds since 1970.
+//   - A day and a time of day, in the given time zone.
+//
+// A recurring day, such as "monday", means its next occurrence. ParseWhen rejects a time that is
+// ambiguous or does not exist.
 func ParseWhen(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	return calendar{now, zone, 1}.time(strings.TrimSpace(s))
 }
@@ -39,8 +43,8 @@ func ParseEarlier(s string) (time.Time, error) {
 }
 
 // ParseRevision parses a revision or a past time. For a time, it returns the first revision of that
-// millisecond. The two are distinguishable because a number of milliseconds is far smaller than any
-// real revision.
+// millisecond. A plain number is unambiguous, because a time in milliseconds is far smaller than
+// any real revision.
 func ParseRevision(s string) (uint64, error) {
 	if n, err := strconv.ParseUint(strings.TrimSpace(s), 10, 64); err == nil && base.Timestamp(n).Millis() >= year1973 {
 		return n, nil
@@ -49,9 +53,11 @@ func ParseRevision(s string) (uint64, error) {
 	return uint64(base.TimestampAt(min(at.UnixMilli(), base.MaxTimestamp.Millis()))), err
 }
 
-// ParseDue parses the due time of an event, and rejects a day that has passed. Two forms usually
-// come from programs, which may run late, so they are accepted and make the event due immediately:
-// a time with a UTC offset up to one day in the past, and any past number of milliseconds.
+// ParseDue parses the due time of an event, and rejects a day that has passed. It makes two
+// exceptions for forms that usually come from programs, because a program may run late. In both
+// cases the event is due immediately:
+//   - A time with a UTC offset may be up to one day in the past.
+//   - A number of milliseconds may be any time in the past.
 func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	s = strings.TrimSpace(s)
 	t, err := ParseWhen(s, now, zone)
@@ -168,8 +174,9 @@ func timeOfDay(word string) (clock time.Time, err error) {
 	return clock, err
 }
 
-// day parses words as a day, and returns the zero time if it cannot. For today it returns c.now,
-// unless words give today's full date.
+// day parses words as a day, and returns the zero time if it cannot. If the words mean today, it
+// returns c.now, so that the caller can reject a time that has passed. That does not apply if the
+// words are a full date.
 func (c calendar) day(words []string) (time.Time, error) {
 	if len(words) > 1 { // a leading weekday, as in ClockText's "Thu 2026-12-17"
 		if name, ok := weekday(words[0]); ok {
@@ -253,8 +260,8 @@ func weekday(word string) (time.Weekday, bool) {
 	return 0, false
 }
 
-// dayOrMonthFirst parses a date such as 24/12/2026 or 12/24/2026. It rejects a date that has a
-// different meaning in each order.
+// dayOrMonthFirst parses a date such as 24/12/2026 or 12/24/2026. It rejects an ambiguous date such
+// as 01/02/2026, in which either number could be the month.
 func dayOrMonthFirst(text string) (time.Time, error) {
 	text = strings.ReplaceAll(text, "-", "/")
 	european, notEuropean := time.Parse("2/1/2006", text)

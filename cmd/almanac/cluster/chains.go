@@ -303,8 +303,8 @@ func acceptVar(cmd *cobra.Command, accept *bool) {
 	cmd.Flags().BoolVar(accept, "accept-data-loss", false, "proceed even though acknowledged writes may be lost")
 }
 
-// changeChain requests a change to the chain of a range, waits until its nodes have applied it, and
-// prints the resulting members.
+// changeChain requests a change to the chain of a range, and waits until the chain's nodes have
+// applied the change. It then prints the resulting members.
 func changeChain(
 	ctx context.Context, a *cli.App, w cli.WaitFlags, id string, change *almanacv1.ChangeChainRequest,
 ) (err error) {
@@ -324,7 +324,8 @@ func changeChain(
 	})
 }
 
-// changedRecord returns the output for a changed chain. It omits orphaned replicas.
+// changedRecord returns the output for a changed chain. It omits orphans, which are replicas that
+// are no longer members of the chain.
 func changedRecord(c *almanacv1.Chain) *cli.Record {
 	var members []uint64
 	for _, m := range c.GetMembers() {

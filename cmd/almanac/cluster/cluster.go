@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewCommand returns almanac cluster.
+// NewCommand returns the `almanac cluster` command.
 func NewCommand(a *cli.App) *cobra.Command {
 	cluster := &cobra.Command{
 		Use:     "cluster",

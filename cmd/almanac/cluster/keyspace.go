@@ -17,7 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// NewKeyspaceCommand returns almanac keyspace.
+// NewKeyspaceCommand returns the `almanac keyspace` command.
 func NewKeyspaceCommand(a *cli.App) *cobra.Command {
 	keyspace := &cobra.Command{
 		Use:     "keyspace",

@@ -72,8 +72,8 @@ func waitForMove(ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFl
 	})
 }
 
-// checkMoved verifies that a move that is no longer in progress has succeeded, and returns an error
-// otherwise.
+// checkMoved is called after a replica move has ended. It returns an error if the move did not
+// succeed.
 func checkMoved(ctx context.Context, c *client.Client, id, from, to uint64) error {
 	ranges, err := c.Cluster.Ranges(ctx, "", "")
 	if err != nil {
@@ -173,7 +173,8 @@ its node.`,
 	return cmd
 }
 
-// parseID parses the ID of a range, node or operator. what is the argument's name, for the error.
+// parseID parses the ID of a range, a node or an operator (a background replica change). The first
+// parameter names the command-line argument in the error.
 func parseID(what, arg string) (uint64, error) {
 	id, err := strconv.ParseUint(arg, 10, 64)
 	if err != nil || id == 0 {

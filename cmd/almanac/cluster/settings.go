@@ -40,11 +40,15 @@ func settingRecord(s *almanacv1.Setting) *cli.Record {
 		Str("meaning", s.GetMeaning())
 }
 
-// sizeSettings are the settings that nodes accept in MiB.
+// sizeSettings are the settings whose values are sizes. Nodes expect these values in MiB.
 var sizeSettings = []string{"snapshot-rate", "split-size"}
 
-// settingText converts the value of a setting to the form that nodes accept: a size to MiB, rounded
-// up, a duration to Go's notation, and a word to lowercase. The name decides whether 10m is a size.
+// settingText converts the value of a setting to the form that nodes accept:
+//   - A size becomes a number of MiB, rounded up.
+//   - A duration is written in Go's notation.
+//   - A word becomes lowercase.
+//
+// The setting's name determines whether a value such as 10m is a size or a duration.
 func settingText(name, value string) string {
 	value = strings.TrimSpace(value)
 	if _, err := strconv.ParseFloat(value, 64); err == nil {

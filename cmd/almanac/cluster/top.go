@@ -18,7 +18,7 @@ import (
 // second.
 const refreshInterval = time.Second
 
-// NewTopCommand returns almanac top.
+// NewTopCommand returns the `almanac top` command.
 func NewTopCommand(a *cli.App) *cobra.Command {
 	var by string
 	var count int
@@ -62,7 +62,8 @@ var topOrders = map[string]func(*almanacv1.NodeOverview) float64{
 	"lag":   func(n *almanacv1.NodeOverview) float64 { return float64(n.GetWaiting()) },
 }
 
-// rates lists the per-node rates that add up to its operations, with the metric behind each.
+// rates lists the four rates that add up to a node's operations per second, and the metric that
+// each rate comes from.
 var rates = []struct{ name, metric string }{
 	{"writes", "almanac_writes_total"}, {"reads", "almanac_reads_total"},
 	{"published", "almanac_events_published_total"}, {"delivered", "almanac_events_delivered_total"},
@@ -75,8 +76,9 @@ func operations(n *almanacv1.NodeOverview) (sum float64) {
 	return sum
 }
 
-// top shows count refreshes, or runs until ctx is done if count is 0. On a terminal, once it has
-// shown a frame, it survives errors and keeps showing the last data.
+// top refreshes the display the given number of times, or until ctx is done if count is 0. On a
+// terminal, an error after the first successful refresh does not end the command, which keeps
+// showing the last data.
 func top(
 	ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv1.NodeOverview) float64, count int,
 ) error {

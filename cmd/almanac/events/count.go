@@ -63,8 +63,8 @@ has read 200,000 events. To get exact counts, pass --exact.`,
 	return cmd
 }
 
-// parserForState returns the parser for --from and --to. For due events, a recurring day such as
-// "monday" means the previous one.
+// parserForState returns the parser for --from and --to. If the state is "due", a recurring day
+// such as "monday" means its previous occurrence, because due events lie in the past.
 func parserForState(state string) cli.TimeParser {
 	if state == "due" {
 		return cli.ParsePast

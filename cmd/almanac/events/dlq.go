@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewDeadLettersCommand returns almanac dlq.
+// NewDeadLettersCommand returns the `almanac dlq` command.
 func NewDeadLettersCommand(a *cli.App) *cobra.Command {
 	dlq := &cobra.Command{
 		Use:     "dlq",
@@ -201,8 +201,9 @@ command is interrupted, run it again to purge the rest.`,
 	return cmd
 }
 
-// change applies do (a redrive or a purge) to the selected dead letters. It prints how many were
-// processed, even if do fails partway. done is the verb for that count, such as "purged".
+// change redrives or purges the selected dead letters by calling the given function. It prints how
+// many dead letters were processed, even if the function fails partway. The argument done is the
+// verb for that count, such as "purged".
 func (f *letterFlags) change(
 	cmd *cobra.Command, a *cli.App, topic, done string,
 	do func(*client.Client, *almanacv1.DeadLetterSelection, func(uint64)) error,

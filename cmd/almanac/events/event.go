@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewEventCommand returns almanac event.
+// NewEventCommand returns the `almanac event` command.
 func NewEventCommand(a *cli.App) *cobra.Command {
 	event := &cobra.Command{
 		Use:     "event",

@@ -27,8 +27,8 @@ const (
 )
 
 // execute runs the --exec command for each event, one at a time. It returns after f.count events or
-// when timed is done, but always lets a running command finish. ctx is cancelled by a signal, and
-// timed also by --timeout.
+// when the context timed ends, but always lets a running command finish. A signal cancels both
+// contexts, and --timeout cancels only the context timed.
 func (f *subscribeFlags) execute(
 	ctx, timed context.Context, a *cli.App, s *client.Subscription,
 ) (received int, _ error) {
@@ -60,9 +60,9 @@ func (f *subscribeFlags) execute(
 	return received, nil
 }
 
-// signalled reports whether this process received a signal at about the time that its command
-// failed. It waits briefly, because a signal to the process group can kill the command before ctx
-// is cancelled.
+// signalled reports whether this process received a signal at about the time that the --exec
+// command failed. It waits briefly, because a signal to the process group can kill the command
+// before ctx is cancelled.
 func signalled(ctx context.Context, status int) bool {
 	grace := 20 * time.Millisecond // the command may have caught the signal
 	if status < 0 || status > 128 {
@@ -75,8 +75,9 @@ func signalled(ctx context.Context, status int) bool {
 	return ctx.Err() != nil
 }
 
-// keepInFlight keeps extending an event's ack deadline until the caller calls stop. The first
-// extension is immediate, because the group's ack deadline may be shorter than extendInterval.
+// keepInFlight keeps extending an event's ack deadline until the caller calls the returned
+// function. The first extension is immediate, because the group's ack deadline may be shorter than
+// extendInterval.
 func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
@@ -175,7 +176,7 @@ func eventEnv(inherited []string, group string, e *client.Event) []string {
 	return env
 }
 
-// envRune maps a character of a header's name to one that shells accept in a variable's name.
+// envRune maps a character of a header name to a character that is valid in a shell variable name.
 func envRune(r rune) rune {
 	switch {
 	case 'a' <= r && r <= 'z':

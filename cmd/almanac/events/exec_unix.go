@@ -12,14 +12,16 @@ import (
 
 func shellCommand(command string) *exec.Cmd { return exec.Command("/bin/sh", "-c", command) }
 
-// syntaxCheck returns a process that fails if the shell cannot parse a command.
+// syntaxCheck returns an exec.Cmd that checks the syntax of a shell command without running the
+// command.
 func syntaxCheck(command string) *exec.Cmd { return exec.Command("/bin/sh", "-n", "-c", command) }
 
 // firstProgram matches a command that starts with a literal word and does not define a function.
 var firstProgram = regexp.MustCompile(`^\s*([\w./+-]+)(?:\s*$|\s+[^\s(]|[;<>|&])`)
 
-// missingProgram returns the program that a command starts with if the shell cannot run it, and
-// otherwise "". A command with a fallback may work without its first program.
+// missingProgram returns the name of the command's first program if the shell cannot run that
+// program, and otherwise "". It skips the check if the command contains "||", because the fallback
+// may work without the first program.
 func missingProgram(command string) string {
 	m := firstProgram.FindStringSubmatch(command)
 	// A first word that consists of digits is the file descriptor of a redirection, as in 2>log.

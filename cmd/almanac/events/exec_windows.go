@@ -7,7 +7,8 @@ import (
 
 func shellCommand(command string) *exec.Cmd {
 	cmd := exec.Command("cmd")
-	// cmd.exe does not parse its arguments by the rules with which package exec would quote them.
+	// Pass the command line verbatim, because cmd.exe does not understand the quoting of package
+	// exec.
 	cmd.SysProcAttr = &syscall.SysProcAttr{CmdLine: `cmd /d /s /c "` + command + `"`}
 	return cmd
 }

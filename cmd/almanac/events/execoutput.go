@@ -9,27 +9,28 @@ import (
 const (
 	// pipeTimeout limits the wait for background processes that inherited the pipes of a command.
 	pipeTimeout = time.Second
-	// maxStderrBytes is how much of a command's last output to stderr is kept for a nack.
+	// maxStderrBytes is how many bytes from the end of a command's stderr are kept as the error
+	// text of a nack.
 	maxStderrBytes = 512
 	// maxPipeBytes is more than a pipe can buffer. Any output beyond this amount after the command
 	// has exited must come from background processes.
 	maxPipeBytes = 2 << 20
 )
 
-// commandOutput forwards one output stream of the --exec command. The command does not write to the
-// destination directly, because a broken pipe there would make the command fail, and its event
-// would be nacked although nothing is wrong with it.
+// commandOutput forwards one output stream of the --exec command through a pipe. If the command
+// wrote directly to the destination, a closed destination would make the command fail. Its event
+// would then be nacked although nothing is wrong with the event.
 type commandOutput struct {
 	pipe      *os.File // the command writes here
 	forwarded chan struct{}
 
-	// These are valid after wait.
+	// These fields are valid after the method wait has returned.
 	tail []byte // the last maxStderrBytes of the output
 	err  error  // the first error from writing to the destination
 }
 
-// forwardOutput starts to copy a new pipe to w. The caller closes exited when the command has
-// exited.
+// forwardOutput creates a pipe for a command's output, and starts copying from the pipe to w. The
+// caller must close the channel when the command has exited.
 func forwardOutput(w io.Writer, exited <-chan struct{}) (*commandOutput, error) {
 	r, pipe, err := os.Pipe()
 	if err != nil {
@@ -40,7 +41,9 @@ func forwardOutput(w io.Writer, exited <-chan struct{}) (*commandOutput, error) 
 	go func() {
 		o.forward(w, chunks, exited)
 		close(o.forwarded)
-		for chunk := range chunks { // a background process would die if its pipe were closed
+		// Keep reading, because a background process of the command would die if its pipe were
+		// closed.
+		for chunk := range chunks {
 			_, _ = w.Write(chunk)
 		}
 	}()
@@ -91,7 +94,7 @@ func (o *commandOutput) write(w io.Writer, chunk []byte) {
 	}
 }
 
-// readChunks sends the contents of r to chunks, and closes both at the end.
+// readChunks sends the contents of r to the channel. At the end, it closes both r and the channel.
 func readChunks(r *os.File, chunks chan<- []byte) {
 	defer close(chunks)
 	defer r.Close()

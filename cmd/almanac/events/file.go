@@ -29,7 +29,7 @@ import (
 type eventFile struct {
 	raw  *bufio.Reader // the file's raw bytes
 	text *bufio.Reader // the file's content decoded to UTF-8
-	line int           // number of the line that next last read or failed to read
+	line int           // number of the most recent line, even if reading it failed
 }
 
 // openEvents opens a file of events. The name - means stdin.
@@ -88,8 +88,8 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// next returns the next non-blank line, or io.EOF after the last one. It trims whitespace and a
-// byte-order mark, which can start any line of a file that was concatenated from others.
+// next returns the next non-blank line, or io.EOF after the last line. It trims whitespace and a
+// byte-order mark. A mark can start any line, because the file may be a concatenation of files.
 func (f *eventFile) next() ([]byte, error) {
 	for {
 		f.line++
@@ -121,7 +121,8 @@ type eventLine struct {
 	OnlyIf        *string           `json:"only_if"`
 }
 
-// dueText is a due time: text as for --at, or a number of milliseconds since 1970.
+// dueText is a due time in an event file. It is either text in the syntax of --at, or a number of
+// milliseconds since 1970.
 type dueText string
 
 // UnmarshalJSON implements json.Unmarshaler.
@@ -245,7 +246,9 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 		e.ExpectLast = l.ExpectLast
 	}
 	if l.OnlyIf != nil {
-		if strings.TrimSpace(*l.OnlyIf) == "" { // An unset variable must not silently remove the guard.
+		// Reject an empty condition, which may come from an unset shell variable, rather than
+		// publish the event without its guard.
+		if strings.TrimSpace(*l.OnlyIf) == "" {
 			return e, cli.Usage(errors.New("only_if is empty"),
 				"write a condition in only_if; for an event without a condition, omit the field or set it to null")
 		}

@@ -18,7 +18,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewGroupCommand returns almanac group.
+// NewGroupCommand returns the `almanac group` command.
 func NewGroupCommand(a *cli.App) *cobra.Command {
 	g := &cobra.Command{
 		Use:     "group",
@@ -185,8 +185,8 @@ This command is optional: a group is created automatically when its first member
 	return cmd
 }
 
-// createGroup creates a consumer group. If the topic has already deleted events after the requested
-// start, it writes a warning to warn.
+// createGroup creates a consumer group. It writes a warning if the topic's retention has already
+// deleted events that the group would have received.
 func createGroup(
 	ctx context.Context, c *client.Client, warn io.Writer, r *almanacv1.GroupsCreateRequest,
 ) (*almanacv1.Group, error) {
@@ -194,7 +194,8 @@ func createGroup(
 	if err != nil {
 		return nil, err
 	}
-	// A dry-run reset to the same start reveals whether events there have been deleted.
+	// To find out whether any of those events were deleted, do a dry-run reset to the same start
+	// position.
 	reset := &almanacv1.GroupsResetRequest{Topic: r.Topic, Group: r.Group, To: r.Start, DryRun: true}
 	if r.Start.GetPosition() != nil {
 		// Create accepts a position only if the topic has a single partition.
@@ -237,8 +238,8 @@ as flags.`,
 	return cmd
 }
 
-// alterGroup applies the fields that are set in p. done is the verb for the confirmation, such as
-// "paused".
+// alterGroup changes the group's policy fields that are set in p. The argument done is the verb for
+// the confirmation message, such as "paused".
 func alterGroup(cmd *cobra.Command, a *cli.App, topic, name, done string, p *almanacv1.GroupPolicy) error {
 	return a.With(cmd.Context(), func(c *client.Client) error {
 		g, err := c.Groups.Alter(cmd.Context(), &almanacv1.GroupsAlterRequest{Topic: topic, Group: name, Policy: p})
@@ -364,8 +365,8 @@ func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Recor
 	return r.Str("state", cli.EnumText(p.GetState(), "GROUP_STATE_"))
 }
 
-// warnDeletedEvents warns if the topic has already deleted events after the group's requested
-// start.
+// warnDeletedEvents warns if the topic's retention has already deleted events that lie after the
+// group's requested start position.
 func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 	gone := int64(0)
 	for _, p := range partitions {

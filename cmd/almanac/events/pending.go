@@ -74,7 +74,8 @@ func (f *filterFlags) add(flags *pflag.FlagSet) {
 	f.addOthers(flags)
 }
 
-// addOthers adds all filter flags except --key, for commands in which refFlags defines that flag.
+// addOthers adds all filter flags except --key. It is for commands that already get --key from
+// refFlags.
 func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
 	flags.StringVar(&f.from, "from", "", "select events due at or after this time, such as \"tomorrow 9:00\"")
 	flags.StringVar(&f.to, "to", "", "select events due before this time")
@@ -86,8 +87,8 @@ func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
 			"the headers")
 }
 
-// filter returns the filter that the flags describe, and the time zone of --tz. parse reads --from
-// and --to.
+// filter returns the filter that the flags describe, and the time zone of --tz. It uses the given
+// parser for --from and --to.
 func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, zone *time.Location, err error) {
 	if zone, err = cli.ZoneNamed(f.tz); err != nil {
 		return filter, nil, err

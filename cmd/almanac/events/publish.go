@@ -27,7 +27,7 @@ const (
 	maxPublishBytes  = 4 << 20
 )
 
-// publishFlags are the flags of event publish.
+// publishFlags are the flags of `almanac event publish`.
 type publishFlags struct {
 	whenFlags
 	id, key, file   string
@@ -206,8 +206,8 @@ type publisher struct {
 	cancelledNotice sync.Once // prints the notice about the ID of a cancelled event
 }
 
-// add appends an event to the batch, after sending the batch if it is full. line is the event's
-// line number in the file, or 0 if there is no file.
+// add appends an event to the batch. If the batch is full, add sends the batch first. The argument
+// line is the event's line number in the file, or 0 if there is no file.
 func (p *publisher) add(ctx context.Context, e client.NewEvent, line int) error {
 	size := eventWeight(&e)
 	if !p.atomic && (len(p.batch) == maxPublishEvents || len(p.batch) > 0 && p.bytes+size > maxPublishBytes) {
@@ -237,8 +237,9 @@ func (p *publisher) send(ctx context.Context) error {
 	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
-	// next is the line of the first event that failed. twice is set if resuming at that line could
-	// duplicate events, because some without a message ID may already have been published.
+	// The variable next is the line number of the first event that failed. The variable twice is
+	// set if resuming at that line could publish an event twice. That can happen to an event
+	// without a message ID that may already have been published.
 	next, twice := 0, false
 	for i := range results {
 		r := &results[i]
@@ -271,7 +272,8 @@ func (p *publisher) send(ctx context.Context) error {
 	return p.partialError(failed, next, twice)
 }
 
-// publish sends the batch, and retries events that hit the topic's rate limit until none is left.
+// publish sends the batch. It retries events that the topic's rate limit rejected, until no such
+// event remains.
 func (p *publisher) publish(ctx context.Context) []client.Published {
 	publish := p.c.Events.Publish
 	if p.atomic {
@@ -308,8 +310,8 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 	}
 }
 
-// cancelled reports, for each event of the batch, whether it is a duplicate of a cancelled event.
-// In that case neither of the two is ever delivered.
+// cancelled reports, for each event of the batch, whether the event is a duplicate of a cancelled
+// event. Such an event is not published, so neither it nor the original is ever delivered.
 func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
 	var lookups errgroup.Group
 	lookups.SetLimit(64)
@@ -321,8 +323,8 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 		lookups.Go(func() error {
 			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}
 			e, _, err := p.c.Events.Get(ctx, p.topic, id)
-			// A missing event was cancelled only if it is not due yet. Retention may have deleted a
-			// due one.
+			// If the original event is missing and its due time is in the future, it was cancelled.
+			// If its due time has passed, retention may have deleted it instead.
 			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli()
 			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
 			if cancelled[i] {
@@ -364,8 +366,8 @@ func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Publ
 	return p.Emit(out, r, text)
 }
 
-// copies publishes count copies of template. If numbered is set, it appends -1, -2 and so on to
-// their payloads and message IDs.
+// copies publishes the given number of copies of the template event. If numbered is true, it
+// appends -1, -2 and so on to their payloads and message IDs.
 func (p *publisher) copies(ctx context.Context, template *client.NewEvent, count int, numbered bool) error {
 	for i := range count {
 		e := *template
@@ -383,8 +385,8 @@ func (p *publisher) copies(ctx context.Context, template *client.NewEvent, count
 	return p.end(ctx)
 }
 
-// lines publishes the events in file, starting at line from. It sends a partial batch whenever the
-// input is exhausted, so that events from a slow pipe are not held back.
+// lines publishes the events in a file, starting at the given line number. It sends a partial batch
+// whenever no more input is buffered, so that events from a slow pipe are not delayed.
 func (p *publisher) lines(ctx context.Context, file *eventFile, from int, template *client.NewEvent) error {
 	for {
 		line, err := file.next()
@@ -427,8 +429,8 @@ func (p *publisher) stopAtBadLine(ctx context.Context, err error, line int) erro
 	return p.partialError(err, line, false)
 }
 
-// partialError adds to err how many events of the file were published, and the line at which to
-// resume. twice is set if resuming there may duplicate events.
+// partialError extends err with the number of events that were published, and with the line at
+// which to resume. Pass true for twice if resuming there may publish an event twice.
 func (p *publisher) partialError(err error, line int, twice bool) error {
 	if line == 0 || p.published == 0 && !twice {
 		return err

@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// replayFlags are the flags of event replay.
+// replayFlags are the flags of `almanac event replay`.
 type replayFlags struct {
 	filter          filterFlags
 	position, token string
@@ -122,7 +122,8 @@ almanac event replay reminders --id-prefix order-17/ --group mail`,
 	return cmd
 }
 
-// replay prints the replayed events. When pacing or following, it flushes after each event.
+// replay prints the replayed events. If o.Speed or o.Follow is set, it flushes the output after
+// each event.
 func replay(
 	cmd *cobra.Command, a *cli.App, c *client.Client, topic string, o *client.ReplayOptions, zone *time.Location,
 ) error {

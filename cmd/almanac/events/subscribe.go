@@ -16,7 +16,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// subscribeFlags are the flags of event subscribe.
+// subscribeFlags are the flags of `almanac event subscribe`.
 type subscribeFlags struct {
 	group   string
 	count   int
@@ -144,7 +144,7 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 }
 
 // finalAckTimeout limits how long an interrupted subscription waits for its last acks to be
-// committed. If they are lost, the cluster redelivers those events.
+// committed. If those acks are lost, the cluster redelivers the events.
 const finalAckTimeout = 5 * time.Second
 
 // subscribe receives and handles events until it has handled --count of them, --timeout expires, or
@@ -183,7 +183,7 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	case ctx.Err() != nil && f.count > received:
 		return fmt.Errorf("stopped after %d of %d events: %w", received, f.count, context.Cause(ctx))
 	case ctx.Err() != nil || received > 0 && received >= f.count:
-		return nil // interrupted by the user or complete, with no --count left unmet
+		return nil // done, or interrupted without missing a --count target
 	case f.count == 0 && a.JSON():
 		return nil // a program that reads the JSON can count the events itself
 	}
@@ -205,8 +205,8 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	return e
 }
 
-// join subscribes as a member of the group. Subscribe can create a group only at the earliest or
-// latest event, so for any other start, join creates the group first.
+// join subscribes as a member of the group. The client's Subscribe can create a group only at the
+// earliest or latest event. For any other start position, join creates the group first.
 func (f *subscribeFlags) join(
 	ctx context.Context, c *client.Client, topic string, warn io.Writer,
 ) (*client.Subscription, error) {

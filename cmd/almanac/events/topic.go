@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewTopicCommand returns almanac topic.
+// NewTopicCommand returns the `almanac topic` command.
 func NewTopicCommand(a *cli.App) *cobra.Command {
 	topic := &cobra.Command{
 		Use:     "topic",
@@ -288,7 +288,7 @@ func retentionText(t *client.Topic) string {
 	return kept
 }
 
-// limitText formats a limit with text, or returns "any" for 0, which means no limit.
+// limitText formats a limit with the given function. For 0, which means no limit, it returns "any".
 func limitText[T uint64 | time.Duration](limit T, text func(T) string) string {
 	if limit == 0 {
 		return "any"

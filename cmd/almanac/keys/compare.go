@@ -109,7 +109,8 @@ func (c *comparison) compare() client.Compare {
 	case "value":
 		return client.CompareValue(c.key, c.relation, c.value)
 	case "version":
-		// Clamping does not change the result, because no key ever reaches such a version.
+		// Clamping to MaxInt64 does not change the result, because no key reaches a version that
+		// high.
 		return client.CompareVersion(c.key, c.relation, int64(min(c.number, math.MaxInt64)))
 	case "create":
 		return client.CompareCreated(c.key, c.relation, c.number)

@@ -92,7 +92,7 @@ func (p *parser) move() error {
 	return p.checkEventUnchanged(topic.text, o)
 }
 
-// checkEventUnchanged rejects a statement about an event that an earlier statement already changes.
+// checkEventUnchanged rejects a statement if an earlier statement already changes the same event.
 func (p *parser) checkEventUnchanged(topic string, o options) error {
 	id, named := o["id"]
 	if !named {
@@ -113,11 +113,11 @@ func (p *parser) addEvent(do func(*client.Tx) error) {
 	})
 }
 
-// options are pairs of a name and a value, such as id r-17.
+// options holds the name-value pairs of a statement, such as `id r-17`.
 type options map[string]word
 
-// options parses name-value pairs up to the end of the line. names lists the allowed ones. If it
-// includes "only if", parsing stops after those two words.
+// options parses name-value pairs up to the end of the line. The arguments are the allowed names.
+// If "only if" is among them, parsing stops after those two words.
 func (p *parser) options(names ...string) (options, error) {
 	o := options{}
 	for len(p.words) > 0 {
@@ -177,8 +177,8 @@ func (p *parser) ref(o options) (client.EventRef, error) {
 	return client.EventRef{MessageID: o["id"].text, OrderingKey: []byte(o["key"].text)}, nil
 }
 
-// annotateRejection prefixes err with the line of the responsible statement if the transaction
-// failed because one of its event operations was rejected.
+// annotateRejection adds a script line number to err if the transaction failed because an event
+// operation was rejected. The line is that of the rejected statement.
 func (s *script) annotateRejection(held bool, err error) error {
 	var e *client.Error
 	if !errors.As(err, &e) || e.Refused == nil {

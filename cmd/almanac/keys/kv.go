@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// NewCommand returns almanac kv.
+// NewCommand returns the `almanac kv` command.
 func NewCommand(a *cli.App) *cobra.Command {
 	kv := &cobra.Command{
 		Use:     "kv",
@@ -291,7 +291,8 @@ Both commands ask for confirmation. If there is no terminal to ask on, you must 
 	return cmd
 }
 
-// spanOf returns the keys that KEY [END] and --prefix select, and whether that is a single key.
+// spanOf returns the span that the arguments `KEY [END]` and the flag --prefix select. It also
+// reports whether the span is a single key.
 func spanOf(args []string, prefix bool) (span client.Span, single bool, err error) {
 	switch {
 	case prefix && len(args) == 2:

@@ -27,8 +27,8 @@ func (f *readFlags) add(flags *pflag.FlagSet) {
 		"also show which node served the read, which read method it used, and how stale the result may be")
 }
 
-// options returns the read options that the flags select. With --explain, the read fills in info;
-// otherwise info is nil.
+// options returns the read options that the flags select. With --explain, it also returns a
+// ReadInfo, which the read will fill in. Otherwise the ReadInfo is nil.
 func (f *readFlags) options(flags *pflag.FlagSet) (list []client.ReadOption, info *client.ReadInfo, err error) {
 	read, err := ReadOption(f.consistency)
 	switch {

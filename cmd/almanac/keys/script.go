@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// script is a parsed transaction script. If all conditions hold, the steps in then run; otherwise
-// those in els do.
+// script is a parsed transaction script. If all conditions hold, the "then" branch runs. Otherwise
+// the "else" branch (the field els) runs.
 type script struct {
 	conditions []condition
 	then, els  []step
@@ -23,23 +23,24 @@ type script struct {
 
 type condition func(context.Context, *client.Tx) (holds bool, err error)
 
-// step is a statement that reads or writes. For a `get`, do returns the keys that it read; for
-// other statements it returns nil.
+// step is a statement that reads or writes. Its function returns the keys that a `get` statement
+// read, and nil for other statements.
 type step struct {
 	line  int
 	event bool  // the statement publishes, cancels or moves an event
-	wipes *wipe // set if it deletes keys up to the end of a keyspace
+	wipes *wipe // set if the statement deletes keys up to the end of a keyspace
 	do    func(context.Context, *client.Tx) ([]client.KeyValue, error)
 }
 
-// wipe describes a delete without an upper bound. The command warns about it, because an unset
-// shell variable is enough to write one by mistake.
+// wipe describes a delete without an upper bound. The command warns about such a delete, because an
+// unset shell variable can produce one by mistake.
 type wipe struct {
 	keyspace string
 	from     string // the first key; empty if every key is deleted
 }
 
-// parse parses a script. keyspace applies to the statements before the first `in`.
+// parse parses a script. The given keyspace applies until an `in` statement selects another
+// keyspace.
 func parse(content []byte, keyspace string) (*script, error) {
 	text, err := cli.DecodeText(content)
 	if err != nil {
@@ -151,9 +152,9 @@ func firstWord(text string) (w word, n int, err error) {
 	return w, n, nil
 }
 
-// checkUnchanged rejects a statement that changes a key or event that an earlier statement in the
-// same branch already changes, because one of the two probably has a typo. what describes the key
-// or event, and of is its keyspace or topic.
+// checkUnchanged rejects a second change to the same key or event within one branch, because that
+// usually indicates a typo. Its string arguments describe the key or event, and name its keyspace
+// or topic.
 func (p *parser) checkUnchanged(column int, what, of string) error {
 	if of != "" {
 		what += " of " + of
@@ -179,7 +180,8 @@ func (p *parser) checkKeyUnchanged(column int, key string) error {
 	return p.checkUnchanged(column, fmt.Sprintf("key %q", key), keyspace)
 }
 
-// next consumes the next word. what describes the expected word, for the error if there is none.
+// next consumes the next word. Its argument describes the expected word, and appears in the error
+// if the word is missing.
 func (p *parser) next(what string) (word, error) {
 	if len(p.words) == 0 {
 		return word{}, p.errorf("%s is missing", what)
@@ -218,8 +220,8 @@ func (p *parser) value() ([]byte, error) {
 	return []byte(w.text), err
 }
 
-// span parses `KEY`, `KEY to END` or `KEY prefix`. unbounded reports that the span has no upper
-// bound.
+// span parses `KEY`, `KEY to END` or `KEY prefix`. The boolean result reports whether the span is
+// unbounded at its upper end.
 func (p *parser) span() (_ client.Span, unbounded bool, _ error) {
 	if len(p.words) > 1 && p.words[0].text == "" && strings.EqualFold(p.words[1].text, "prefix") {
 		p.words = p.words[2:]
@@ -349,7 +351,7 @@ func (s *script) run(ctx context.Context, tx *client.Tx) (found [][]client.KeyVa
 	return found, held, err
 }
 
-// steps returns the branch to execute: then if the conditions held, and els otherwise.
+// steps returns the "then" branch if the conditions held, and the "else" branch otherwise.
 func (s *script) steps(held bool) []step {
 	if held {
 		return s.then

@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
-// NewTxnCommand returns almanac txn.
+// NewTxnCommand returns the `almanac txn` command.
 func NewTxnCommand(a *cli.App) *cobra.Command {
 	var file string
 	var exitCode bool
@@ -133,8 +133,8 @@ almanac txn --exit-code --file lock.txt`,
 }
 
 // warnOfWipes warns about each unbounded delete of a committed script, and explains how to read the
-// deleted keys. Unlike `kv del`, `txn` cannot ask for confirmation, because the script may occupy
-// stdin.
+// deleted keys. Unlike `kv del`, `txn` cannot ask for confirmation, because stdin may be in use for
+// the script.
 func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 	for _, step := range steps {
 		w := step.wipes
