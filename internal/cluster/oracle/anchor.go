@@ -15,7 +15,8 @@ func millis(ms int64) time.Duration {
 	return time.Duration(max(0, min(ms, 1<<40))) * time.Millisecond
 }
 
-// msCeil rounds t up to a whole millisecond: the first one whose timestamps are all at or above t.
+// msCeil rounds t up to a whole millisecond. All timestamps within the returned millisecond are at
+// or above t.
 func msCeil(t base.Timestamp) int64 {
 	ms := t.Millis()
 	if t.Logical() > 0 {
@@ -24,14 +25,15 @@ func msCeil(t base.Timestamp) int64 {
 	return ms
 }
 
-// slewedClock is the oracle's clock. It read us microseconds at the monotonic time at, and advances
-// with monotonic time from there. As in NTP, it corrects an offset by slewing: it runs slightly
-// slower or faster until the offset is gone. It never goes backward.
+// slewedClock is the oracle's clock. The field `us` is its reading in microseconds at the monotonic
+// time in the field `at`. From there, it advances with monotonic time. As in NTP, it corrects an
+// offset by slewing: it runs slightly slower or faster until the offset is gone. It never goes
+// backward.
 type slewedClock struct {
 	us int64
 	at clock.Mono
-	// offset is how far the clock is ahead of the median wall clock, and is negative if it is
-	// behind. Slewing reduces it to zero.
+	// offset is how far this clock is ahead of the median wall clock. A negative offset means that
+	// this clock is behind. Slewing brings the offset to zero.
 	offset time.Duration
 	slew   int64 // rate adjustment while slewing, in parts per thousand
 }
@@ -54,7 +56,7 @@ func (p *slewedClock) ms(now clock.Mono) int64 {
 	return min(p.read(now)/1000, base.MaxTimestamp.Millis())
 }
 
-// advance brings p.us and p.offset up to date with now. Any fraction of a microsecond carries over
+// advance updates p.us and p.offset to the given time. Any fraction of a microsecond carries over
 // to the next call.
 func (p *slewedClock) advance(now clock.Mono) {
 	advanced, corrected := p.elapsed(now)
@@ -63,15 +65,15 @@ func (p *slewedClock) advance(now clock.Mono) {
 	p.at = now.Add(-(advanced % time.Microsecond))
 }
 
-// slewToward makes p approach the median wall clock gradually. ahead is how far p is currently
-// ahead of the median.
+// slewToward makes p approach the median wall clock gradually. The argument ahead is p's current
+// offset from the median.
 func (p *slewedClock) slewToward(ahead time.Duration, now clock.Mono) {
 	p.advance(now)
 	p.offset = ahead
 }
 
-// raiseTo steps p forward to ms, unless it is already there. It returns the size of the step, and
-// adds it to the offset so that slewing undoes it over time.
+// raiseTo steps the clock forward to the time ms, if the clock is behind that time. It returns the
+// size of the step. It also adds the step to the offset, so that slewing gradually undoes the step.
 func (p *slewedClock) raiseTo(ms int64, now clock.Mono) time.Duration {
 	p.advance(now)
 	gain := max(0, ms*1000-p.us)
@@ -97,8 +99,8 @@ type round struct {
 	open   bool
 	since  clock.Mono
 	next   clock.Mono // when the next round starts
-	// maxDelay is the slowest response time in the last round. Network delay can have made the
-	// median too low by at most this much.
+	// maxDelay is the slowest response time in the last round. It bounds how far network delay may
+	// have put the median behind the voters' actual clocks.
 	maxDelay time.Duration
 }
 
@@ -135,8 +137,8 @@ func (r *round) add(node base.NodeID, wallMS int64, now clock.Mono) {
 	s.wallMS = max(0, min(wallMS, base.MaxTimestamp.Millis()))
 }
 
-// fail records that the clock request sent to a voter at sentAt has failed. It ignores requests
-// from earlier rounds.
+// fail records that a clock request to a voter has failed. The argument sentAt is when the request
+// was sent. Requests from earlier rounds are ignored.
 func (r *round) fail(node base.NodeID, sentAt clock.Mono) {
 	if i, ok := slices.BinarySearch(r.voters, node); ok && r.open && sentAt >= r.since {
 		r.clocks[i].failed = true
@@ -160,9 +162,9 @@ func (r *round) begin(now clock.Mono, every time.Duration) {
 	}
 }
 
-// complete reports whether the round can end early: every voter has either responded or failed, and
-// a quorum has responded. Without a quorum, the round stays open until it times out. Otherwise the
-// oracle would poll unreachable voters in a tight loop.
+// complete reports whether the round can end early. That requires a response or a failure from
+// every voter, and responses from a quorum. A round without a quorum stays open until it times out,
+// so that the oracle does not poll unreachable voters in a tight loop.
 func (r *round) complete() bool {
 	for i := range r.clocks {
 		if s := &r.clocks[i]; !s.responded && !s.failed {
@@ -186,13 +188,15 @@ func (r *round) wakeAt(window time.Duration) clock.Mono {
 	return r.since.Add(window)
 }
 
-// estimate extrapolates the sample to the voter's wall clock at now, in microseconds.
+// estimate extrapolates the sample to the given monotonic time, and returns the voter's wall clock
+// at that time in microseconds.
 func (s *sample) estimate(now clock.Mono) int64 {
 	return s.wallMS*1000 + now.Sub(s.at).Microseconds()
 }
 
-// median returns the lower median of the voters' wall clocks at now, in microseconds. It also
-// records each voter's offset from the median. ok is false if no quorum has responded.
+// median returns the lower median of the voters' wall clocks at the given monotonic time, in
+// microseconds. It also records each voter's offset from the median. ok is false if no quorum has
+// responded.
 func (r *round) median(now clock.Mono) (us int64, ok bool) {
 	var estimates []int64
 	r.maxDelay = 0
@@ -227,8 +231,8 @@ func (o *Oracle) openRound() bool {
 }
 
 // finishRound ends the sampling round once it is complete or has timed out. The first successful
-// round of a term anchors oracle time, that is, sets it to the median. Later rounds correct it.
-// finishRound returns the node that should take over leadership, or 0.
+// round of a term sets oracle time to the median of the voters' clocks. Later rounds correct oracle
+// time toward the median. finishRound returns the node that should take over leadership, or 0.
 func (o *Oracle) finishRound() (transfer base.NodeID) {
 	r := &o.round
 	if !r.open || !r.complete() && o.now < r.since.Add(o.opt.Election) {
@@ -254,17 +258,18 @@ func (o *Oracle) finishRound() (transfer base.NodeID) {
 	return o.chooseTransferTarget()
 }
 
-// minStep is the smallest lag from network delay that the oracle corrects with a forward step. It
-// corrects a smaller lag by slewing.
+// minStep is the threshold for correcting a lag that network delay has caused. The oracle corrects
+// a larger lag by stepping its time forward, and a smaller lag by running slightly faster.
 const minStep = 10 * time.Millisecond
 
-// correct adjusts oracle time toward the median wall clock us. If oracle time is ahead, it runs
-// slower until it no longer is. If it is behind, it runs slightly faster, but never passes the
-// median.
+// correct adjusts oracle time toward the median wall clock, which is given in microseconds. If
+// oracle time is ahead, it runs slower until the median catches up. If oracle time is behind, it
+// runs slightly faster, but never passes the median.
 //
-// Oracle time steps forward in two cases. The first is to recover the lag that network delay caused
-// when the time was last set. The second is when StepRounds consecutive rounds, which then run back
-// to back, find it behind by more than the maximum clock offset.
+// Oracle time steps forward in two cases:
+//   - Network delay made it lag when it was last set.
+//   - StepRounds consecutive sampling rounds find it behind by more than the maximum clock offset.
+//     These rounds run back to back, without the usual interval.
 func (o *Oracle) correct(us int64) {
 	ahead := micros(o.time.read(o.now) - us)
 	if lost := min(-ahead, o.maxLag); lost > minStep {
@@ -291,15 +296,16 @@ func (o *Oracle) correct(us int64) {
 func (o *Oracle) step(by time.Duration) {
 	o.time.slewToward(0, o.now)
 	o.time.us += by.Microseconds()
-	o.proposed = o.bound // the bound in flight is too low after the step, so allow a new proposal
+	o.proposed = o.bound // the pending upper bound is too low after the step, so allow a new proposal
 	o.counters.Steps++
 	o.counters.SteppedBy += by
 	o.emit(Event{Kind: SteppedForward, By: by})
 }
 
 // chooseTransferTarget returns the voter that should take over leadership because this node's wall
-// clock is wrong, or 0. If this node's clock is outside the maximum offset, it picks the voter
-// whose clock is closest to the median, provided that clock is within the maximum offset.
+// clock is wrong, or 0. A clock is wrong if it differs from the median by more than the maximum
+// clock offset. Among the voters with correct clocks, the function picks the voter whose clock is
+// closest to the median.
 func (o *Oracle) chooseTransferTarget() base.NodeID {
 	r := &o.round
 	i, ok := slices.BinarySearch(r.voters, o.self)

@@ -1,20 +1,20 @@
 // Package oracle implements the timestamp oracle, the single source of timestamps in a cluster
 // (rules T1–T4 in docs/internals/design.md). Each node has one Oracle, which is called by the
-// worker that owns the system range and is active only while the node leads that range.
+// worker that owns the system range. The Oracle is active only while the node leads that range.
 //
 // Oracle time is the median of the wall clocks of the system range's voters. The oracle sets
 // ("anchors") its time to that median after an election, and corrects it periodically. To keep
-// timestamps increasing across failovers, it issues them only below an upper bound that the system
-// range has persisted. The bound is at most one "window", an election timeout, ahead of oracle
-// time.
+// timestamps increasing across failovers, the oracle issues timestamps only below an upper bound
+// that the system range has persisted. The bound is at most one election timeout ahead of oracle
+// time. This distance is called the window.
 //
 // The package is a pure state machine with no knowledge of leases, messages or logs. The caller
-// passes in monotonic time, polls the voters' wall clocks and proposes the bound. Before it uses a
-// timestamp from Issue, it must either check the system range's leader lease or complete a quorum
-// round that began after the request arrived (T1).
+// passes in monotonic time, polls the voters' wall clocks and proposes the bound. Before the caller
+// uses a timestamp from Issue, it must confirm that this node still leads the system range (T1). It
+// can check the leader lease, or complete a quorum round that began after the request arrived.
 //
-// Call Tick at the time that NextWake returns and after every call that reports something to the
-// oracle, and execute the Effects that it returns. Any call can change NextWake.
+// Call Tick at the time that NextWake returns, and after every call that reports something to the
+// oracle. Execute the Effects that Tick returns. Any call can change NextWake.
 package oracle
 
 import (
@@ -36,18 +36,19 @@ type Options struct {
 	// in milliseconds. The default is 500.
 	MaxClockOffsetMS int64
 	// Election is the election timeout, also called the window. It must be a whole number of
-	// milliseconds, and at least 2 ms. It is how far ahead the bound is persisted, how long a new
-	// oracle waits for the previous bound at most, and the timeout of a sampling round. The default
-	// is 1 s.
+	// milliseconds, and at least 2 ms. The default is 1 s. It determines:
+	//   - how far ahead of oracle time the upper bound on timestamps is persisted;
+	//   - the longest time that a new oracle waits to pass the previous oracle's bound;
+	//   - the timeout of a clock sampling round.
 	Election time.Duration
-	// SampleEvery is the interval between clock sampling rounds once oracle time is anchored. The
-	// default is 1 s.
+	// SampleEvery is the interval between clock sampling rounds after oracle time has first been
+	// set. The default is 1 s.
 	SampleEvery time.Duration
 	// SlewPerMille is how much slower or faster than monotonic time oracle time may run during a
 	// correction, in parts per thousand. The default is 1.
 	SlewPerMille int
-	// StepRounds is the number of consecutive rounds that must find oracle time behind by more than
-	// MaxClockOffsetMS before it steps forward. The default is 3.
+	// StepRounds controls when oracle time steps forward. It steps once this many consecutive
+	// sampling rounds have found it more than MaxClockOffsetMS behind the median. The default is 3.
 	StepRounds int
 }
 
@@ -92,16 +93,17 @@ func (o Options) Validate() error {
 
 // Effects lists the actions that the caller must perform after a Tick.
 type Effects struct {
-	// Sample requests a poll of the wall clocks of all voters, including this node. The caller
-	// reports each response with Sampled and each failed call with Failed. It must drop responses
-	// that took longer than one election timeout.
+	// Sample asks the caller to poll the wall clocks of all voters, including this node. The caller
+	// reports each response to Oracle.Sampled and each failed call to Oracle.Failed. The caller
+	// must drop responses that took longer than one election timeout.
 	Sample bool
-	// Bound, if not 0, is a new upper bound that the caller must propose in a SetBound command. The
-	// oracle repeats the request if the proposal is lost.
+	// Bound is a new upper bound on timestamps that the caller must propose in a SetBound command,
+	// or 0 if there is none. The oracle repeats the request if the proposal is lost.
 	Bound base.Timestamp
-	// Transfer, if not 0, is the node to which the caller must transfer leadership of the system
-	// range. That node's wall clock is within the maximum offset, and this node's is not. The
-	// oracle requests at most one transfer per term.
+	// Transfer is the node to which the caller must transfer leadership of the system range, or 0
+	// if there is none. The oracle requests a transfer when this node's wall clock exceeds the
+	// maximum clock offset and the target's clock does not. It requests at most one transfer per
+	// term.
 	Transfer base.NodeID
 	// Events lists what has happened, for logs and metrics. The caller owns the slice.
 	Events []Event
@@ -146,7 +148,7 @@ func New(o Options) *Oracle {
 }
 
 // Lead notifies the oracle that this node has become leader of the system range. Call it before the
-// node applies the first entry of its term. Lead copies voters.
+// node applies the first entry of its term. Lead makes its own copy of the voters slice.
 func (o *Oracle) Lead(term uint64, self base.NodeID, voters []base.NodeID, now clock.Mono) {
 	o.StepDown()
 	o.observe(now)
@@ -159,8 +161,8 @@ func (o *Oracle) Lead(term uint64, self base.NodeID, voters []base.NodeID, now c
 // SetVoters changes the voters of the system range.
 func (o *Oracle) SetVoters(voters []base.NodeID) { o.round.setVoters(voters) }
 
-// Ready notifies the oracle that this leader has applied the first entry of its term. bound is the
-// persisted upper bound: no earlier term has issued a timestamp at or above it.
+// Ready notifies the oracle that this leader has applied the first entry of its term. The argument
+// bound is the persisted upper bound. All timestamps of earlier terms are below it.
 func (o *Oracle) Ready(bound base.Timestamp, now clock.Mono) {
 	if o.term == 0 || o.ready {
 		return
@@ -180,8 +182,9 @@ func (o *Oracle) StepDown() {
 	o.round = round{}
 }
 
-// Sampled reports a voter's wall clock. The oracle treats the reading as taken at now, when the
-// response arrived. Network delay can therefore make oracle time late, but never early.
+// Sampled passes a voter's wall clock reading to the oracle. The argument now is when the response
+// arrived, and the oracle assumes that the clock was read at that time. Network delay can therefore
+// make oracle time late, but never early.
 func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -189,8 +192,9 @@ func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	}
 }
 
-// Failed reports that the clock request sent to a voter at sentAt has failed, so the round need not
-// wait for it. The voter is polled again in the next round.
+// Failed notifies the oracle that a clock request to a voter has failed, so that the sampling round
+// does not wait for that voter. The argument sentAt is when the request was sent. The voter is
+// polled again in the next round.
 func (o *Oracle) Failed(node base.NodeID, sentAt, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -198,9 +202,9 @@ func (o *Oracle) Failed(node base.NodeID, sentAt, now clock.Mono) {
 	}
 }
 
-// BoundApplied reports that this node has applied a SetBound of this term. A proposed or
-// committed SetBound is not enough, because the next leader reads the bound from the applied
-// state.
+// BoundApplied notifies the oracle that this node has applied a SetBound command of this term. Do
+// not call it for a command that is only proposed or committed, because the next leader reads the
+// bound from the applied state.
 func (o *Oracle) BoundApplied(b base.Timestamp, now clock.Mono) {
 	o.observe(now)
 	if o.ready {
@@ -223,11 +227,13 @@ func (o *Oracle) Tick(now clock.Mono) Effects {
 	return e
 }
 
-// endWait lets a new oracle start issuing once its time has passed the floor, the previous oracle's
-// bound. It waits at most one window after the first entry of the term was applied, and then steps
-// its time forward to the floor. That step is safe: the previous oracle persisted its bound at most
-// one window ahead, so its own time would have reached the bound by then too. The wait therefore
-// delays events by at most one window, and the step never makes an event fire early.
+// endWait lets a new oracle start issuing timestamps once its time has passed the previous oracle's
+// upper bound (o.floor). The oracle waits at most one election timeout after applying the first
+// entry of its term. If its time is still below the bound, it then steps forward to the bound.
+//
+// That step is safe. The previous oracle's bound was at most one election timeout ahead of its
+// time, so that oracle would have reached the bound by now too. The wait therefore delays events by
+// at most one election timeout, and the step never makes an event fire early.
 func (o *Oracle) endWait() {
 	if o.serving || !o.ready || !o.anchored {
 		return
@@ -241,7 +247,7 @@ func (o *Oracle) endWait() {
 			return
 		}
 		jump := o.time.raiseTo(msCeil(o.floor), o.now)
-		o.proposed = o.bound // the bound in flight is too low after the step, so allow a new proposal
+		o.proposed = o.bound // the pending upper bound is too low after the step, so allow a new proposal
 		o.counters.Continued++
 		o.emit(Event{Kind: ContinuedFromBound, By: jump})
 	}
@@ -249,10 +255,12 @@ func (o *Oracle) endWait() {
 	o.emit(Event{Kind: Serving, By: o.now.Sub(o.readyAt)})
 }
 
-// Retire notifies the oracle that this node is about to transfer leadership. For the next election
-// timeout, the oracle persists its bound only a tenth of a window ahead, so that the next leader
-// hardly has to wait. Retire reports whether the current bound is already that close. Call it
-// repeatedly until it returns true.
+// Retire notifies the oracle that this node is about to transfer leadership. The next leader must
+// wait until its time passes the persisted upper bound. To shorten that wait, new bounds are placed
+// only a tenth of the usual distance ahead of oracle time. This lasts for one election timeout.
+//
+// Retire reports whether the current bound is within the shorter distance. Call it repeatedly until
+// it returns true.
 func (o *Oracle) Retire(now clock.Mono) (near bool) {
 	o.observe(now)
 	o.retiringUntil = o.now.Add(o.opt.Election)
@@ -267,9 +275,9 @@ func (o *Oracle) aheadMS() int64 {
 	return o.windowMS
 }
 
-// renewBound returns the next bound to propose, or 0. The new bound is one window ahead of oracle
-// time. The oracle proposes it when half of the current window has passed, so that Issue normally
-// does not have to wait for replication.
+// renewBound returns the next upper bound to propose, or 0 if none is due. The new bound is
+// normally one election timeout ahead of oracle time. It is proposed when half of that distance
+// remains to the current bound, so that Issue rarely has to wait for replication.
 func (o *Oracle) renewBound() base.Timestamp {
 	if o.renewAt() > o.now {
 		return 0
@@ -349,9 +357,9 @@ func (o *Oracle) Unavailable() error {
 	return nil
 }
 
-// Latest returns a timestamp that is at or above every timestamp issued so far, in this or an
-// earlier term, and below every future one. It returns 0 if the oracle does not know such a
-// timestamp yet.
+// Latest returns a timestamp that separates past timestamps from future timestamps. Every timestamp
+// issued so far, in any term, is at or below the result, and every future timestamp is above it.
+// Latest returns 0 if the oracle does not know this value yet.
 func (o *Oracle) Latest() base.Timestamp {
 	if !o.ready {
 		return 0

@@ -50,16 +50,18 @@ type EventKind uint8
 
 // The event kinds. Each comment names the fields of Event that are set.
 const (
-	Anchored           EventKind = iota + 1 // oracle time was set from the clocks of Voters voters
-	RoundFailed                             // only Voters voters responded, which is not a quorum
-	WaitingForBound                         // the previous oracle's bound is By ahead of oracle time
-	ContinuedFromBound                      // oracle time stepped forward by By, to the previous bound
-	// Serving means that the oracle has started to issue timestamps. By is the time since the first
-	// entry of the term was applied.
+	Anchored           EventKind = iota + 1 // oracle time was first set; Event.Voters is the number of clocks used
+	RoundFailed                             // no quorum responded; Event.Voters is the number of responses
+	WaitingForBound                         // oracle time must advance by Event.By to pass the previous oracle's bound
+	ContinuedFromBound                      // oracle time jumped to the previous oracle's bound; Event.By is the jump
+	// Serving means that the oracle has started to issue timestamps. Event.By is the time since the
+	// first entry of the term was applied.
 	Serving
-	SteppedForward // oracle time was too far behind and stepped forward by By
-	HandedOver     // this node's clock is By ahead of the median, so Node should lead
-	BoundRetried   // a proposed bound was not applied within By
+	SteppedForward // oracle time was too far behind and jumped forward; Event.By is the jump
+	// HandedOver means that this node's wall clock is wrong, so Event.Node should take over
+	// leadership. Event.By is how far the clock is ahead of the median.
+	HandedOver
+	BoundRetried // a proposed upper bound was not applied in time; Event.By is the time waited
 )
 
 var eventKinds = [...]string{
@@ -128,7 +130,7 @@ type VoterClock struct {
 type Status struct {
 	Phase   Phase
 	Term    uint64
-	TimeMS  int64         // oracle time as Unix milliseconds; 0 until it is anchored
+	TimeMS  int64         // oracle time as Unix milliseconds; 0 until it is first set in this term
 	Ahead   time.Duration // how far oracle time is ahead of the median; negative if behind
 	Bound   base.Timestamp
 	Latest  base.Timestamp // see Oracle.Latest

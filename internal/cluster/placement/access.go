@@ -15,8 +15,9 @@ import (
 )
 
 // changeAccess writes a change to users, roles or permissions. It responds once the change is
-// enforced everywhere: every node has reported it, or the cached permissions of the other nodes
-// have expired. If the caller's deadline comes first, the response lists the nodes that lag behind.
+// enforced everywhere, meaning that each node has either confirmed the change or let its cached
+// permissions expire. If the caller's deadline comes first, the response lists the nodes that lag
+// behind.
 func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 	if ready, err := t.levelReached(command.AccessLevel, "users and permissions", r); !ready {
 		return err
@@ -51,10 +52,12 @@ func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 	return nil
 }
 
-// responseMargin is how long before a caller's deadline placement responds.
+// responseMargin is how long before the caller's deadline a request stops waiting and sends its
+// response.
 const responseMargin = 500 * time.Millisecond
 
-// never is the expiry time of the permissions that nodes cache while access control is disabled.
+// never is a time that is never reached. It is the expiry time of the nodes' cached permissions
+// while access control is disabled.
 const never = clock.Mono(1<<63 - 1)
 
 // permissionsReport records the number of the latest permission change that a node enforces, and
@@ -64,14 +67,15 @@ type permissionsReport struct {
 	reportedAt clock.Mono
 }
 
-// awaitPermissions responds to r once every node enforces the given permission change. Older cached
-// permissions expire at ends, or sooner on a node whose last heartbeat preceded the change.
+// awaitPermissions responds to r once every node enforces the given permission change. The argument
+// ends is the time by which all older cached permissions have expired. They expire sooner on a node
+// whose last heartbeat preceded the change.
 func (t *owners) awaitPermissions(r *request, change uint64, ends clock.Mono) {
 	var lagging []base.NodeID
 	last := t.now // when the old permissions will have expired on every node
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		known, until := t.permissions[n.Node], ends
-		if ends != never { // the previous placement may have renewed them until this term began
+		if ends != never { // the previous leader may have renewed the node's permissions until this term began
 			until = min(ends, max(known.reportedAt, t.view.Since).Add(wire.PermissionsValidity))
 		}
 		if known.change < change && until > t.now {

@@ -59,9 +59,9 @@ func (t *chains) show(r *request, id base.RangeID, loses string) {
 	r.respond(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 
-// warnDataLoss responds with a description of the data that the request may lose, as a result for a
-// dry run and as an error otherwise. It first asks the named replica up to which revision it has
-// all writes.
+// warnDataLoss responds with a description of the data that the request may lose. The description
+// is a normal result in a dry run, and an error otherwise. To build it, warnDataLoss first asks the
+// replica on the requested node for the revision up to which it has all writes.
 func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string) {
 	req := wire.ReadRequest{Local: true}
 	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, req.Append(nil), confirmTimeout,

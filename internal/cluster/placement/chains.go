@@ -37,8 +37,9 @@ func (t *chains) execute(steps []allocator.ChainStep) {
 	}
 }
 
-// begin records a step in the chain's history and, if the step fences a replica, sends the fence
-// request. It returns true if the step has a record, which the caller must then write.
+// begin starts a step and adds it to the chain's history. If the step fences a replica, begin sends
+// the fence request. It returns true if the step contains a new configuration record, which the
+// caller must then write.
 func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
 	changed := past.Reason != s.Reason
@@ -59,7 +60,8 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	t.call(s.Fence.Node, wire.MethodFence, s.Range, &wire.Fence{Epoch: s.Chain.Epoch}, fenceTimeout, func(err error) {
 		delete(t.changing, s.Range)
 		if err != nil {
-			t.view.Leases.Deny(s.Fence, t.now.Add(2*fenceTimeout)) // long enough to cover the next attempt
+			// withhold the lease until the next fence attempt has ended
+			t.view.Leases.Deny(s.Fence, t.now.Add(2*fenceTimeout))
 			return
 		}
 		past.Fenced(s.Fence.Replica, s.Chain.Epoch)
@@ -68,8 +70,8 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	return false
 }
 
-// endLogs asks leaders to seal the logs of ranges that should change their protocol. If a request
-// fails, a later pass retries.
+// endLogs starts protocol switches by asking the leader of each range to end (seal) its log. If a
+// request fails, a later planning pass retries it.
 func (t *chains) endLogs(list []allocator.Ending) {
 	for _, x := range list {
 		if t.changing[x.Range] || t.splitting[x.Range] || t.sizes.halving[x.Range] {
@@ -90,8 +92,8 @@ func (t *chains) endLogs(list []allocator.Ending) {
 }
 
 // write stores the new records of chains in the catalogue, and then calls done. The error has kind
-// Conflict if every record was already outdated. Until the outcome is known, write withholds leases
-// from the nodes whose lease expiry the records rely on.
+// Conflict if every record was already outdated. Some records assume that a node's lease has
+// expired. Those nodes get no new lease until the outcome of the write is known.
 func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	var lapsed []base.ReplicaDescriptor
 	for _, s := range steps {
@@ -151,7 +153,9 @@ func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timesta
 	for _, d := range written {
 		for _, r := range d.Replicas {
 			if r.Role == base.RoleOrphan {
-				continue // an orphan gets the record in a heartbeat response, which also updates its node's router
+				// Skip replicas that a recovery left out of the chain. They get the record in a
+				// heartbeat response, which also updates their node's router.
+				continue
 			}
 			t.call(r.Node, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: d, AsOf: asOf},
 				replicaTimeout, func(error) {})
@@ -159,14 +163,14 @@ func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timesta
 	}
 }
 
-// lease responds to a heartbeat, granting a lease if the node has active chain replicas.
+// lease responds to a heartbeat, and grants a read lease if the node has active chain replicas.
 //
-// Before it grants a lease or renews the node's cached permissions, it confirms that this node
-// still leads the system range. Otherwise a newer placement leader might already be relying on
-// their expiry.
+// Before granting a lease or renewing the sender's cached permissions, it confirms that the local
+// node still leads the system range. Otherwise a newer placement leader might already assume that
+// the lease or the permissions have expired.
 //
-// A node below command.ExceptLevel ignores the list of ranges excluded from a lease, so it gets no
-// lease while that list is not empty.
+// A node whose feature level is below command.ExceptLevel cannot exclude ranges from its lease.
+// That node gets no lease at all while any range has to be excluded.
 func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatReply) {
 	reads := from.Level >= command.ExceptLevel || len(reply.Except) == 0
 	if !reads {

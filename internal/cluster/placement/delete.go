@@ -31,20 +31,21 @@ type deletion struct {
 	order       catalogue.Deletion
 	description string // names the topic or keyspace in messages
 	reply       *wire.PlacementReply
-	span        base.Span   // the key span that its ranges cover
-	records     []base.Span // its catalogue records, except those of its ranges
+	span        base.Span   // the key span of all ranges being deleted
+	records     []base.Span // the catalogue records to delete, other than the range records
 	caller      *request    // the request waiting for completion; nil if none
 	respondBy   clock.Mono  // when to tell the caller that the deletion is still in progress
-	closed      bool        // no transaction needs its ranges any more
-	// ends maps the start key to the end key of each range that has finished the current step:
-	// closing until closed is set, and sealing afterwards.
+	closed      bool        // all ranges have finished their transactions (step 2)
+	// ends holds the spans of the ranges that have finished the current step, as a map from start
+	// key to end key. The current step is closing the ranges (step 2) while the field closed is
+	// false, and sealing their logs (step 3) afterwards.
 	ends     map[string][]byte
 	inFlight map[base.NodeID]bool // nodes with an outstanding request
 }
 
-// drop deletes a topic or keyspace. It responds once no range can acknowledge writes, or shortly
-// before the request's waiting time runs out. Only one caller at a time waits for a deletion, so
-// that the next caller finds nothing left to delete.
+// drop deletes a topic or keyspace. It responds once none of the ranges can acknowledge writes, or
+// shortly before the request's waiting time runs out. Concurrent requests for the same deletion are
+// handled one at a time, so a later request finds that the topic or keyspace is already gone.
 func (t *owners) drop(r *request, order catalogue.Deletion) {
 	d, begun := t.deletions[order]
 	if !begun {
@@ -52,8 +53,8 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 	}
 	until := r.arrived.Add(r.waitDeadline(r.arrived).Sub(r.arrived) * 4 / 5)
 	if open := d.openRange(); d.caller != nil && open != nil && t.now >= until {
-		// Later callers can overtake this one, so it might never become the waiting caller before
-		// its deadline.
+		// Another request is already waiting for this deletion. Newer requests can overtake r, so r
+		// might never reach the front before its deadline. Report the delay now.
 		r.respond(nil, d.overdue(open))
 		return
 	}
@@ -107,15 +108,16 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 	return d
 }
 
-// errBeingDeleted is the error for creating a topic or keyspace whose name belongs to one that is
-// being deleted.
+// errBeingDeleted is the error for creating a topic or keyspace while another with the same name is
+// still being deleted.
 func errBeingDeleted(what, name string) error {
 	return fault.New(fault.AlreadyExists, "%s %q is still being deleted, so its name is not free yet", what, name).
 		WithRemedy("retry in a moment; almanac cluster status shows what the deletion is waiting for")
 }
 
 // errDeletionInterrupted is the error for a deletion during which the placement leader may have
-// changed. Its kind is UnknownOutcome, because a retry might find nothing left to delete.
+// changed. Its kind is UnknownOutcome, because the deletion may have succeeded, and a retry would
+// then find nothing to delete.
 func errDeletionInterrupted(err error) error {
 	return fault.Wrap(fault.UnknownOutcome, err,
 		"the cluster's leader changed during the deletion, so the outcome is unknown; if the deletion had started, "+
@@ -134,20 +136,23 @@ func (d *deletion) ranges() []*base.RangeDescriptor {
 	return slices.Collect(d.view.Catalogue.Ranges.In(catalogue.RangesOf(d.span)))
 }
 
-// endTimeout bounds one request to a node to close or seal its ranges.
+// endTimeout bounds one request that asks a node to stop the transactions or end the logs of the
+// ranges being deleted.
 const endTimeout = time.Second
 
-// poll repeatedly asks the nodes of the deleted ranges to close and then seal them, until no range
-// can acknowledge writes. While any node runs a version below command.EndLevel, logs cannot be
-// sealed permanently, so poll skips these steps and destroys the replicas immediately.
+// poll drives a deletion until none of its ranges can acknowledge writes. It repeatedly asks the
+// nodes to close the ranges to new transactions, and then to seal (permanently end) their logs.
+//
+// Logs cannot be sealed permanently while any node's feature level is below command.EndLevel. In
+// that case, poll skips both steps and destroys the replicas immediately.
 func (d *deletion) poll() {
 	if d.Placement.term != d.term {
 		d.respond(errDeletionInterrupted(notReady()))
 		return
 	}
 	open := d.openRange()
-	// Sealing starts only after every range is closed, because a sealed range can no longer report
-	// the outcomes of transactions.
+	// Seal the logs only after every range has finished its transactions, because a range with a
+	// sealed log can no longer report transaction outcomes.
 	if open == nil && !d.closed {
 		d.closed = true
 		clear(d.ends)
@@ -164,8 +169,8 @@ func (d *deletion) poll() {
 	} else if d.now >= d.respondBy {
 		d.respond(d.overdue(open))
 	}
-	// If the cluster's feature level is still too low, it is about to be raised, and a later poll
-	// sends the requests.
+	// All nodes support command.EndLevel. If the cluster has not reached that level yet, it will
+	// shortly, and a later poll sends the requests.
 	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel {
 		for _, x := range d.ranges() {
 			for _, r := range x.Replicas {
@@ -198,8 +203,8 @@ func (d *deletion) requestEnd(node base.NodeID) {
 	})
 }
 
-// openRange returns a range that has not finished the current step and so may still acknowledge
-// writes, possibly only after its nodes return. It returns nil if there is none.
+// openRange returns a range that has not finished the current step of the deletion, or nil if there
+// is none. Such a range may still acknowledge writes, now or when its nodes come back.
 func (d *deletion) openRange() *base.RangeDescriptor {
 	for _, x := range d.ranges() {
 		if !d.ended(x) {
@@ -209,15 +214,16 @@ func (d *deletion) openRange() *base.RangeDescriptor {
 	return nil
 }
 
-// ended reports whether the keys of range x have finished the current step. That is the case if
-// they are covered by ranges that confirmed the step, which may include splits unknown to the
-// catalogue. It is also the case if so many replicas are lost that the rest cannot commit.
+// ended reports whether range x has finished the current step of the deletion. That is the case if
+// ranges that confirmed the step cover all keys of x. Those ranges may come from splits that the
+// catalogue does not know yet. A range also counts as finished if it has lost so many replicas that
+// it can no longer commit.
 func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	for at := x.Span.Start; bytes.Compare(at, x.Span.End) < 0; {
 		end, ended := d.ends[string(at)]
 		if !ended {
 			goes := commits
-			if !d.closed { // other ranges may still need it to learn a transaction's outcome
+			if !d.closed { // other ranges may still ask x for a transaction's outcome
 				goes = survives
 			}
 			return !goes(x, d.lost(x))
@@ -227,7 +233,8 @@ func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	return true
 }
 
-// overdue is the error for a caller whose deletion is still waiting for a range.
+// overdue returns the error for a deletion request that has run out of time while the deletion is
+// still waiting for a range.
 func (d *deletion) overdue(open *base.RangeDescriptor) error {
 	return fault.New(fault.UnknownOutcome, "%s", d.waitsFor(open)).OnRange(open.Range).
 		WithRemedy("start the range's nodes, and the deletion continues by itself; if a node is permanently lost, " +
@@ -273,8 +280,9 @@ func (d *deletion) finish() {
 				ops = append(ops, remove(s))
 			}
 			if d.reply != nil && d.reply.Keyspace != nil {
-				// Keep the mapping from ID to name. Event guards may refer to the ID, and must be
-				// able to find a keyspace that is later restored under the same name.
+				// Keep a record of the deleted keyspace's ID and name. An event's guard (its
+				// condition on keys) may refer to this ID. The record lets the guard find a
+				// keyspace that is later restored under the same name.
 				former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: d.reply.Keyspace.Name}
 				ops = append(ops, put(catalogue.OriginKey(former.Keyspace, 0), catalogue.OriginTable.Encode(&former)))
 			}
@@ -308,7 +316,7 @@ func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
 				"deleted ranges are not destroyed yet: gateways with stale routes may still write to them",
 				"pending", d.reply.Pending)
 		}
-		until := d.now // nodes do not cache topic names, so only keyspaces need a wait
+		until := d.now // nodes cache only keyspace names, so a deleted topic needs no wait
 		if d.reply.Keyspace != nil {
 			until = until.Add(nameCacheTimeout)
 		}

@@ -12,8 +12,8 @@ import (
 )
 
 // heartbeat handles a node's heartbeat and keeps the node's catalogue record up to date. A
-// heartbeat waits for earlier catalogue writes only if that record must change, so slow writes do
-// not make nodes appear dead.
+// heartbeat waits for earlier catalogue writes only if it has to change that record. Slow catalogue
+// writes therefore do not make nodes appear dead.
 func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	report := &wire.Heartbeat{}
 	if err := report.Decode(body); err != nil {
@@ -49,7 +49,8 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 }
 
 // applyReport records a node's heartbeat in the view and builds the response. The response lists
-// the changes that the node should make, and the cluster's nodes if they have changed.
+// the changes that the node should make. It also includes the list of the cluster's nodes if that
+// list has changed.
 func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatReply {
 	cat := t.view.Catalogue
 	t.permissions[from] = permissionsReport{report.Permissions, t.now}
@@ -100,8 +101,8 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	return reply
 }
 
-// reports returns the status of each node, including its replicas of the ranges whose catalogue
-// records lie in a span.
+// reports returns the status of each node, together with some of its replicas. A replica is
+// included if its range's catalogue record lies in the given span.
 func (t *term) reports(of base.Span) []wire.NodeReport {
 	var list []wire.NodeReport
 	replicas := t.view.Replicas(t.view.Catalogue.Ranges.In(of))

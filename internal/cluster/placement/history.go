@@ -12,8 +12,8 @@ import (
 const (
 	// gcThresholdTimeout bounds the command that raises a range's GC threshold.
 	gcThresholdTimeout = 3 * time.Second
-	// gcThresholdReportDelay is the time after that command within which the leader's node reports
-	// the new threshold.
+	// gcThresholdReportDelay is how long to wait after raising a range's GC threshold before
+	// raising it again. The delay gives the leader's node time to report the new threshold.
 	gcThresholdReportDelay = time.Second
 )
 
@@ -38,7 +38,8 @@ func (t *histories) raise(pass *allocator.Pass) {
 	if t.writing || len(pass.Aged(t.opts.Store.Clock().WallMS())) == 0 {
 		return
 	}
-	nowMS := t.opts.Store.Timestamps().OracleTime() // may cost a request, so the local clock is checked first
+	// Getting oracle time may need a remote request, so the check above uses the local clock.
+	nowMS := t.opts.Store.Timestamps().OracleTime()
 	for _, d := range pass.Aged(nowMS) {
 		if t.raising[d.Range] {
 			continue

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// limitedHistory names the feature of command.HistoryLevel in error messages.
+// limitedHistory is the name that error messages use for the feature that command.HistoryLevel
+// enables.
 const limitedHistory = "automatic garbage collection of old versions"
 
 // createKeyspace creates a keyspace and its ranges.
@@ -104,8 +105,9 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); !ready {
 			return err
 		}
-		// Wait for GC threshold updates decided under the old policy. Once the new policy is
-		// visible, no history that it retains may be dropped.
+		// Wait for in-flight GC threshold updates, which were decided under the old policy.
+		// Otherwise they could drop history that the new policy retains after that policy has
+		// become visible.
 		if t.histories.raisingIn(k.ID) {
 			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil
@@ -149,8 +151,8 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 	return nil
 }
 
-// userKeyspace looks up a keyspace and rejects the system keyspace. done names the attempted
-// operation in the error, such as "deleted".
+// userKeyspace looks up a keyspace and rejects the system keyspace. The argument done names the
+// attempted operation in the error message, for example "deleted".
 func (t *owners) userKeyspace(name, done string) (*catalogue.Keyspace, error) {
 	k := t.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey(name))
 	if k == nil {

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// supported returns the highest feature level, up to level, that all nodes support. It ignores
-// nodes that have not reported yet. Such a node learns the cluster's level when it reports, and
-// exits if that level is too high for it.
+// supported returns the highest feature level that all nodes support, capped at the argument level.
+// It ignores nodes that have not reported yet. Those nodes learn the cluster's level when they
+// report, and exit if they do not support it.
 func supported(nodes []*catalogue.Node, level uint32) uint32 {
 	for _, n := range nodes {
 		if n.Level > 0 {
@@ -21,8 +21,8 @@ func supported(nodes []*catalogue.Node, level uint32) uint32 {
 	return level
 }
 
-// raiseLevel raises the cluster's feature level, which is that of the system range, to the highest
-// level that all nodes support (K12).
+// raiseLevel raises the cluster's feature level to the highest level that all nodes support (K12).
+// The cluster's level is stored as the level of the system range.
 func (t *term) raiseLevel() {
 	all := supported(t.view.Catalogue.Nodes.All(), command.Level)
 	v := t.opts.Store.Replica(base.SystemRange)
@@ -43,10 +43,10 @@ func (t *term) raiseLevel() {
 // splitDefault enables automatic splitting for the `default` keyspace of a new cluster, and then
 // resumes raising the feature level. It returns false if there is nothing to do.
 //
-// The keyspace starts unsplit, because transactions of etcd clients must not cross a range boundary
-// until all nodes support multi-range transactions. A cluster created by an earlier version keeps
-// it unsplit, because its clients may delete more keys at once than a multi-range transaction
-// allows.
+// The keyspace starts with splitting disabled. Until all nodes support multi-range transactions, a
+// transaction from an etcd client must not cross a range boundary. In a cluster created by an
+// earlier version, splitting stays disabled. That cluster's clients may delete more keys at once
+// than a multi-range transaction allows.
 func (t *term) splitDefault() bool {
 	never := func(t *term) *catalogue.Keyspace {
 		if k := t.view.Catalogue.Keyspace(base.DefaultKeyspace); k != nil && k.SplitBytes == 0 && t.view.Split != 0 {
@@ -74,8 +74,8 @@ func (t *term) splitDefault() bool {
 	return true
 }
 
-// supportsProtocol reports whether the cluster's feature level allows a replication protocol. It
-// behaves like levelReached.
+// supportsProtocol reports whether the cluster's feature level allows a replication protocol. If
+// not, it returns an error or resubmits the request, as levelReached does.
 func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	if p != base.ProtocolChain {
 		return true, nil
@@ -83,9 +83,12 @@ func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	return t.levelReached(command.ChainLevel, "chains", r)
 }
 
-// levelReached reports whether the cluster has reached a feature level, which also binds nodes that
-// join later. If a node is too old, it returns an error that names the feature by what. If the
-// level is about to be raised, it returns false and resubmits the request after a short delay.
+// levelReached reports whether the cluster has reached a feature level. Once it has, nodes that
+// join later must support that level too.
+//
+// If a node's version is too old, levelReached returns an error, in which the argument `what` names
+// the feature. If the level is about to be raised, levelReached returns false and resubmits the
+// request after a short delay.
 func (t *owners) levelReached(level uint32, what string, r *request) (bool, error) {
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= level {
 		return true, nil

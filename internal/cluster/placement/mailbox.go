@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// maxRequests is the mailbox length at which new requests are rejected. Responses to placement's
-// own calls count toward the length, but are always accepted.
+// maxRequests is the mailbox length at which new requests are rejected. Responses to the placement
+// service's own calls count toward the length, but are never rejected.
 const maxRequests = 4096
 
 // mailbox queues the functions that the next iteration runs. Any goroutine may post to it.
@@ -65,8 +65,8 @@ func (b *mailbox) pending() bool {
 	return len(b.mail) > 0
 }
 
-// run calls iterate whenever a function is posted or the time returned by the previous call
-// arrives. It returns after close is called.
+// run calls iterate in a loop until the mailbox is closed. Between calls, it waits until a function
+// is posted, or until the time that iterate last returned.
 func (b *mailbox) run(now clock.Clock, iterate func() clock.Mono) {
 	defer close(b.done)
 	timer := time.NewTimer(0)

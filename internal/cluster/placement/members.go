@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// planInterval is the time between planning passes. It equals the heartbeat interval, because a
-// node gets its next replica when a pass sees that the previous one has caught up.
+// planInterval is the time between planning passes. It equals the heartbeat interval, so that
+// passes keep up with the nodes' reports. This matters because a node is assigned its next new
+// replica only when a pass sees that the previous replica has caught up.
 const planInterval = 300 * time.Millisecond
 
 // minPlanInterval is the minimum time between two planning passes.
@@ -22,8 +23,8 @@ type planner struct {
 	last clock.Mono // time of the previous pass
 }
 
-// scheduleAt brings the next pass forward to the given time. Use it when requests are blocked on a
-// decision that becomes possible then.
+// scheduleAt moves the next planning pass forward to the given time. Use it when blocked requests
+// are waiting for a decision that can be made at that time.
 func (t *planner) scheduleAt(at clock.Mono) {
 	at = max(at, t.last.Add(minPlanInterval))
 	if at >= t.due && t.due > t.now {
@@ -37,8 +38,8 @@ func (t *planner) scheduleAt(at clock.Mono) {
 	})
 }
 
-// plan runs one planning pass and starts the changes that it decides. Leadership transfers are not
-// sent directly, but with the next heartbeat responses.
+// plan runs one planning pass and starts the resulting changes. Leadership transfers are delivered
+// with the next heartbeat responses instead of being sent directly.
 func (t *planner) plan() {
 	t.last, t.due = t.now, t.now.Add(planInterval)
 	t.raiseLevel()

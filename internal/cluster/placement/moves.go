@@ -27,9 +27,9 @@ type operators struct {
 	ending  map[base.RangeID]bool // ranges whose finished move records are being deleted
 }
 
-// orderMove stores a user's request to move a replica or transfer leadership. For a replica move it
-// responds as soon as the request is stored. For a leadership transfer, which is quick, it waits
-// until the transfer completes.
+// orderMove stores a user's request to move a replica or transfer leadership. For a replica move,
+// it responds as soon as the request is stored. A leadership transfer is quick, so orderMove
+// responds only when the transfer has completed.
 func (t *operators) orderMove(r *request, m catalogue.Move) error {
 	if !t.complete(r) {
 		return nil
@@ -61,7 +61,7 @@ func allOf[T any](list []T, ok func(T) bool) bool {
 
 func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	switch {
-	case t.Placement.term != t.term: // the system range was transferred, and placement moved with it
+	case t.Placement.term != t.term: // the system range has a new leader, so the service has moved too
 		r.respond(nil, notReady())
 	case t.view.Leader(m.Range, t.now) == m.To:
 		r.respond(&wire.PlacementReply{}, nil)
@@ -122,8 +122,8 @@ func (t *operators) endMoves(moves []catalogue.Move, reason []string) {
 	}
 }
 
-// watched is an operator together with the times at which it appeared and last made progress in
-// this term.
+// watched is an operator (a running or queued change to a range), together with the times at which
+// it appeared and last made progress in this term.
 type watched struct {
 	allocator.Operator
 	began, progressed clock.Mono

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// removed reports whether a node has been removed from the cluster. Node IDs are never reused, so
-// an ID below the counter that has no record belongs to a removed node.
+// removed reports whether a node has been removed from the cluster. Node IDs are allocated from a
+// counter and never reused. An allocated ID without a catalogue record therefore belongs to a
+// removed node.
 func (t *term) removed(id base.NodeID) bool {
 	return id > 0 && id < t.view.Catalogue.Counters.Node && t.view.Catalogue.Node(id) == nil
 }

@@ -11,16 +11,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// owners handles requests about topics and keyspaces. These are called owners because ranges are
-// created and deleted with them.
+// owners handles requests about topics and keyspaces. A topic or keyspace is called the owner of
+// its ranges, because the ranges are created and deleted with it.
 type owners struct {
 	*term
 	deletions map[catalogue.Deletion]*deletion
 }
 
-// addOwner writes the record of a new topic or keyspace, its ranges, and the counters from which
-// their IDs were allocated. It responds when all ranges have leaders, or when the request's waiting
-// time runs out.
+// addOwner writes a new topic or keyspace to the catalogue, together with its ranges and the
+// updated ID counters. It responds when all ranges have leaders, or when the request's waiting time
+// runs out.
 func (t *owners) addOwner(
 	r *request, reply *wire.PlacementReply, record mvcc.Op, ranges []base.RangeDescriptor, c *catalogue.Counters,
 ) {
@@ -45,12 +45,12 @@ func (t *owners) addOwner(
 	})
 }
 
-// nameCacheTimeout is how long the deletion of a keyspace waits for nodes that have cached its
-// name. They learn of the deletion from their next heartbeat response.
+// nameCacheTimeout is how long the deletion of a keyspace waits for nodes to drop the keyspace's
+// name from their caches. A node learns of the deletion from its next heartbeat response.
 const nameCacheTimeout = time.Second
 
-// awaitCatalogue calls done once every live node has seen the catalogue as of asOf, or at until if
-// that comes first.
+// awaitCatalogue calls done once every live node has seen the catalogue version asOf. If the
+// deadline `until` comes first, it calls done at that time.
 func (t *owners) awaitCatalogue(asOf base.Timestamp, until clock.Mono, done func()) {
 	for id, n := range t.view.Nodes {
 		if n.CatalogueAsOf < asOf && t.view.Alive(id, t.now) && t.now < until {

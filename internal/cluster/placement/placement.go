@@ -27,13 +27,13 @@ type Options struct {
 	Store  *store.Store
 	Peers  *rpc.Peers
 	Logger *slog.Logger
-	// Observe receives placement's events, and must come from observe.Join. By default, events are
-	// discarded.
+	// Observe receives the placement service's events. The listener must have been created by
+	// observe.Join. By default, events are discarded.
 	Observe *observe.Listener
 	// Bootstrap describes how the cluster was formed. The first leader of the system range writes
 	// it to the catalogue.
 	Bootstrap *catalogue.Bootstrap
-	// Closed enables access control from the creation of the cluster.
+	// Closed creates the cluster with access control already enabled.
 	Closed bool
 	// DeadAfter is how long a node may go without a heartbeat before it counts as dead. The default
 	// is 3 s.
@@ -112,9 +112,9 @@ func (p *Placement) tick() {
 	p.after(tickInterval, p.tick)
 }
 
-// lead returns the current term if this node leads the system range and has read the catalogue, and
-// an error otherwise. When the leader's term has changed, lead starts over with empty state,
-// because reports received in an earlier term may be outdated (R1).
+// lead returns the current term if this node leads the system range and has read the catalogue.
+// Otherwise it returns an error. When the system range enters a new term, lead discards the
+// service's state, because reports received in an earlier term may be outdated (R1).
 func (p *Placement) lead() (*term, error) {
 	v := p.opts.Store.Replica(base.SystemRange)
 	var err *fault.Error

@@ -15,8 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A range's own log is the source of truth for its span and its replicas. The catalogue follows the
-// descriptors that leaders report, and never overrides a replica with higher epochs (R1).
+// A range's own log is the source of truth for its span and its replicas. The catalogue is updated
+// from the descriptors that leaders report. A catalogue record never overrides a replica's
+// descriptor that has higher epochs than the record (R1).
 
 // noteDescriptors remembers descriptors reported by range leaders, keeping the newest for each
 // range.
@@ -43,7 +44,7 @@ func (t *term) follow(done func(error)) {
 			ops = append(ops, remove(base.PointSpan(catalogue.RangeKey(was.Span))))
 		}
 		for _, is := range now {
-			is.Target = old[0].Target // Target is stored only in the catalogue, so reports lack it
+			is.Target = old[0].Target // reports lack the target replica count, which only the catalogue stores
 			key := catalogue.RangeKey(is.Span)
 			ops = slices.DeleteFunc(ops, func(op mvcc.Op) bool { return bytes.Equal(op.Span.Start, key) })
 			ops = append(ops, put(key, catalogue.RangeTable.Encode(is)))
@@ -75,8 +76,9 @@ const (
 )
 
 // split asks a range's leader to split the range at a key, and responds when the new range is
-// serving. A split with an unknown outcome is retried. This is safe because the command contains
-// the range's epochs, so it cannot take effect twice.
+// serving. A split with an unknown outcome is retried. Retrying is safe: the command contains the
+// range's epochs (version numbers), which a successful split changes, so the command cannot take
+// effect twice.
 func (t *term) split(r *request, req *wire.Split) error {
 	owners := t.view.Catalogue.Over(base.PointSpan(req.Key))
 	if len(owners) == 0 {
@@ -86,8 +88,8 @@ func (t *term) split(r *request, req *wire.Split) error {
 	}
 	d := owners[0]
 	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: req.Key}))
-	// If d is the first range of its topic or keyspace, its start key cannot be the result of an
-	// earlier attempt of this split.
+	// A range that starts at the split key may be the result of an earlier attempt of this split.
+	// That is impossible if d is the first range of its topic or keyspace.
 	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic
 	switch {
 	case d.Keyspace == base.SystemKeyspace:

@@ -12,29 +12,31 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Placement calls nodes directly to create and destroy replicas. A node that misses such a call
-// receives the same instruction in a heartbeat response.
+// The placement service calls nodes directly to create and destroy replicas. A node that misses the
+// call receives the same instruction in a heartbeat response.
 
 const (
 	// nodeWaitTimeout is how long a request waits for the nodes to carry out a change that is
-	// already in the catalogue. After that, the response reports which part is still pending.
+	// already in the catalogue. After the timeout, the response describes the work that is still
+	// pending.
 	nodeWaitTimeout = 5 * time.Second
 	// replicaTimeout bounds one call that creates or destroys a replica.
 	replicaTimeout = 3 * time.Second
-	// preferredLeaderTimeout is how long a new range waits for its preferred leader's replica once
-	// a majority of its replicas exists.
+	// preferredLeaderTimeout is how long the first election of a new range waits for the preferred
+	// leader's replica to be created. The wait starts once a majority of the replicas exists.
 	preferredLeaderTimeout = 200 * time.Millisecond
 	// pollInterval is the delay before placement retries a call to a replica or rechecks a
 	// condition.
 	pollInterval = 10 * time.Millisecond
-	// sweepInterval is how often placement asks nodes to destroy their replicas of dropped ranges.
+	// sweepInterval is how often the placement service asks nodes to destroy their replicas of
+	// deleted ranges.
 	sweepInterval = 2 * time.Second
-	// maxSweepRanges is the maximum number of dropped ranges handled in one sweep.
+	// maxSweepRanges is the maximum number of deleted ranges that are cleaned up per sweepInterval.
 	maxSweepRanges = 16
 )
 
-// waitDeadline returns when a request stops waiting for nodes: nodeWaitTimeout after since, or at
-// the caller's deadline if that is earlier.
+// waitDeadline returns the time at which a request stops waiting for nodes. That is nodeWaitTimeout
+// after the given start time, or the caller's deadline if that is earlier.
 func (r *request) waitDeadline(since clock.Mono) clock.Mono {
 	until := since.Add(nodeWaitTimeout)
 	if r.deadline != 0 {
@@ -43,8 +45,9 @@ func (r *request) waitDeadline(since clock.Mono) clock.Mono {
 	return until
 }
 
-// createRanges creates the replicas of ranges that were added to the catalogue at asOf. It calls
-// done with the number of ranges that have a leader by until.
+// createRanges creates the replicas of ranges that were added to the catalogue at timestamp asOf.
+// It waits until all ranges have leaders or the deadline `until` passes. It then calls done with
+// the number of ranges that have a leader.
 func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, until clock.Mono, done func(led int)) {
 	count := counter{left: len(ranges), done: done}
 	for i := range ranges {
@@ -54,7 +57,8 @@ func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, 
 	}
 }
 
-// awaitLeader calls done(true) once a range is serving, or done(false) at until.
+// awaitLeader calls done(true) once a range is serving, or done(false) if the deadline `until`
+// passes first.
 func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(ok bool)) {
 	one := func(base.ReplicaDescriptor) bool { return true }
 	t.callReplicas(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
@@ -62,9 +66,9 @@ func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(
 	}, done)
 }
 
-// destroy destroys the replicas of dropped ranges. It calls done with the number of ranges that can
-// no longer acknowledge writes, because they are sealed or because enough of their replicas were
-// destroyed by until.
+// destroy destroys the replicas of deleted ranges, and waits no longer than the deadline `until`.
+// It then calls done with the number of ranges that can no longer acknowledge writes. A range
+// counts if its log is sealed (permanently ended), or if too few of its replicas remain to commit.
 func (t *term) destroy(
 	ranges []*base.RangeDescriptor, until clock.Mono, ended func(*base.RangeDescriptor) bool, done func(sealed int),
 ) {
@@ -93,9 +97,9 @@ func (t *term) lost(d *base.RangeDescriptor) map[base.ReplicaID]bool {
 	return lost
 }
 
-// commits reports whether a range could still commit writes without the replicas in gone. A chain
-// needs its entire write path. Raft needs a quorum of voters, and in a joint configuration a quorum
-// of both the old and the new voters.
+// commits reports whether a range could still commit writes if it lost the given replicas. A chain
+// needs its entire write path. Raft needs a quorum of voters. In a joint configuration, it needs a
+// quorum of both the old and the new voters.
 func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
 		return !slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -119,8 +123,8 @@ func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	return true
 }
 
-// survives reports whether a range can continue without the replicas in gone. Unlike commits, it
-// assumes that placement will evict those replicas from a chain.
+// survives reports whether a range could continue if it lost the given replicas. Unlike the
+// function commits, it assumes that a chain will evict the lost replicas.
 func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
 		return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -146,7 +150,8 @@ func (c *counter) add(ok bool) {
 }
 
 // create asks all nodes of a new range to create their replicas. Once a majority has done so, it
-// asks one replica to campaign: the first in the descriptor, if that one is created in time.
+// asks one replica to campaign. It prefers the first replica in the descriptor, and waits up to
+// preferredLeaderTimeout for that replica to be created.
 func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	order := func(to base.NodeID, campaign bool, done func(error)) {
 		t.createOn(to, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf},
@@ -194,8 +199,9 @@ func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.M
 }
 
 // callReplicas calls all replicas of a range in parallel, and retries each failed call after
-// pollInterval. It passes every replica whose call succeeded to enough. It calls done(true) as soon
-// as enough returns true, or done(false) at until.
+// pollInterval. After each successful call, it passes the replica to the function `enough`. It
+// calls done(true) as soon as that function returns true, or done(false) if the deadline `until`
+// passes first.
 func (t *term) callReplicas(
 	d *base.RangeDescriptor, enough func(base.ReplicaDescriptor) bool, until clock.Mono,
 	call func(base.ReplicaDescriptor, func(error)), done func(ok bool),
@@ -234,10 +240,11 @@ func (t *term) removeReplica(
 		timeout, done)
 }
 
-// forgetDropped garbage-collects the catalogue records of dropped ranges. Such a record makes nodes
-// destroy their replicas, including nodes that were down when the range was dropped. The record is
-// deleted once every node has confirmed the destruction. From then on, the node's tombstone
-// prevents a delayed request from recreating the replica.
+// forgetDropped garbage-collects the catalogue records of dropped ranges. While the record of a
+// dropped range exists, nodes are asked to destroy their replicas of the range. This includes nodes
+// that were down when the range was dropped. The record is deleted once every node has confirmed
+// the destruction. From then on, a tombstone on each node prevents a delayed request from
+// recreating the replica.
 func (t *term) forgetDropped() {
 	ranges := slices.Collect(t.view.Catalogue.Dropped.In(base.Span{
 		Start: catalogue.DroppedKey(t.swept + 1), End: catalogue.DroppedSpan().End,

@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// request is a heartbeat or a router's request that placement is handling.
+// request is a heartbeat or a router's request that the placement service is handling.
 type request struct {
 	arrived    clock.Mono
 	deadline   clock.Mono // when the caller stops waiting; 0 for no deadline
@@ -31,8 +31,8 @@ func (r *request) respond(reply wire.Body, err error) {
 	r.done(reply.Append(nil), nil)
 }
 
-// handle registers the handler of an RPC method. If waits is true, its requests run only after all
-// earlier catalogue writes have finished.
+// handle registers the handler of an RPC method. If the argument waits is true, each request for
+// the method runs only after all earlier catalogue writes have finished.
 func (p *Placement) handle(
 	m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error,
 ) {
@@ -53,7 +53,8 @@ func (p *Placement) handle(
 	})
 }
 
-// submit runs a request immediately, or appends it to the queue if it is serialized.
+// submit runs a request immediately, unless r.serialized is set. A serialized request is queued
+// behind the earlier catalogue writes.
 func (p *Placement) submit(r *request) {
 	t, err := p.lead()
 	if err != nil {
@@ -68,14 +69,14 @@ func (p *Placement) submit(r *request) {
 	t.next()
 }
 
-// later queues one of placement's own changes, to run after all earlier catalogue writes have
-// finished.
+// later queues a change that the placement service itself has initiated. The change runs after all
+// earlier catalogue writes have finished.
 func (p *Placement) later(do func(t *term)) {
 	p.submit(&request{serialized: true, done: func([]byte, error) {}, do: func(t *term, _ *request) { do(t) }})
 }
 
-// request dispatches a router's request. Either the handler responds to r, possibly later, or
-// request returns an error.
+// request passes a router's request to the matching handler. If request returns an error, the
+// caller must send it as the response. Otherwise the handler responds to r, possibly later.
 func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	req := &wire.PlacementRequest{}
 	if err := req.Decode(body); err != nil {
@@ -147,8 +148,8 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	return nil
 }
 
-// problems returns the problems that placement cannot fix by itself, in a format that the
-// requesting node's version can decode.
+// problems returns the problems that the placement service cannot fix by itself. It omits the
+// fields that the requesting node's version cannot decode.
 func (t *term) problems(to base.NodeID) []wire.Problem {
 	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished())
 	if n := t.view.Catalogue.Node(to); n == nil || n.Level < command.NamesLevel {
@@ -187,9 +188,9 @@ func (t *term) createGroup(r *request, req *wire.CreateGroup) error {
 	return t.commit(r, &wire.PlacementReply{Group: &g}, putCounters(&c), put(key, catalogue.GroupTable.Encode(&g)))
 }
 
-// setGroup updates the record of a consumer group. Every change increments the policy version, so a
-// delayed confirmation that all partitions have applied one version cannot undo a later one. The
-// record of a deleted group is removed once all partitions have dropped the group.
+// setGroup updates the record of a consumer group. Every change increments the policy version. This
+// keeps a delayed confirmation of an old version from undoing a newer change. The record of a
+// deleted group is removed once all partitions have dropped the group.
 func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	key := catalogue.GroupKey(g.Topic, g.Name)
 	now := t.view.Catalogue.Groups.Get(key)
@@ -215,9 +216,9 @@ func (t *term) setGroup(r *request, g *catalogue.Group) error {
 // register assigns a node ID to a new instance, and returns the same ID if the instance retries. A
 // founding node that has never registered takes over the record reserved for its address.
 //
-// If the address belonged to another node, that node is considered gone: its record loses the
-// address, and its replicas are replaced immediately. Registration is rejected while that node is
-// still alive.
+// The new instance may have the address of an existing node. If that node is still alive, the
+// registration is rejected. Otherwise that node is considered gone: the address is removed from its
+// record, and its replicas are replaced immediately.
 func (t *term) register(r *request, n base.NodeDescriptor) error {
 	if n.Peer == "" || n.Address == "" {
 		return fault.New(fault.Invalid, "cannot register a node without a peer address and a client address").
@@ -255,8 +256,8 @@ func (t *term) register(r *request, n base.NodeDescriptor) error {
 	return t.commit(r, reply, ops...)
 }
 
-// putNode returns the operation that writes a node's record. The node's next heartbeat adds its
-// locality.
+// putNode returns the operation that writes a node's record. The record has no locality until the
+// node's next heartbeat supplies it.
 func putNode(n base.NodeDescriptor) mvcc.Op {
 	return put(catalogue.NodeKey(n.Node), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: n}))
 }

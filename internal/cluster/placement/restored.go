@@ -11,7 +11,7 @@ import (
 )
 
 // fits checks whether the cluster has enough nodes for a keyspace or topic with the given replica
-// count and domains.
+// count and locality constraints.
 func (t *owners) fits(r *request, at *wire.Place) error {
 	if !t.complete(r) {
 		return nil
@@ -68,7 +68,7 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 				o.Name).WithRemedy("restore it again")
 		}
 	}
-	if len(ops) == 0 { // an earlier attempt did the renaming, or this is the `default` keyspace, which needs none
+	if len(ops) == 0 { // already renamed by an earlier attempt, or `default`, which keeps its name
 		r.respond(&wire.PlacementReply{}, nil)
 		return nil
 	}

@@ -15,8 +15,8 @@ const defaultArrivals = 2
 // per second.
 const defaultSnapshotRate = 64 << 20
 
-// settings returns the cluster's settings: this process's defaults, overridden by the values in
-// changed.
+// settings returns the cluster's settings. It starts from this process's defaults, and applies the
+// given settings that users have changed.
 func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
 	s := allocator.Settings{
 		DownAfter: p.opts.DownAfter,

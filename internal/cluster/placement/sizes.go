@@ -53,8 +53,8 @@ func (t *sizes) splitLarge(ranges []allocator.Large) {
 	}
 }
 
-// halve splits a range at the key that its leader's node has chosen. err is the error from the
-// search for that key.
+// halve splits a range at the key that the leader's node has chosen. The argument err is set if
+// that node failed to find a split key.
 func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 	log := t.opts.Logger.With("range", d.Range, "bytes", d.Bytes)
 	r := &request{deadline: t.now.Add(sizeSplitTimeout), serialized: true}

@@ -16,11 +16,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// term is placement's state during one term in which this node leads the system range. It reads the
-// catalogue once, and then keeps its copy current by applying its own writes to it.
+// term is the placement service's state during one term in which this node leads the system range.
+// It reads the catalogue once, and then keeps the in-memory copy current by applying each of its
+// own writes to the copy.
 //
 // A term begins by rewriting the cluster record, whose revision then serves as a fencing token:
-// every later write is conditional on that revision. No decision of an earlier leader can therefore
+// every later write is conditional on that revision. A write by an earlier leader therefore cannot
 // take effect after the catalogue has been read.
 type term struct {
 	*Placement
@@ -36,10 +37,10 @@ type term struct {
 	splitting   map[base.RangeID]bool                // ranges being split, until the catalogue has both halves
 	transfers   map[base.NodeID][]allocator.Transfer // leadership transfers to send in the next heartbeat responses
 	permissions map[base.NodeID]permissionsReport
-	sweepAt     clock.Mono   // time of the next sweep of dropped ranges
-	swept       base.RangeID // the dropped range after which the next sweep resumes
+	sweepAt     clock.Mono   // time of the next cleanup of dropped ranges
+	swept       base.RangeID // the next cleanup of dropped ranges resumes after this range
 
-	// The components of placement, each with its own per-term state.
+	// The components of the placement service, each with its own per-term state.
 	planner   planner
 	sizes     sizes
 	histories histories
@@ -52,7 +53,8 @@ type term struct {
 const writeTimeout = 10 * time.Second
 
 // notReady is the error for requests that arrive before the catalogue has been read. Until then,
-// placement cannot distinguish a missing record from one that it has not loaded.
+// the placement service cannot distinguish a record that does not exist from a record that it has
+// not loaded.
 func notReady() *fault.Error {
 	return fault.New(fault.Unavailable,
 		"the cluster has a new leader, which has not loaded the catalogue of nodes and ranges yet").
@@ -149,9 +151,10 @@ func (t *term) rejectIfExpired(r *request) bool {
 	return true
 }
 
-// next runs queued requests until one of them starts a write, so each request sees all earlier
-// changes. The queue waits only for the system range. Requests wait for other ranges and nodes
-// outside the queue, so that an unresponsive node does not block other requests.
+// next runs queued requests until one of them starts a catalogue write, so each request sees all
+// earlier changes. Only writes to the system range hold up the queue. A request that waits for
+// another range or node does so outside the queue, so an unresponsive node does not block other
+// requests.
 func (t *term) next() {
 	for !t.writing && len(t.waiting) > 0 {
 		r := t.waiting[0]

@@ -13,15 +13,16 @@ import (
 
 // A cluster may have a million ranges, so a planning pass cannot visit all of them. View updates
 // per-node replica counts incrementally when a record or report changes, and marks ranges that may
-// need work as dirty. Each pass visits all dirty ranges and a round-robin batch of the others. Once
-// every range has been visited since the last change, the batches get smaller.
+// need work as dirty. Each pass visits all dirty ranges, and a round-robin batch of the remaining
+// ranges. The batches shrink once every range has been visited since the cluster last changed.
 
 const (
 	// maxScanPerPass is the maximum number of ranges that a pass scans in addition to the dirty
-	// ones.
+	// ranges.
 	maxScanPerPass = 8 << 10
-	// While nothing changes, a pass scans just enough ranges to cover all of them in idleScanPasses
-	// passes, but at least minIdleScan and at most maxScanPerPass.
+	// While the cluster does not change, the scan slows down so that it covers all ranges once in
+	// idleScanPasses passes. Each pass still scans at least minIdleScan and at most maxScanPerPass
+	// ranges.
 	minIdleScan    = 1 << 7
 	idleScanPasses = 1 << 4
 )
@@ -29,8 +30,8 @@ const (
 // tally counts the replicas that the catalogue assigns to one node.
 type tally struct{ replicas, learners, heads, tails int }
 
-// NewView returns an empty view for a placement term that began at since. A node counts as dead if
-// it has not reported for deadAfter.
+// NewView returns an empty view for a new leader of the placement service, whose term began at the
+// time since. A node counts as dead if it has not reported for the duration deadAfter.
 func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v := &View{
 		Catalogue: catalogue.NewMemory(),
@@ -62,8 +63,9 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	return v
 }
 
-// tally adds by (1 or -1) to the counts of the nodes that hold the replicas of d. It also marks the
-// range for Review on those nodes, because they may have to create or remove a replica.
+// tally adjusts the replica counts of the nodes that hold the replicas of d. The argument by is 1
+// to add the range and -1 to subtract it. tally also marks the range for the next Review of those
+// nodes, because they may have to create or remove a replica.
 func (v *View) tally(d *base.RangeDescriptor, by int) {
 	if d == nil {
 		return
@@ -93,9 +95,9 @@ type report struct {
 	Replica
 }
 
-// reports holds the replica reports of each range, in pages indexed by range ID. A pass visits
-// ranges in key order, and adjacent ranges often have consecutive IDs, so lookups in pages are
-// faster than in one map of all ranges.
+// reports holds the replica reports of each range, in fixed-size pages indexed by range ID. A pass
+// visits ranges in key order, and adjacent ranges often have consecutive IDs. Lookups therefore
+// tend to hit the same page, which is faster than using one map of all ranges.
 type reports map[base.RangeID]*[pageSize][]report
 
 const pageSize = 256
@@ -124,9 +126,9 @@ func find(list []report, of base.NodeID) int {
 	return -1
 }
 
-// Report records a node's heartbeat and returns the node's entry in the view. A full report lists
-// all of the node's replicas, and an incremental one only those that changed. gone lists the ranges
-// of which the node no longer has a replica.
+// Report records a node's heartbeat and returns the node's entry in the view. If full is true,
+// replicas lists all of the node's replicas. Otherwise it lists only the replicas that changed. The
+// argument gone lists the ranges whose replicas no longer exist on the node.
 func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []base.RangeID) *Node {
 	n := v.Nodes[from]
 	if full || n == nil {
@@ -186,8 +188,9 @@ func (v *View) markNodeDirty(of base.NodeID) {
 	}
 }
 
-// applyChange updates the node's counters after one of its replicas changed from was to is, and
-// marks the range for Review if the change may matter there.
+// applyChange updates the node's counters from the old report (was) and the new report (is) of one
+// replica. If the change could require an instruction to the node, it also marks the range for the
+// node's next Review.
 func (n *Node) applyChange(was, is Replica) {
 	if was.IsLeader {
 		n.leaders--
@@ -229,8 +232,8 @@ func (v *View) Replicas(of iter.Seq[*base.RangeDescriptor]) map[base.NodeID][]Re
 	return all
 }
 
-// rangesToVisit returns the ranges for the next pass: the dirty ones in ID order, followed by the
-// next round-robin batch of the others in key order.
+// rangesToVisit returns the ranges for the next pass. The dirty ranges come first, in ID order. The
+// next round-robin batch of the remaining ranges follows, in key order.
 func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
 	v.dirty[base.SystemRange] = true // always visited, because the whole cluster depends on it
 	for _, m := range v.Catalogue.Moves.All() {

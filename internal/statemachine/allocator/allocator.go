@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// View is placement's picture of the cluster during one term of the system range's leader. Create
-// it with NewView.
+// View is the state of the cluster as the placement service knows it. A View lasts for one term of
+// the system range's leader. Create it with NewView.
 type View struct {
 	Settings
 	Catalogue *catalogue.Memory
@@ -26,8 +26,8 @@ type View struct {
 	DeadAfter time.Duration         // a node counts as dead after this long without a report
 	Nodes     map[base.NodeID]*Node // the nodes that have reported in this term
 	Moved     map[base.RangeID]Moved
-	// Reported holds descriptors that range leaders have reported, and that the catalogue lacks or
-	// has with lower epochs.
+	// Reported holds the descriptors that range leaders have reported but that are not in the
+	// catalogue yet. The catalogue either lacks these ranges or has older descriptors for them.
 	Reported map[base.RangeID]*base.RangeDescriptor
 	// Leases tracks the node leases granted in this term. While a node holds a lease, its chain
 	// replicas may serve reads locally.
@@ -56,7 +56,7 @@ type Node struct {
 	Capacity      Capacity
 	Stopping      bool // the node is shutting down
 
-	holds       map[base.RangeID]bool // ranges of which the node has a replica
+	holds       map[base.RangeID]bool // ranges that have a replica on the node
 	leaders     int                   // number of its replicas that lead their ranges
 	active      int                   // number of its replicas that are active in chains
 	bytes       uint64                // total size of its replicas
@@ -93,13 +93,13 @@ type Replica struct {
 	Commit      uint64
 	Last        uint64 // last log index
 	Bytes       uint64 // size of the range's state on disk
-	Live        uint64 // bytes of the keys and their newest values, or of the events; 0 if unknown
+	Live        uint64 // live data in bytes: keys with their newest values, or events; 0 if unknown
 	ConfigEpoch uint64 // for a chain, the epoch of the installed configuration record
 	SpanEpoch   uint64
 	NextDueMS   int64 // when the range's next event falls due; 0 if none is pending
-	// Next is the replication protocol that the range is switching to. It is set once the replica
-	// has durably reached the seal that ends the old protocol's log, and is 0 if the log is not
-	// sealed.
+	// Next is the replication protocol that the range is switching to, or 0 if there is none. It is
+	// set once the replica has durably reached the seal, the entry that ends the old protocol's
+	// log.
 	Next base.Protocol
 	// Old is the size in bytes of superseded MVCC versions, and GCThreshold is the oldest timestamp
 	// that can still be read. Both are 0 if unknown, or if the feature level is below
@@ -109,13 +109,17 @@ type Replica struct {
 
 	// The remaining fields are set only for chain replicas.
 
-	Active    bool           // the replica participates in the installed configuration; otherwise it is fenced
-	Effective bool           // the replica has applied the log entry of that configuration
-	Saved     uint64         // the log is durable up to this index
-	EntrySize uint64         // mean size of the log entries, in bytes
-	WaitsFor  base.ReplicaID // the replica that blocks this one; its own ID if its disk is stalled
-	WaitedMS  uint64         // how long it has been blocked, in milliseconds
-	Writes    base.Shares    // at the head, the percentage of writes that entered through each member's node
+	Active    bool   // the replica participates in the installed configuration; false if it is fenced
+	Effective bool   // the replica has applied the log entry of that configuration
+	Saved     uint64 // the log is durable up to this index
+	EntrySize uint64 // mean size of the log entries, in bytes
+	// WaitsFor is the replica whose response this replica is waiting for. It is this replica's own
+	// ID if its disk is stalled.
+	WaitsFor base.ReplicaID
+	WaitedMS uint64 // how long it has been blocked, in milliseconds
+	// Writes is set only at the head. For each member of the chain, it holds the percentage of
+	// writes that arrived through that member's node.
+	Writes base.Shares
 }
 
 // Alive reports whether a node has sent a heartbeat within DeadAfter.
@@ -124,7 +128,7 @@ func (v *View) Alive(id base.NodeID, now clock.Mono) bool {
 	return n != nil && now.Sub(n.LastHeard) <= v.DeadAfter
 }
 
-// AllReportedSince reports whether every live node has sent a heartbeat at or after since.
+// AllReportedSince reports whether every live node has sent a heartbeat at or after the time since.
 func (v *View) AllReportedSince(since, now clock.Mono) bool {
 	for id, n := range v.Nodes {
 		if n.LastHeard < since && v.Alive(id, now) {
@@ -134,7 +138,8 @@ func (v *View) AllReportedSince(since, now clock.Mono) bool {
 	return true
 }
 
-// Chained reports whether the node has active chain replicas. Only such a node needs a lease.
+// Chained reports whether the node has active chain replicas. A node without them needs no read
+// lease.
 func (n *Node) Chained() bool { return n.active > 0 }
 
 // alive returns the IDs of the live nodes in ascending order.

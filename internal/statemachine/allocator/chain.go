@@ -13,16 +13,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Chain is the input for decisions about one replication chain: its current configuration record in
-// the catalogue, combined with the reported state of its replicas. Next chooses the next record,
-// and Allows checks whether a proposed record is safe.
+// Chain is the input for decisions about one replication chain. It combines the chain's
+// configuration record from the catalogue with the reported state of the replicas. Next chooses the
+// next record, and Allows checks whether a proposed record is safe.
 //
-// The write path consists of the serving and joining replicas, from head to tail. A replica that is
-// evicted from the write path returns through the roles out, syncing, joining and serving.
+// The write path consists of the replicas with the role `serving` or `joining`, from head to tail.
+// A replica that is evicted from the write path gets the role `out`. To return, it advances to
+// `syncing`, then `joining`, then `serving`.
 type Chain struct {
 	Epoch, Term uint64
-	Members     []Member       // in chain order, head first
-	Orphans     []Member       // replicas abandoned by a recovery; kept until a user recovers from or discards them
+	Members     []Member // in chain order, head first
+	// Orphans are the replicas that a forced recovery left out of the chain. Each is kept until a
+	// user discards it or recovers the chain from its data.
+	Orphans     []Member
 	NextReplica base.ReplicaID // the lowest replica ID that has never been used
 	Wanted      int            // the target number of replicas
 	// Spare picks a node for a new replica. It returns false if no node is available.
@@ -33,8 +36,8 @@ type Chain struct {
 	Move              catalogue.Move // the replica move that a user has requested; zero if none
 }
 
-// Member is a replica of a chain, together with its reported state and placement's assessment of
-// it.
+// Member is a replica of a chain, together with its reported state and the allocator's assessment
+// of its health.
 type Member struct {
 	base.ReplicaDescriptor
 	Report    Replica    // the latest reported state; zero if not reported in this term
@@ -43,12 +46,17 @@ type Member struct {
 	Lapsed    bool       // its node's lease has certainly expired
 	Lost      string     // if not empty, why the replica is considered permanently lost
 	Fails     string     // if not empty, why it must leave the write path immediately
-	Stops     bool       // Fails is set because its node is shutting down; the replica still works until then
-	LowDisk   bool       // its node is low on disk space, so it should not be the head
-	Leaves    string     // if not empty, why it should be replaced by a replica on another node
-	Fenced    bool       // it has confirmed that it is inactive in the chain's epoch and all earlier ones
-	// RejoinDelayed is set if the replica was evicted several times recently. It then waits before
-	// it rejoins the write path, unless the chain would otherwise have only one copy of new writes.
+	// Stops is true if Fails is set because the node is shutting down. The replica keeps working
+	// until the node exits.
+	Stops   bool
+	LowDisk bool   // its node is low on disk space, so it should not be the head
+	Leaves  string // if not empty, why it should be replaced by a replica on another node
+	// Fenced is true if the replica has confirmed that it is inactive in the chain's current epoch
+	// and in all earlier epochs.
+	Fenced bool
+	// RejoinDelayed is set if the replica was evicted several times recently, and must wait before
+	// it rejoins the write path. The delay is skipped if the chain would store only one copy of new
+	// writes without this replica.
 	RejoinDelayed bool
 }
 
@@ -59,10 +67,11 @@ type Decision struct {
 	// Protocol is the replication protocol of the new record if the range is switching protocols,
 	// and 0 otherwise.
 	Protocol base.Protocol
-	// Lapsed lists the replicas that may leave the write path only because their nodes' leases have
-	// expired. Those nodes must not get a new lease until the outcome of writing Record is known.
+	// Lapsed lists the replicas that Record removes from the write path without fencing them.
+	// Removing them is safe only because their nodes' leases have expired. Those nodes must
+	// therefore get no new lease until the outcome of writing Record is known.
 	Lapsed []base.ReplicaDescriptor
-	Fence  base.ReplicaDescriptor // the replica to fence at the chain's epoch; zero if none
+	Fence  base.ReplicaDescriptor // the replica to fence (deactivate) in the chain's current epoch; zero if none
 	Waits  base.NodeID            // the node that the chain is waiting for; 0 if none
 	Reason string
 	Cause  observe.Cause // the category of Reason
@@ -71,16 +80,17 @@ type Decision struct {
 const (
 	// stallTimeout is how long a replica may block its neighbour before it is evicted.
 	stallTimeout = time.Second
-	// diskStallTimeout is how long a replica's disk may leave entries unsaved before the replica is
+	// diskStallTimeout is how long a replica's log write may be stalled before the replica is
 	// evicted.
 	diskStallTimeout = 3 * time.Second
-	// maxJoinLag is the number of entries by which a replica may lag when it joins the write path.
-	// Writes block until it has caught up.
+	// maxJoinLag is the maximum number of entries by which a replica may lag when it joins the
+	// write path. The limit matters because writes block until the replica has caught up.
 	maxJoinLag = 1024
 )
 
-// change is one kind of membership change. propose returns the members of the next record and a
-// reason for operators, or nil if this change is not needed.
+// change is one kind of membership change. Its propose function returns the members of the next
+// record, and a reason to show to operators. The member list is nil if the chain does not need this
+// change.
 type change struct {
 	cause   observe.Cause
 	propose func(*Chain) ([]base.ReplicaDescriptor, string)
@@ -90,13 +100,14 @@ type change struct {
 type changes []change
 
 var (
-	// repairs keep writes flowing, using only the replicas that the chain already has.
+	// repairs are the changes that keep a chain writable. They use only the replicas that the chain
+	// already has.
 	repairs = changes{
 		{observe.Unresponsive, (*Chain).withoutUnresponsive}, {observe.Leaving, (*Chain).handedOver},
 		{observe.Failing, (*Chain).withoutFailing},
 		{observe.Restarted, (*Chain).resumed},
 	}
-	// improvements bring the chain closer to its replication policy.
+	// improvements are the changes that bring a chain closer to its replication policy.
 	improvements = changes{
 		{observe.Repaired, (*Chain).promoted}, {observe.Replaced, (*Chain).replaced},
 		{observe.Unfed, (*Chain).withNewTail},
@@ -115,7 +126,8 @@ func (c *Chain) Next() Decision {
 }
 
 // first returns the decision for the first change in the list that the chain needs. If no serving
-// replica is reachable, no change is safe, and the decision is to wait for one.
+// replica is reachable, no change is safe, and the decision is to wait until a serving replica
+// returns.
 func (list changes) first(c *Chain) Decision {
 	if m := c.awaitedReplica(); m != nil {
 		return Decision{
@@ -135,8 +147,8 @@ func (list changes) first(c *Chain) Decision {
 	return Decision{}
 }
 
-// decide builds the next record from the members in to. The first member that is serving in both
-// the old and the new record becomes the head.
+// decide builds the chain's next record from the member list to. The head is the first member that
+// has the role `serving` in both the old and the new record.
 func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	head := to[slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
 		m := c.member(r.Replica)
@@ -160,8 +172,8 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	return c.afterRelease(next, cause)
 }
 
-// nextRecord returns a record for the next epoch, in a new term, with the given members and those
-// orphans that are not lost.
+// nextRecord returns a record with the given members for the next epoch, and starts a new term. The
+// record also lists the orphaned replicas that still have their data.
 func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *replication.Configuration {
 	for _, m := range orphans {
 		if m.Lost == "" {
@@ -172,9 +184,9 @@ func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *repli
 	return &replication.Configuration{Epoch: c.Epoch + 1, Term: c.Epoch + 1, Members: to}
 }
 
-// afterRelease returns the decision to write next, provided that no replica leaving the write path
-// can still serve reads. Otherwise it returns a decision to fence that replica, or to wait for its
-// lease to expire.
+// afterRelease returns the decision to write the record next, if that is safe now. It is unsafe
+// while a replica that the record removes from the write path can still serve reads. In that case,
+// the decision is to fence that replica or to wait for its lease to expire.
 func (c *Chain) afterRelease(next *replication.Configuration, cause string) Decision {
 	d := Decision{Record: next, Reason: cause}
 	if m := c.blockingReader(next); m != nil && m.Alive && m.Lost == "" {
@@ -192,9 +204,9 @@ func (c *Chain) afterRelease(next *replication.Configuration, cause string) Deci
 	return d
 }
 
-// awaitedReplica returns the serving replica that the chain must wait for because none of its
-// serving replicas is reporting. Of several, it picks the one that reported most recently. It
-// returns nil if a serving replica is reporting.
+// awaitedReplica returns nil if any serving replica is reporting. Otherwise the chain must wait for
+// a serving replica to return, and awaitedReplica returns the serving replica that reported most
+// recently.
 func (c *Chain) awaitedReplica() (last *Member) {
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -239,9 +251,9 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 	return to, cause
 }
 
-// handedOver moves the head role to another replica before the current head leaves. The old head
-// stays in the write path for this step, so that it learns the outcome of the writes that it
-// accepted.
+// handedOver makes another replica the head if the current head is about to leave or is low on disk
+// space. The old head stays in the write path for this step, so that it learns the outcomes of the
+// writes that it accepted.
 func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 	head := c.head()
 	if !head.Stops && head.Leaves == "" && (!head.LowDisk || head.Fails != "") || !head.effective(c.Epoch) {
@@ -259,8 +271,9 @@ func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 		noSpace(head.Node))
 }
 
-// withoutFailing evicts one replica that blocks the others or should stop serving. If the chain
-// cannot spare that replica, the neighbour that cannot reach it is evicted instead.
+// withoutFailing evicts one replica that blocks the chain or should stop serving. If that replica
+// is the only healthy serving replica and blocks a neighbour, the blocked neighbour is evicted
+// instead.
 func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	for i := len(c.Members) - 1; i >= 0; i-- {
 		m := &c.Members[i]
@@ -291,10 +304,11 @@ func (c *Chain) canSpare(m *Member) bool {
 	})
 }
 
-// failure returns the reason why m must leave the write path immediately, or "" if it need not. If
-// the reason is that m blocks a neighbour, failure also returns that neighbour. A neighbour's
-// complaint counts only if m's node was still reporting after the stall began. Otherwise that node
-// is dead or restarting, which other changes handle.
+// failure returns the reason why m must leave the write path immediately, or "" if m may stay. If
+// the reason is that a neighbour cannot reach m, failure also returns that neighbour.
+//
+// The neighbour's report counts only if m's node kept sending heartbeats after the stall began.
+// Otherwise m's node is dead or restarting, and other kinds of change handle those cases.
 func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	switch {
 	case m.Fails != "":
@@ -318,9 +332,9 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	return "", nil
 }
 
-// resumed returns an unchanged member list if a member has restarted, because a restarted replica
-// stays inactive until it receives a new record. It waits until the whole write path is reporting,
-// so the replicas of a new chain become active together.
+// resumed requests a new record with the same members if a member has restarted. A restarted
+// replica stays inactive until it receives a new record. resumed waits until every replica in the
+// write path is reporting, so that the replicas of a new chain become active together.
 func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	if slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role.Writes() && !m.reporting() }) {
 		return nil, ""
@@ -333,8 +347,8 @@ func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// promoted advances each replica that has caught up far enough to its next role: from out to
-// syncing, from syncing to joining, or from joining to serving.
+// promoted advances each replica to its next role if the replica has caught up far enough. The
+// order of the roles is `out`, `syncing`, `joining`, `serving`.
 func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	commit := c.commit()
@@ -361,8 +375,8 @@ func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 }
 
 // inBackoff reports whether a frequently evicted replica must wait before it rejoins. The delay
-// keeps a flapping replica from slowing the others down. It does not apply if new writes would be
-// stored on only one disk.
+// keeps a flapping replica from slowing the chain down. There is no delay if new writes would
+// otherwise be stored on only one disk.
 func (c *Chain) inBackoff(m *Member) bool {
 	copies := 0
 	for i := range c.Members {
@@ -373,8 +387,8 @@ func (c *Chain) inBackoff(m *Member) bool {
 	return m.RejoinDelayed && copies > 1
 }
 
-// replaced removes a replica that is lost or no longer needed. If there is none and the chain is
-// below its target, it adds a syncing replica on a spare node.
+// replaced removes a replica that is lost or no longer needed. If no replica has to be removed and
+// the chain has too few replicas, it adds a syncing replica on a spare node.
 func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 	stay, serve := c.staying(), 0
 	for i := range c.Members {
@@ -401,8 +415,8 @@ func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 		fmt.Sprintf("it has %d of %d replicas", stay, c.Wanted)
 }
 
-// withNewTail makes another replica the tail if the current tail cannot reach a syncing replica,
-// which receives its data from the tail.
+// withNewTail makes another replica the tail if the current tail cannot reach a syncing replica. A
+// syncing replica receives its data from the tail, so it could not catch up otherwise.
 func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 	tail := c.Members[0]
 	for _, m := range c.Members {
@@ -442,8 +456,8 @@ func (c *Chain) withPreferredEnds() ([]base.ReplicaDescriptor, string) {
 	return to, fmt.Sprintf("node %d should be the head", c.Head)
 }
 
-// withoutLostOrphans requests a new record if an orphan has lost its data. nextRecord then omits
-// that orphan.
+// withoutLostOrphans requests a new record if an orphaned replica (see Chain.Orphans) has lost its
+// data. nextRecord omits that replica from the new record.
 func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	for _, m := range c.Orphans {
 		if m.Lost != "" {
@@ -453,8 +467,8 @@ func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// commit returns the highest commit index reported by a replica in the write path. The tail is the
-// first to advance it.
+// commit returns the highest commit index reported by a replica in the write path. The tail's
+// commit index advances first.
 func (c *Chain) commit() (commit uint64) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role.Writes() {
@@ -464,7 +478,8 @@ func (c *Chain) commit() (commit uint64) {
 	return commit
 }
 
-// replicas returns a copy of the members in the chain's current record, without orphans.
+// replicas returns a copy of the members in the chain's current record. It omits the replicas in
+// c.Orphans.
 func (c *Chain) replicas() []base.ReplicaDescriptor {
 	list := make([]base.ReplicaDescriptor, len(c.Members), len(c.Members)+1)
 	for i := range c.Members {
@@ -491,7 +506,8 @@ func (c *Chain) member(id base.ReplicaID) *Member {
 // reporting reports whether the replica is not lost and appears in the heartbeats of a live node.
 func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Report.Replica == m.Replica }
 
-// waited returns how long the replica had been blocked by Is.WaitsFor at the time of its report.
+// waited returns how long the replica had been waiting for Report.WaitsFor at the time of its
+// report.
 func (m *Member) waited() time.Duration { return time.Duration(m.Report.WaitedMS) * time.Millisecond }
 
 // diskStalled reports whether the replica has reported that its own disk has been stalled for at
@@ -500,14 +516,14 @@ func (m *Member) diskStalled() bool {
 	return m.Report.WaitsFor == m.Replica && m.waited() >= diskStallTimeout
 }
 
-// fenced reports whether the replica has confirmed that it is inactive in epoch and all earlier
-// epochs.
+// fenced reports whether the replica has confirmed that it is inactive in the given epoch and in
+// all earlier epochs.
 func (m *Member) fenced(epoch uint64) bool {
 	return m.Fenced || m.Report.Replica == m.Replica && !m.Report.Active && m.Report.ConfigEpoch >= epoch
 }
 
-// effective reports whether the replica is active in epoch and has applied the log up to that
-// epoch's configuration entry.
+// effective reports whether the replica is active in the given epoch and has applied the log up to
+// that epoch's configuration entry.
 func (m *Member) effective(epoch uint64) bool {
 	return m.reporting() && m.Report.Active && m.Report.Effective && m.Report.ConfigEpoch == epoch
 }

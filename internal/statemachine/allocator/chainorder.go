@@ -12,11 +12,11 @@ import (
 type ChainOrder struct {
 	Range base.RangeID
 	Do    ChainVerb
-	// Nodes lists the whole write path, new head first, for ReorderChain. For the other verbs it
-	// holds the one node that the change applies to.
+	// Nodes lists the nodes that the change applies to. For ReorderChain, it is the whole write
+	// path in the new order, head first. For every other verb, it is a single node.
 	Nodes []base.NodeID
-	// At is, for ExtendChain, the position that the new replica takes once it has caught up: 1 for
-	// the head, or 0 for the tail.
+	// At is used only by ExtendChain. It is the position in the chain that the new replica takes
+	// once it has caught up. Position 1 is the head, and 0 selects the tail.
 	At             uint8
 	AcceptDataLoss bool // the user accepts that acknowledged writes may be lost
 	DryRun         bool // dry run: only report what would happen
@@ -28,14 +28,15 @@ type ChainVerb uint8
 
 const (
 	ReorderChain ChainVerb = iota + 1 // change the order of the write path
-	RecoverChain                      // continue from the data of a single replica
-	DiscardChain                      // destroy an orphaned replica
+	RecoverChain                      // restart the chain from the data of a single replica
+	DiscardChain                      // destroy a replica that a recovery left out of the chain
 	ExtendChain                       // add a replica on a node
 	ShortenChain                      // remove the replica on a node
 )
 
 // Order returns the next step for a user's request to change a chain. If the step can lose data,
-// loses describes the loss for the user. The step's Reason is empty if nothing is left to do.
+// the result loses describes that loss to the user. The step's Reason is empty if nothing is left
+// to do.
 func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	d, err := chainRange(p.View, o.Range)
 	if err != nil {

@@ -9,16 +9,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ChainPast is placement's in-memory history of one chain during the current term. It only avoids
-// repeated steps, so losing it costs time but not safety.
+// ChainPast is the placement service's in-memory history of one chain during the current term. The
+// history only serves to avoid repeating steps. Losing it can slow a change down, but cannot make
+// it unsafe.
 type ChainPast struct {
 	Reason    string // the reason for the last step, or for the current wait
 	fences    map[base.ReplicaID]fence
 	evictions map[base.ReplicaID][]clock.Mono // the most recent eviction times of each replica
-	// the node chosen as head because most writes entered there; 0 if none
+	// followedWriter is the node that was chosen as head because most writes arrived through it. It
+	// is 0 if no node was chosen for that reason.
 	followedWriter base.NodeID
 	lastReorder    clock.Mono // when the write path was last reordered; 0 if never
-	// since when each expected replica has been missing from its node's reports
+	// missingSince records when each expected replica was first found missing from its node's
+	// reports.
 	missingSince map[base.ReplicaID]clock.Mono
 }
 
@@ -48,13 +51,14 @@ const (
 	rejoinDelay   = time.Minute
 	// reorderInterval is the minimum time between two optional reorderings of a chain.
 	reorderInterval = time.Minute
-	// missingReplicaTimeout is how long a node may take to apply the split that creates its
-	// replica.
+	// missingReplicaTimeout is how long an expected replica may be missing from its node. It gives
+	// the node time to apply the split that creates the replica.
 	missingReplicaTimeout = 3 * time.Second
 )
 
-// missingTooLong tracks whether an expected replica is missing from its node. It reports whether
-// the replica has been missing for so long that the node is no longer expected to create it.
+// missingTooLong records whether an expected replica is missing from its node. It returns true once
+// the replica has been missing for missingReplicaTimeout. By then, the node is no longer expected
+// to create the replica.
 func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mono) bool {
 	if !missing {
 		delete(p.missingSince, id)
@@ -69,7 +73,8 @@ func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mo
 	return now.Sub(p.missingSince[id]) >= missingReplicaTimeout
 }
 
-// Recall adds the history to c: recent reordering, pending fences and rejoin delays.
+// Recall fills in the fields of c that depend on the chain's history. They describe recent
+// reordering, fence requests and rejoin delays.
 func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	c.RecentlyReordered = p.lastReorder != 0 && now.Sub(p.lastReorder) < reorderInterval
 	for i := range c.Members {
@@ -86,8 +91,8 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	}
 }
 
-// Decided records a decision in the history. A decision with a record is treated as if the record
-// has been written.
+// Decided adds a decision to the chain's history. If the decision contains a new configuration
+// record, Decided assumes that the record will be written successfully.
 func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	if p.fences == nil {
 		p.fences, p.evictions = make(map[base.ReplicaID]fence), make(map[base.ReplicaID][]clock.Mono)
@@ -115,7 +120,8 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	}
 }
 
-// Fenced records that a replica has confirmed the request to fence it at epoch.
+// Fenced records that a replica has confirmed a fence request, and is therefore inactive in the
+// given epoch.
 func (p *ChainPast) Fenced(id base.ReplicaID, epoch uint64) {
 	if f, requested := p.fences[id]; requested && f.epoch == epoch {
 		f.done = true

@@ -8,9 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// recovered returns the step that restarts the chain from the data of the replica on one node, once
-// no other replica can serve reads. The other replicas in all become orphans. loses describes for
-// the user which log entries may be lost.
+// recovered returns the step that restarts the chain from the data of the replica on one node. The
+// restart waits until no other replica can serve reads. Every other replica in the list all becomes
+// an orphan: it keeps its data but is no longer part of the chain. The result loses shows the user
+// which log entries may be lost.
 func (c *Chain) recovered(
 	d *base.RangeDescriptor, on base.NodeID, all []Member,
 ) (next Decision, loses string, err error) {
@@ -52,8 +53,8 @@ func (c *Chain) recovered(
 	return c.afterRelease(record, fmt.Sprintf("a user requested recovery from the data of node %d", on)), loses, nil
 }
 
-// discarded returns the step that removes an orphan from the record. The orphan's node then
-// destroys its data.
+// discarded returns the step that removes an orphaned replica (see Chain.Orphans) from the chain's
+// record. The replica's node then destroys the data.
 func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decision, loses string, err error) {
 	i := slices.IndexFunc(c.Orphans, func(m Member) bool { return m.Node == on })
 	if r, there := d.ReplicaOn(on); !there {

@@ -8,9 +8,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Allows returns nil if next may safely follow the chain's current record, and otherwise an error
-// that explains why not. The caller must withhold leases (Leases.Bar) from the replicas in
-// Decision.Lapsed, from before this check until the outcome of writing the record is known.
+// Allows returns nil if the record next may safely replace the chain's current record. Otherwise it
+// returns an error that explains why not.
+//
+// Before calling Allows, the caller must use Leases.Bar to withhold leases from the replicas in
+// Decision.Lapsed. The leases must stay withheld until the outcome of writing the record is known.
 func (c *Chain) Allows(next *replication.Configuration) error {
 	if next.Epoch != c.Epoch+1 {
 		return fault.New(fault.Invalid, "chain epoch %d cannot follow epoch %d: epochs must be consecutive",
@@ -40,9 +42,9 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 	return nil
 }
 
-// checkData verifies that next loses no committed entry: its head must already be serving, and at
-// least one serving replica must remain and be reporting. It also verifies that a new head starts a
-// new term.
+// checkData verifies that the record next loses no committed entry. The record's head must already
+// be serving, and at least one serving replica must remain and be reporting. checkData also
+// verifies that a new head starts a new term.
 func (c *Chain) checkData(next *replication.Configuration) error {
 	path := writePath(next)
 	if len(path) == 0 {
@@ -67,8 +69,8 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 	return fault.New(fault.Unavailable, "the change would leave no reachable replica that is known to have all data")
 }
 
-// checkRole verifies that r advances by at most one role, and only when it has the data that the
-// new role requires.
+// checkRole verifies the role that the next record gives to replica r. A replica may advance by
+// only one role at a time, and must have the data that the new role requires.
 func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	was := c.member(r.Replica)
 	switch {
@@ -90,9 +92,9 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	return fault.New(fault.Invalid, "cannot promote the replica on node %d: it has not caught up yet", r.Node)
 }
 
-// blockingReader returns a replica that next would remove from the write path although it may still
-// serve local reads, or nil if there is none. A replica that is inactive at an older epoch still
-// counts, because a delayed record could activate it.
+// blockingReader returns a replica that may still serve local reads although the record next would
+// remove it from the write path. It returns nil if there is none. A replica that is inactive in an
+// older epoch counts as a possible reader, because a delayed record could still activate it.
 func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	for _, m := range c.leaving(next) {
 		if !m.fenced(c.Epoch) && !m.Lapsed {
@@ -102,7 +104,7 @@ func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	return nil
 }
 
-// leaving returns the members that next removes from the write path.
+// leaving returns the members that the record next removes from the write path.
 func (c *Chain) leaving(next *replication.Configuration) (list []*Member) {
 	for i := range c.Members {
 		m := &c.Members[i]

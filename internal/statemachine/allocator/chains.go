@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Replicating sets up newly created ranges for protocol p, in place, and returns them. All replicas
-// of a new chain start in the role serving.
+// Replicating modifies the descriptors of newly created ranges so that they use protocol p, and
+// returns the same slice. All replicas of a new chain start with the role `serving`.
 func Replicating(p base.Protocol, ranges []base.RangeDescriptor) []base.RangeDescriptor {
 	if p != base.ProtocolChain {
 		return ranges
@@ -32,8 +32,8 @@ type ChainStep struct {
 	Chain  *Chain
 	Target uint8 // the replica count requested by a user, stored with the record; 0 to follow the policy
 	More   bool  // the user's request needs a further step
-	// Then is a move to carry out once the new replica has caught up. It is written together with
-	// the record, and is nil if there is none.
+	// Then is a move to carry out once the new replica has caught up, or nil if there is none. The
+	// move is stored in the same catalogue write as the chain's record.
 	Then *catalogue.Move
 	Decision
 }
@@ -101,15 +101,18 @@ func (p *Pass) chain(s visitedRange) *Chain {
 	return c
 }
 
-// placeEnds chooses the preferred head and tail of a chain. The head goes to the node that a user
-// requested, otherwise to the node through which most writes enter, otherwise to a node that leads
-// few ranges.
+// placeEnds chooses the preferred head and tail of a chain. In order of preference, the head goes
+// to:
+//  1. the node that a user requested;
+//  2. the node through which most writes arrive;
+//  3. a node that leads few ranges.
 //
-// A head that was moved toward the writes stays there. The write shares alone cannot justify the
-// current head, because clients that send directly to the head make every head look well placed.
+// A head that was moved to follow the writes stays on that node. A high share of writes at the
+// current head is not by itself a reason to keep that head. Clients that send their writes directly
+// to the head would make any head look well placed.
 //
-// The tail serves version queries from the other replicas, so it goes to the node that leads the
-// fewest ranges.
+// The tail goes to the node that leads the fewest ranges, because it must serve version queries
+// from the other replicas.
 func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	past := p.Pasts.Of(s.Range)
 	if c.head().Report.Writes != (base.Shares{}) && c.dominantWriter() != past.followedWriter {
@@ -143,8 +146,8 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 // head to move there.
 const dominantWritePercent = 60
 
-// dominantWriter returns the node through which more than dominantWritePercent of the writes enter,
-// if its replica is serving. Otherwise it returns 0.
+// dominantWriter returns the node through which more than dominantWritePercent of the writes
+// arrive. It returns 0 if there is no such node, or if that node's replica is not serving.
 func (c *Chain) dominantWriter() base.NodeID {
 	for i, m := range c.Members {
 		if m.Role == base.RoleServing && c.share(i) > dominantWritePercent {
@@ -189,8 +192,8 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	return m
 }
 
-// failLowDisk marks replicas on nodes that are low on disk space for eviction, as long as two other
-// healthy replicas are serving.
+// failLowDisk marks a replica for eviction if its node is low on disk space. It does so only if at
+// least two other healthy replicas are serving.
 func (c *Chain) failLowDisk() {
 	for i := range c.Members {
 		others := 0
@@ -209,8 +212,8 @@ func noSpace(on base.NodeID) string {
 	return fmt.Sprintf("node %d is low on disk space", on)
 }
 
-// orphan builds the Member for a replica that was abandoned by a recovery. Unlike other members, an
-// orphan is not considered lost just because its node has been unreachable for a long time.
+// orphan builds the Member for a replica that a recovery left out of the chain. Unlike a normal
+// member, this replica does not count as lost when its node stays unreachable for a long time.
 func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if !p.mayReturn(r) {

@@ -19,9 +19,11 @@ type ChainState struct {
 	Topic       base.TopicID
 	Epoch, Term uint64 // from the chain's configuration record
 	State       string // one of the Chain constants, such as ChainServing
-	Waits       string // a sentence on what the chain is waiting for and what to do; empty if it is not waiting
-	Wanted      int    // the target number of replicas
-	Members     []MemberState
+	// Waits explains to the operator what the chain is waiting for and what to do about it. It is
+	// empty if the chain is not waiting.
+	Waits   string
+	Wanted  int // the target number of replicas
+	Members []MemberState
 }
 
 // MemberState describes a chain replica for display to operators. ChainState lists its members in
@@ -131,8 +133,8 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 	return s
 }
 
-// chainHealth returns the state of a chain, and a sentence that tells the operator what it is
-// waiting for.
+// chainHealth returns the state of a chain, and a sentence that explains to the operator what the
+// chain is waiting for.
 func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 	if m := c.awaitedReplica(); m != nil {
 		recover := ""
@@ -192,8 +194,8 @@ func (c *Chain) longestLog() (best *Member) {
 	return best
 }
 
-// describe names the replica's node and role for a message, and how long the node has been
-// unreachable if it is.
+// describe returns the replica's node and role for use in a message. If the node is unreachable,
+// the text also states for how long.
 func (m *Member) describe(now clock.Mono) string {
 	if m.Alive || m.LastHeard == 0 {
 		return fmt.Sprintf("node %d (%v)", m.Node, m.Role)
@@ -205,8 +207,8 @@ func (m *Member) describe(now clock.Mono) string {
 // removed and has not lost its stores.
 func (p *Pass) mayReturn(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
 
-// notServingReason explains to the operator why a replica is not fully serving. It returns "" if
-// the replica is.
+// notServingReason explains to the operator why a replica is not fully serving. It returns "" for a
+// replica that is fully serving.
 func (c *Chain) notServingReason(m *Member) string {
 	switch {
 	case m.Role == base.RoleOrphan:

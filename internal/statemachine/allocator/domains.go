@@ -8,18 +8,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// The replicas of a range should be in different failure domains, so they belong on nodes whose
-// localities differ at the outermost possible level: different regions if there are several,
-// otherwise different zones, and so on.
+// The replicas of a range should be in different failure domains. The allocator therefore prefers
+// nodes in different regions, then nodes in different zones, and so on down the locality labels.
 //
-// The allocator measures this with a nearness score, where lower is better. The score is a weighted
-// sum of the locality labels shared by each pair of the range's nodes. One shared outer label
-// weighs more than all shared inner labels of all pairs together. A replica moves only if the score
-// falls, or if it stays equal and the replica counts of the nodes become more even. Replicas
-// therefore never move back and forth.
+// It measures this with a nearness score, where lower is better. The score is a weighted sum of the
+// locality labels that each pair of the range's nodes has in common. One shared outer label, such
+// as the region, weighs more than all shared inner labels of all pairs together.
+//
+// A replica moves if the move lowers the score. If the score would stay equal, the replica moves
+// only to even out the nodes' replica counts. Replicas therefore never move back and forth.
 
-// nearBits sets the weights in the nearness score: a label weighs 2^nearBits times as much as the
-// next inner one. That factor exceeds the number of node pairs in any range.
+// nearBits sets the weights of the locality labels in the nearness score. Each label weighs
+// 2^nearBits times as much as the label one level below it, for example a region compared with a
+// zone. That factor exceeds the number of node pairs in any range.
 const nearBits = 14
 
 // sharing[n] is the nearness score of two nodes that share their n outermost labels.
@@ -30,8 +31,8 @@ var sharing = func() (sums [catalogue.MaxLabels + 1]int64) {
 	return sums
 }()
 
-// near returns the nearness score of two localities. Nodes whose labels do not tell them apart get
-// the maximum score, because they may be in the same failure domain.
+// near returns the nearness score of two localities. Two nodes that cannot be distinguished by
+// their labels get the maximum score, because they may be in the same failure domain.
 func near(a, b base.Locality) int64 {
 	shared, same := a.Shared(b)
 	if same {
@@ -40,7 +41,8 @@ func near(a, b base.Locality) int64 {
 	return sharing[shared]
 }
 
-// nearTo returns the sum of the nearness scores between h and each node in others, except but.
+// nearTo returns the sum of the nearness scores between h and each node in others. It skips the
+// node passed as the last argument.
 func nearTo(h *host, others []*host, but *host) (sum int64) {
 	for _, o := range others {
 		if o != but {
@@ -58,8 +60,8 @@ func nearness(hosts []*host) (sum int64) {
 	return sum
 }
 
-// farthest greedily picks n nodes, each as far as possible from those already picked. Ties go to
-// the node that comes first. It also returns the nearness score of the picked nodes.
+// farthest greedily picks n nodes, each as far as possible from the nodes already picked. Ties go
+// to the node that is listed first. It also returns the nearness score of the picked nodes.
 func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64) {
 	left, to := slices.Clone(nodes), make([]int64, len(nodes)) // to[i] is the nearness of left[i] to list
 	for len(list) < n && len(left) > 0 {
@@ -73,8 +75,8 @@ func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64
 	return list, sum
 }
 
-// domains returns the placement constraint and leader preference from the policy of a range's topic
-// or keyspace.
+// domains returns the localities in which a range's replicas must be placed and in which its leader
+// is preferred. Both come from the policy of the range's topic or keyspace.
 func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
 	if t := v.Catalogue.Topic(d.Topic); t != nil {
 		return t.Domains
@@ -105,14 +107,15 @@ func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) er
 	return nil
 }
 
-// area selects the nodes that are within the locality at and have the label in.
+// area selects a set of nodes. A node belongs to the area if it lies within the locality area.at
+// and has the label area.in.
 type area struct {
 	at base.Locality
 	in string
 }
 
-// lowest returns the node with the fewest replicas among those in an area that can accept another
-// replica, or nil if there is none.
+// lowest returns the node in area x that has the fewest replicas. It considers only nodes that can
+// accept another replica, and returns nil if there is none.
 func (p *Pass) lowest(x area) *host {
 	best, known := p.lowestCache[x]
 	if known {
@@ -133,8 +136,8 @@ type replicaShape struct {
 	in       string
 }
 
-// bestNearness returns the lowest nearness score that the usable nodes allow for a range of this
-// shape.
+// bestNearness returns the lowest nearness score that a range can achieve on the usable nodes,
+// given the replica count and required label in x.
 func (p *Pass) bestNearness(x replicaShape) int64 {
 	sum, known := p.minNearness[x]
 	if !known {
@@ -161,9 +164,9 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 	return hosts
 }
 
-// spare picks the node for an additional replica of a range. Among the eligible nodes it prefers
-// the one farthest from the members that stay, and then the one with the fewest replicas. It
-// returns nil if no node is eligible.
+// spare picks the node for an additional replica of a range, or returns nil if no node is eligible.
+// It prefers the node whose locality is farthest from the range's remaining members. Ties go to the
+// node with the fewest replicas.
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -236,8 +239,9 @@ func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *ho
 	return from, to
 }
 
-// voterToReplace returns the node whose voter should be replaced by the learner that the range
-// already has on to. It returns nil if no replacement would improve diversity or balance.
+// voterToReplace is for a range that already has a learner on the target node of a move. It returns
+// the node whose voter the learner should replace. It returns nil if no replacement would improve
+// failure-domain diversity or balance.
 func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
 	hosts := p.voters(d)
 	now := nearness(hosts)

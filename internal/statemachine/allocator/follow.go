@@ -8,8 +8,8 @@ import (
 )
 
 // Newer reports whether a descriptor reported by a range's leader (is) supersedes a catalogue
-// record (was). The record may belong to another range that covered the same keys. A higher
-// configuration epoch does not count for a chain, because the catalogue is authoritative for chain
+// record (was). The record may belong to another range that covered the same keys. For a chain,
+// Newer ignores the configuration epoch, because the catalogue is authoritative for chain
 // membership.
 func Newer(is, was *base.RangeDescriptor) bool {
 	return is.SpanEpoch > was.SpanEpoch ||
@@ -17,9 +17,10 @@ func Newer(is, was *base.RangeDescriptor) bool {
 			is.Protocol != base.ProtocolChain
 }
 
-// follow returns the catalogue record for a descriptor that a leader reported. was is the range's
-// current record, or nil if it has none. A chain keeps the members that placement chose last,
-// because its replicas may not have learned of them yet.
+// follow returns the catalogue record to write for a descriptor that a leader reported. The
+// argument was is the range's current record, or nil if there is none. For a chain, follow keeps
+// the members in the current record, because the reporting replica may not have received the latest
+// member list yet.
 func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 	if reported.Protocol != base.ProtocolChain || was == nil {
 		return reported
@@ -30,9 +31,9 @@ func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 }
 
 // Follow computes the catalogue update for a descriptor that a range's leader reported (R1). It
-// returns the records to delete and the records that replace them. The new records cover exactly
-// the same keys with higher epochs, so every key always belongs to one range. Follow returns
-// nothing while a descriptor needed to cover those keys has not been reported.
+// returns the records to delete and the records that replace them. The new records have higher
+// epochs and cover exactly the same keys as the old records, so every key always belongs to one
+// range. If the descriptors reported so far do not cover all of those keys, Follow returns nothing.
 func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDescriptor) {
 	old = v.Catalogue.Over(reported.Span)
 	if len(old) == 0 {

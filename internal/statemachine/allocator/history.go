@@ -11,9 +11,9 @@ const (
 	// maxAutoHistoryMS is the longest time for which HistoryAuto keeps old versions, in
 	// milliseconds.
 	maxAutoHistoryMS = 24 * 3600 * 1000
-	// minOldAllowance is the minimum number of bytes that old versions may occupy before
-	// HistoryAuto shortens their retention. The allowance is ten times the live bytes if that is
-	// larger.
+	// minOldAllowance is the lower limit on a range's allowance for old versions, in bytes. The
+	// allowance is ten times the range's live data, but at least minOldAllowance. HistoryAuto
+	// shortens the retention of old versions when they exceed the allowance.
 	minOldAllowance = 64 << 20
 	// minGarbageBytes is the minimum size of old versions that justifies raising the GC threshold.
 	// Old versions must also make up a quarter of the range's data.
@@ -29,8 +29,8 @@ type Aged struct {
 }
 
 // Aged returns the ranges in this pass that hold more history than their keyspace's policy
-// requires. A GC threshold is raised only if that drops at least a quarter of the history, so idle
-// ranges are left alone.
+// requires. A range is included only if raising its GC threshold would drop at least a quarter of
+// its history. This rule leaves idle ranges alone.
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
@@ -49,9 +49,9 @@ func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	return list
 }
 
-// autoKeeps returns how long HistoryAuto keeps old versions, in milliseconds. The time shrinks in
-// proportion to the excess: if old versions occupy twice their allowance, it is halved. On a nearly
-// full disk it is the minimum.
+// autoKeeps returns how long HistoryAuto keeps old versions, in milliseconds. If old versions
+// exceed their size allowance, the retention shrinks in proportion: at twice the allowance, it is
+// halved. If a disk is nearly full (crowded), the retention is catalogue.MinHistory.
 func autoKeeps(old, live uint64, crowded bool) int64 {
 	if crowded {
 		return int64(catalogue.MinHistory)

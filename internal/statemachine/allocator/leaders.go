@@ -21,20 +21,23 @@ type Moved struct {
 }
 
 const (
-	// transferDelay is how long a new placement term collects reports before it moves leaders. It
-	// does not apply to transfers that a user requested.
+	// transferDelay is how long a new leader of the placement service collects reports before it
+	// transfers the leadership of any range. Transfers that a user requested are not delayed.
 	transferDelay = 5 * time.Second
-	// transferInterval is the minimum time between two transfer requests for a range, unless a user
-	// requests a different target.
+	// transferInterval is the minimum time between two leadership transfer requests for a range. It
+	// does not apply when a user requests a different target.
 	transferInterval = 10 * time.Second
 )
 
-// Leaders returns the leadership transfers to make, keyed by the current leader's node.
+// Leaders returns the leadership transfers to make, keyed by the current leader's node. The
+// leadership of a range moves:
+//   - off a node that is drained or low on disk space, which also applies to the system range;
+//   - to the node that a user requested;
+//   - to the locality that the range's policy prefers;
+//   - from a node that leads many ranges to a node that leads fewer.
 //
-// Leadership moves off nodes that are drained or low on disk space, even for the system range.
-// Otherwise it moves to the node that a user requested, to the locality that the range's policy
-// prefers, or from a node that leads many ranges to one that leads fewer. The timestamp oracle's
-// node is slightly favoured, because a write there gets its timestamp without a network round trip.
+// The timestamp oracle's node is slightly favoured, because a write there gets its timestamp
+// without a network round trip.
 func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
 	early := p.now.Sub(p.Since) < transferDelay
@@ -56,8 +59,9 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	return transfers
 }
 
-// successor returns the replica that should take over leadership from the node from, and that
-// replica's node. The node is nil if leadership should stay.
+// successor returns the replica that should take over leadership from the current leader, and that
+// replica's node. The argument from is the current leader's node. The returned node is nil if
+// leadership should not move.
 func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (next base.ReplicaDescriptor, to *host) {
 	wanted := p.wantedLeader(d.Range)
 	ordered := wanted != 0

@@ -7,12 +7,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Leases tracks the read leases that placement grants to nodes during one term. While a node holds
-// a lease, its chain replicas serve reads from their local stores. A replica must therefore stay in
-// the write path until it is fenced or its node's lease has certainly expired.
+// Leases tracks the read leases that the placement service grants to nodes during one term. While a
+// node holds a lease, its chain replicas serve reads from their local stores. A replica must
+// therefore stay in the write path until it is fenced or its node's lease has certainly expired.
 type Leases struct {
 	length time.Duration
-	begun  clock.Mono // start of the term; the previous placement may have granted leases until then
+	begun  clock.Mono // start of the term; the previous leader may have granted leases up to this time
 	last   map[holder]clock.Mono
 	barred map[holder]int        // number of in-flight catalogue writes that forbid a new lease
 	denied map[holder]clock.Mono // no lease is granted before this time
@@ -22,8 +22,8 @@ type Leases struct {
 // heartbeat intervals.
 const LeaseLength = 3 * time.Second
 
-// holder identifies a lease holder by node and instance, so a node that has lost its stores counts
-// as a different holder.
+// holder identifies a lease holder by node ID and instance ID. A node that has lost its stores gets
+// a new instance ID, so it counts as a different holder.
 type holder struct {
 	node     base.NodeID
 	instance base.InstanceID
@@ -31,9 +31,9 @@ type holder struct {
 
 func holderOf(r base.ReplicaDescriptor) holder { return holder{r.Node, r.Instance} }
 
-// NewLeases returns the lease table for a term that begins at now. Nodes count conservatively: they
-// assume a duration shorter than length, starting when they sent the heartbeat whose response
-// granted the lease.
+// NewLeases returns the lease table for a term that begins at the time now. The argument length is
+// the lease duration that the table assumes. To be safe, a node assumes a shorter duration, and
+// measures it from when it sent the heartbeat that obtained the lease.
 func NewLeases(length time.Duration, now clock.Mono) *Leases {
 	return &Leases{
 		length: length,
@@ -73,9 +73,9 @@ func (l *Leases) Left(r base.ReplicaDescriptor, now clock.Mono) time.Duration {
 	return max(0, l.length-now.Sub(max(l.begun, l.last[holderOf(r)])))
 }
 
-// Bar withholds leases from the nodes of these replicas until lift is called. Use it while writing
-// a record that relies on Over. If the outcome of that write remains unknown, the placement term
-// must end.
+// Bar withholds leases from the nodes of these replicas until the returned function is called. Use
+// it while writing a chain record that assumes that those leases have expired (see Over). If the
+// outcome of that write remains unknown, the placement service must end its term.
 func (l *Leases) Bar(replicas []base.ReplicaDescriptor) (lift func()) {
 	for _, r := range replicas {
 		l.barred[holderOf(r)]++

@@ -32,12 +32,12 @@ func (v *View) Lost(r base.ReplicaDescriptor) bool {
 	return n != nil && n.Instance != r.Instance
 }
 
-// withoutLost returns a membership change that removes lost replicas from a range, and the reason
-// for it. It returns nil if none is lost or a joint configuration is in progress.
+// withoutLost returns a range's member list with lost replicas removed, and the reason for the
+// change. It returns nil if no replica is lost, or if the range is in a joint configuration.
 //
-// Lost replicas are removed before replacements are added, because the replacements may belong on
-// the same nodes. This does not weaken fault tolerance: a lost voter counts toward the quorum size
-// but can never vote.
+// Lost replicas are removed before replacements are added, because the replacements may have to go
+// on the same nodes. This does not weaken fault tolerance: a lost voter counts toward the quorum
+// size but can never vote.
 func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(d.Replicas, v.Lost)
 	if i < 0 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {

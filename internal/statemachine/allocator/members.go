@@ -76,7 +76,8 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	if n := len(learners); n > missing {
 		return without(d.Replicas, learners[n-1]), "it has enough replicas"
 	}
-	// The learners were added before the user requested the move, so one of them must make room.
+	// If the range got all its learners before the user requested the move, remove one learner to
+	// make room for a learner on the requested node.
 	if h, _ := p.movesTo(d); h != nil && moved && len(learners) == missing {
 		return without(d.Replicas, learners[missing-1]), fmt.Sprintf("a user requested a replica on node %d instead",
 			h.id)
@@ -97,7 +98,9 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 			return arriving(d, h), cause
 		}
 		if n := len(learners); len(leave) == 0 && n > 0 && (len(stay)+n)%2 == 0 {
-			learners = learners[:n-1] // an even number of voters tolerates no more failures than one voter fewer
+			// Promote one learner fewer, to keep the number of voters odd. An even number would add
+			// no fault tolerance.
+			learners = learners[:n-1]
 		}
 	}
 	for len(stay) > wanted {
@@ -117,9 +120,9 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	return joint(d, learners, leave), cause
 }
 
-// movesTo reports whether a replica move is pending whose target node has no replica of the range
-// yet. It also returns the target, or nil if that node cannot accept the replica now, for example
-// because it is already receiving too many.
+// movesTo reports whether a pending move still needs a new replica on its target node. It also
+// returns that node. The node is nil if it cannot accept the replica now, for example because it is
+// already receiving too many replicas.
 func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	move := p.moves[d.Range]
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
@@ -135,8 +138,8 @@ func without(list []base.ReplicaDescriptor, r base.ReplicaDescriptor) []base.Rep
 	return slices.DeleteFunc(slices.Clone(list), func(o base.ReplicaDescriptor) bool { return o == r })
 }
 
-// joint returns the joint configuration that promotes the replicas in come and removes those in
-// leave.
+// joint returns the members of a joint configuration. The replicas in the first list are promoted
+// to voters, and the replicas in the second list are removed.
 func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	to := slices.Clone(d.Replicas)
 	for i, r := range to {
@@ -149,9 +152,9 @@ func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base
 	return to
 }
 
-// surplus returns the index of the replica that the range can best spare. It never picks the
-// leader, and prefers the replica nearest to the others, then the one whose node has the most
-// replicas.
+// surplus returns the index of the replica to remove when a range has too many. It never picks the
+// leader. It prefers the replica whose locality is nearest to the other replicas. Ties go to the
+// replica whose node has the most replicas.
 func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
 	hosts := make([]*host, len(list))
 	for i, r := range list {
@@ -177,8 +180,9 @@ func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool
 }
 
 // Former reports whether a node should destroy a replica that has been removed from its range. All
-// live voters must have applied the removal first, because until then one of them may need the
-// removed replica's vote. A member that has not been created yet needs no vote.
+// live voters must have applied the removal first, because until then they may need the removed
+// replica's vote. Former does not wait for a voter whose creation is blocked by an older replica on
+// the same node.
 func (v *View) Former(r Replica, now clock.Mono) bool {
 	d := v.Catalogue.Range(r.Range)
 	if d == nil || d.ConfigEpoch < r.ConfigEpoch ||
@@ -192,7 +196,8 @@ func (v *View) Former(r Replica, now clock.Mono) bool {
 			return false
 		}
 		has := v.replica(m.Node, r.Range)
-		// otherwise an old replica on the node blocks the member's creation
+		// If the node has a different replica ID, an old replica there is blocking the creation of
+		// this member.
 		began := has.Replica == 0 || has.Replica == m.Replica
 		return began && has.ConfigEpoch < d.ConfigEpoch
 	})

@@ -26,7 +26,7 @@ const (
 type Status struct {
 	State    State
 	Ranges   uint32 // ranges that have a member on the node
-	Learners uint32 // those of the ranges whose replica on the node is still a learner
+	Learners uint32 // ranges whose replica on the node is still a learner
 	Leaders  uint32 // ranges that the node leads
 	Heads    uint32 // chains whose head is on the node
 	Tails    uint32 // chains whose tail is on the node
@@ -78,7 +78,8 @@ func (v *View) hasReplicas(id base.NodeID, s Status) bool {
 	return s.Ranges > 0 || n != nil && len(n.holds) > 0
 }
 
-// drained reports whether a node's replicas are to be moved away, as opposed to only its leaders.
+// drained reports whether a drain request is moving all replicas off a node. It returns false for a
+// drain that moves only leaders.
 func (v *View) drained(id base.NodeID) bool {
 	d := v.drain(id)
 	return d != nil && !d.OnlyLeaders
@@ -89,8 +90,8 @@ func (v *View) drain(id base.NodeID) *catalogue.Drain {
 	return v.Catalogue.Drains.Get(catalogue.DrainKey(id))
 }
 
-// gone reports whether a node's replicas should be replaced, because it has not reported for
-// DownAfter or a new node has taken its address.
+// gone reports whether a node's replicas should be replaced. That is the case if the node has not
+// reported for DownAfter, or if a new node has taken over its address.
 func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	if n := v.Catalogue.Node(id); n != nil && n.Peer == "" {
 		return true
@@ -110,7 +111,7 @@ func (v *View) mayLead(id base.NodeID, now clock.Mono) bool {
 // MayDrain returns an error if the other nodes cannot take over the replicas or leaders that the
 // drain would move.
 func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
-	others := make(map[string]int) // number of other usable nodes, by locality label; "" counts all
+	others := make(map[string]int) // number of other usable nodes per locality label; the key "" holds the total
 	for _, id := range v.alive(now) {
 		if n := v.Catalogue.Nodes.Get(catalogue.NodeKey(id)); n != nil && id != drain.Node && !v.drained(id) {
 			for _, label := range append(n.Locality.Labels(), "") {
@@ -131,7 +132,7 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 		}
 		n := p.wanted(d)
 		if d.Range == base.SystemRange {
-			n = min(n, 3) // its fourth and fifth replicas are optional
+			n = min(n, 3) // the system range can do without a fourth and fifth replica
 		}
 		if label := v.domains(d).In; n-others[label] > missing {
 			missing, where, in = n-others[label], d.Range, label
@@ -153,8 +154,9 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 	return nil
 }
 
-// MayRemove returns an error if a node cannot be removed from the cluster now, because it is alive
-// and still has replicas, or because a range depends on its replica.
+// MayRemove returns an error if a node cannot be removed from the cluster now. A live node cannot
+// be removed while it has replicas. A dead node cannot be removed while a range needs the node's
+// replica for its quorum or its data.
 func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 	if s := v.Status(now)[id]; v.Alive(id, now) {
 		if !v.hasReplicas(id, s) {

@@ -16,7 +16,7 @@ type Operator struct {
 	Range   base.RangeID
 	Kind    string // one of the Kind constants, such as KindAdd
 	Ordered bool   // a user requested it, through a move or a drain
-	Runs    bool   // it has started; otherwise it is queued or waiting for a node with capacity
+	Runs    bool   // the change has started; false if it is queued or waiting for a node with capacity
 	Step    int    // the current position in Steps, starting at 1
 	Reason  string
 	Percent int // progress of the current step; set only while data is being copied

@@ -10,17 +10,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Pass is one planning pass over all nodes and a subset of the ranges. It counts each change that
-// it plans as already done when it plans further ones. A Pass is valid only during the placement
-// iteration that created it.
+// Pass is one planning pass over all nodes and a subset of the ranges. Later decisions in a pass
+// assume that the changes planned earlier in the pass have completed. A Pass is valid only during
+// the iteration of the placement service's event loop that created it.
 type Pass struct {
 	*View
 	now    clock.Mono
 	busy   []visitedRange // Raft ranges that need a membership change or a user-requested transfer
 	steady []visitedRange // the other Raft ranges visited in this pass
 	chains []visitedRange
-	// switching holds the ranges whose logs are sealed for a protocol change. No other change is
-	// planned for them until the switch is complete.
+	// switching holds the ranges that have ended (sealed) their logs in order to switch to another
+	// replication protocol. No other change is planned for these ranges until the switch is
+	// complete.
 	switching    []visitedRange
 	hosts        map[base.NodeID]*host // all nodes except removed ones
 	moves        map[base.RangeID]catalogue.Move
@@ -33,7 +34,9 @@ type Pass struct {
 
 	oracle *host // the node that leads the system range; nil if unknown
 
-	slack, slackLeaders int // tolerated difference between two nodes' replica counts and leader counts
+	// slack is the tolerated difference between the replica counts of two nodes. slackLeaders is
+	// the tolerated difference between their leader counts.
+	slack, slackLeaders int
 }
 
 // visitedRange is a range in a pass, together with its leader's report.
@@ -47,7 +50,7 @@ type host struct {
 	id          base.NodeID
 	instance    base.InstanceID
 	at          base.Locality
-	around      []base.Locality // the localities that contain at
+	around      []base.Locality // the localities that enclose the node's own locality
 	alive       bool
 	leaveReason string // why its replicas should be replaced; empty if they should not
 	mayLead     bool   // it is eligible to receive range leadership
@@ -141,8 +144,9 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 }
 
 // NextTimeout returns the earliest time at which another node would count as dead if no more
-// heartbeats arrived. Node leases expire at the same times, whether they were granted with a node's
-// last heartbeat or by the previous placement leader.
+// heartbeats arrived. Lease expiry needs no separate timeout, because a node's lease expires at the
+// same time as the node starts to count as dead. This also holds for leases that the previous
+// placement leader granted.
 func (p *Pass) NextTimeout() clock.Mono {
 	next := p.now.Add(p.DeadAfter) + 1
 	for _, n := range p.Nodes {
@@ -156,8 +160,8 @@ func (p *Pass) NextTimeout() clock.Mono {
 	return next
 }
 
-// countTransfers counts recently requested leadership transfers as if they had completed, and
-// forgets older ones.
+// countTransfers counts recently requested leadership transfers as if they had completed. It
+// forgets requests that are older than transferInterval.
 func (p *Pass) countTransfers() {
 	for id, m := range p.Moved {
 		d := p.Catalogue.Range(id)
@@ -198,7 +202,8 @@ func (p *Pass) leaveReason(d *base.RangeDescriptor, r base.ReplicaDescriptor) st
 }
 
 // wanted returns the target number of voters for a range (R6). The default target rises as nodes
-// join, but a range that has three replicas does not drop below three when nodes leave.
+// join. Once a range has three replicas, its default target stays at three or more even if nodes
+// leave.
 func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	switch t, k := p.Catalogue.Topic(d.Topic), p.Catalogue.Keyspace(d.Keyspace); {
 	case d.Target > 0:
@@ -215,9 +220,9 @@ func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	return catalogue.DefaultReplicas(p.stayingNodes)
 }
 
-// accepts reports whether a node may get a new replica of a range. The placement constraint must
-// allow the node, and the node must hold no replica of the range, not even a removed one that it
-// has yet to destroy.
+// accepts reports whether a node may get a new replica of a range. The node must satisfy the
+// range's placement constraint, and must hold no replica of the range. A removed replica that the
+// node has not destroyed yet also disqualifies the node.
 func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
 	return !member && !p.Nodes[h.id].holds[d.Range] && h.at.In(p.domains(d).In)

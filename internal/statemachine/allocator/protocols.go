@@ -14,11 +14,12 @@ import (
 )
 
 // A range switches between Raft and chain replication in two steps (C7). First, once all replicas
-// have caught up, the leader seals the log with a final entry. Then placement writes a record that
-// lists the replicas that have reached the seal, and those replicas continue under the new
-// protocol.
+// have caught up, the leader appends a final log entry, called the seal. Then the placement service
+// writes a record that lists the replicas that have reached the seal. Those replicas continue under
+// the new protocol.
 
-// Ending asks the leader of a range to seal its log, so that the range can change its protocol.
+// Ending asks the leader of a range to end its log with a final entry (the seal), so that the range
+// can change its replication protocol.
 type Ending struct {
 	Range base.RangeID
 	To    base.NodeID // the leader's node
@@ -34,15 +35,17 @@ type ProtocolChange struct {
 const (
 	// maxProtocolChanges is the maximum number of ranges that change their protocol concurrently.
 	maxProtocolChanges = 2
-	// sealTimeout is how long a range waits for replicas that have not reached the seal. After
-	// that, they are dropped and replaced.
+	// sealTimeout is how long a protocol switch waits for replicas that have not reached the seal,
+	// the last entry of the old protocol's log. After the timeout, those replicas are dropped and
+	// replaced.
 	sealTimeout = 3 * time.Second
-	// majoritySealTimeout applies instead of sealTimeout until a majority of the replicas has
-	// reached the seal.
+	// majoritySealTimeout is the longer timeout that replaces sealTimeout while only half of the
+	// replicas or fewer have reached the end of the old protocol's log.
 	majoritySealTimeout = time.Minute
 )
 
-// next returns the protocol that a range is switching to, or 0 if no member reports a sealed log.
+// next returns the protocol that a range is switching to. It returns 0 until a member reports that
+// it has reached the end of the old protocol's log.
 func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	for _, r := range r.of(d.Range) {
 		if own, _ := d.ReplicaOn(r.node); r.Next != 0 && r.Next != d.Protocol && own.Replica == r.Replica.Replica &&
@@ -53,7 +56,8 @@ func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	return 0
 }
 
-// Endings returns the ranges whose logs should be sealed now, and records them in Passing.
+// Endings returns the ranges that should start a protocol switch now by sealing (ending) their
+// logs. It also records these ranges in p.Switching.
 func (p *Pass) Endings() (list []Ending) {
 	if !p.Complete(p.now) {
 		return nil
@@ -81,7 +85,7 @@ func (p *Pass) Endings() (list []Ending) {
 }
 
 // switchBlocker returns the reason why a range cannot change its protocol now, or "" if it can. All
-// replicas must have caught up, so that none is left behind.
+// replicas must have caught up first, because the switch would drop a lagging replica.
 func (p *Pass) switchBlocker(d *base.RangeDescriptor) string {
 	leader := p.visit(d, p.now).leader
 	if leader.node == 0 || leader.SpanEpoch != d.SpanEpoch || leader.ConfigEpoch != d.ConfigEpoch {
@@ -118,9 +122,10 @@ func (p *Pass) absentReplica(d *base.RangeDescriptor) string {
 	return ""
 }
 
-// MayChangeProtocol returns an error if the ranges whose catalogue records lie in a span should not
-// change their protocol now. The argument from is the protocol in their current policy. A switch
-// that is already in progress can always be reversed.
+// MayChangeProtocol returns an error if a set of ranges should not change their protocol now. The
+// argument records is the span of their catalogue records, and from is the protocol in their
+// current policy. It returns nil if a switch is already in progress, so that a user can always
+// reverse that switch.
 func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err error) {
 	for d := range p.Catalogue.Ranges.In(records) {
 		if d.Protocol != from || p.reports.next(d) != 0 {
@@ -135,7 +140,8 @@ func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err err
 	return err
 }
 
-// ProtocolChanges returns the next step for each range whose log is sealed.
+// ProtocolChanges returns the next step for each range that has sealed (ended) its log in order to
+// switch protocols.
 func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
@@ -144,7 +150,7 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 		if p.reports.next(s.RangeDescriptor) == base.NoProtocol {
 			continue
 		}
-		if _, known := p.Switching[s.Range]; !known { // a previous placement leader sealed the log
+		if _, known := p.Switching[s.Range]; !known { // the previous placement leader started this switch
 			p.Switching[s.Range] = ProtocolChange{p.now, s.ConfigEpoch}
 		}
 		c := p.chain(s)
@@ -159,13 +165,14 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	return steps
 }
 
-// protocolSwitch decides the record with which a sealed range continues under the protocol to.
-// Every replica in that record has reached the seal, so it has all data. The record's epoch is
-// higher than every epoch and term that the replicas report. Until the seal timeout expires, the
-// decision is to wait for reachable replicas that lag behind.
+// protocolSwitch decides the record with which a range continues under its new protocol. The record
+// lists only replicas that have reached the seal (the last entry of the old protocol's log), so
+// they have all data. The record's epoch is higher than every epoch and term that the replicas
+// report. If a reachable replica lags behind, the decision is to wait for it until the seal timeout
+// expires.
 func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d Decision) {
 	patient := waited < sealTimeout || waited < majoritySealTimeout && c.reached(to) <= len(c.Members)/2
-	if len(c.Orphans) > 0 { // only chains can keep orphans
+	if len(c.Orphans) > 0 { // a Raft configuration cannot hold orphaned replicas
 		return Decision{
 			Waits: c.Orphans[0].Node,
 			Reason: fmt.Sprintf(
@@ -184,7 +191,9 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 			case m.reporting() && patient:
 				if from == base.ProtocolChain {
 					if d := repairs.first(c); d.Reason != "" {
-						return d // the replica learns that the seal is committed only through a working chain
+						// Repair the chain first. The lagging replica needs a working chain to
+						// learn that the old log's last entry is committed.
+						return d
 					}
 				}
 				return Decision{
@@ -238,7 +247,8 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 	return d
 }
 
-// reached returns the number of reporting replicas that have reached the seal.
+// reached returns the number of reporting replicas that have reached the end of the old protocol's
+// log.
 func (c *Chain) reached(to base.Protocol) (n int) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.reporting() && m.Report.Next == to {
@@ -248,10 +258,12 @@ func (c *Chain) reached(to base.Protocol) (n int) {
 	return n
 }
 
-// nextMembers returns the members of a range under its new protocol. The replicas in there are
-// reachable and those in away are not, but all have reached the seal. A chain keeps the unreachable
-// ones in the role out, so that they can rejoin later. Raft keeps them as voters, unless they make
-// up half of the replicas or more.
+// nextMembers returns the members of a range under its new protocol. The first list (there) holds
+// the reachable replicas, and the second list (away) the unreachable replicas. All of them have the
+// complete log of the old protocol.
+//
+// A chain gives the unreachable replicas the role `out`, so that they can rejoin later. Raft keeps
+// them as voters if they are a minority, and drops them otherwise.
 func nextMembers(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	here, others := base.RoleVoter, base.RoleVoter
 	if to == base.ProtocolChain {

@@ -13,17 +13,19 @@ import (
 // to the node's heartbeat.
 type Review struct {
 	Remove []Replica // replicas that no range needs any more
-	// Create lists new ranges whose initial replica is missing on the node, and chain records that
-	// the node's replicas have not installed.
+	// Create lists the descriptors from which the node must create or update a replica. These
+	// belong to new ranges whose initial replica is missing on the node, and to chains whose latest
+	// record the node has not installed.
 	Create   []base.RangeDescriptor
-	Describe []base.RangeID // ranges whose descriptors placement needs, because the catalogue is stale
-	// Except lists the ranges that the node's lease must not cover. Their replicas on this node are
-	// active in an epoch other than the catalogue's, so the chain may have continued without them.
+	Describe []base.RangeID // ranges whose descriptors the node must send, because the catalogue is stale
+	// Except lists the ranges that the node's read lease must not cover. The node's replica of each
+	// is active in a different epoch than the catalogue shows, so the chain may have continued
+	// without that replica.
 	Except []base.RangeID
 }
 
-// Review compares a node's reported replicas with the catalogue, for the ranges in which the two
-// may differ.
+// Review compares a node's reported replicas with the catalogue. It checks only the ranges that
+// have been marked as possibly different.
 func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 	node := v.Nodes[from]
 	for _, id := range slices.Sorted(maps.Keys(node.needsReview)) {
@@ -32,8 +34,8 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		if d != nil {
 			own, _ = d.ReplicaOn(from)
 		}
-		// A replica that has reached the seal of its log waits for the new protocol's record, like
-		// a chain replica.
+		// A replica that has reached the end of its old protocol's log needs the new protocol's
+		// record. It receives that record in the same way as a chain replica.
 		chain := d != nil && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
 		except := held.Active &&
 			(own.Replica != held.Replica || d.Protocol != base.ProtocolChain || d.ConfigEpoch != held.ConfigEpoch)
@@ -43,17 +45,17 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		switch {
 		case holds && (v.Catalogue.Dropped.Get(catalogue.DroppedKey(id)) != nil || v.Former(held, now)):
 			r.Remove = append(r.Remove, held)
-		// A range unknown to the catalogue is described even by a follower. If it was split from a
-		// range of a deleted topic, it may be unable to elect a leader, because the other replicas
-		// were destroyed before they applied the split.
+		// If the catalogue does not know the range, request the descriptor even from a follower,
+		// because the range may never elect a leader. This happens if it was split from a range of
+		// a deleted topic, and the other replicas were destroyed before they applied the split.
 		case holds && d == nil, held.IsLeader && (held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch):
 			r.Describe = append(r.Describe, id)
 		// Only the initial replicas are created this way. After a membership change the range has a
 		// leader, which sends a new replica its state.
 		case !holds && own.Replica != 0 && d.ConfigEpoch == 1 && !v.Lost(own):
 			r.Create = append(r.Create, *d)
-		// A chain replica follows the record: an existing one installs it, and a missing one is
-		// created empty.
+		// Send the chain's record to the node. An existing replica installs the record, and a
+		// missing replica is created empty.
 		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch:
 			r.Create = append(r.Create, *d)
 		case !except && own.Replica == held.Replica || !holds:

@@ -27,8 +27,8 @@ type Setting struct {
 	Meaning string
 }
 
-// MinDownAfter is the lowest allowed DownAfter. It is longer than a node restart, and than the time
-// that placement needs to receive reports from all nodes.
+// MinDownAfter is the lowest allowed value of DownAfter. It leaves enough time for a node to
+// restart, and for the placement service to receive reports from all nodes.
 const MinDownAfter = 10 * time.Second
 
 var settings = []struct {

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// SplitBytes returns the size in bytes above which a range is split automatically, or 0 if it never
-// is.
+// SplitBytes returns the size in bytes above which a range is split automatically, or 0 if
+// automatic splitting is disabled for the range.
 func (v *View) SplitBytes(d *base.RangeDescriptor) uint64 {
 	if d.Topic != 0 {
 		return v.Split

@@ -8,15 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Rebalancing minimizes the sum of the squares of the nodes' replica counts. Moving a replica from
-// a node with a replicas to one with b changes the sum by 2(b-a+1). The allocator only makes
+// Rebalancing minimizes the sum of the squares of the nodes' replica counts. If the source node has
+// x replicas and the target has y, a move changes the sum by 2(y-x+1). The allocator only makes
 // balancing moves that lower the sum, so it converges after a finite number of moves. Moves in
 // progress are counted as complete. A move that improves failure-domain diversity is made
 // regardless of the counts.
 
-// spread starts a rebalancing move, if one is worthwhile. It returns the range's members plus a
-// learner on a better node, and the reason. Later passes find that learner and let it replace a
-// voter.
+// spread starts a rebalancing move if one is worthwhile. It returns the range's members plus a new
+// learner on a better node, and the reason for the move. A later pass promotes that learner and
+// removes one voter.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
 	if len(p.spares) == 0 || p.NoRebalance || p.stayingNodes < 3 {
 		return nil, ""
@@ -53,9 +53,9 @@ func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 }
 
 // countMove counts a move in progress as complete, by subtracting the departing replica from its
-// node's count. A move requested by a user has a catalogue record. A rebalancing move has none, and
-// is recognized by a surplus learner. That learner will replace a voter if this improves diversity
-// or balance.
+// node's count. A move that a user requested is found through its catalogue record. A rebalancing
+// move has no record, and is recognized by an extra learner in the range. That learner will replace
+// a voter if the replacement improves diversity or balance.
 func (p *Pass) countMove(d *base.RangeDescriptor) {
 	if m, ordered := p.moves[d.Range]; ordered {
 		if _, member := d.ReplicaOn(m.From); member && p.hosts[m.From] != nil {

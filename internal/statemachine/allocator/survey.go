@@ -20,7 +20,7 @@ type Survey struct {
 	LostOn          []base.NodeID
 	Waiting         RangeSample // chains with no reachable serving replica
 	LostChains      RangeSample // chains whose serving replicas are all permanently lost
-	Orphaned        RangeSample // chains that have orphaned replicas from a recovery
+	Orphaned        RangeSample // chains that still have replicas left out by a recovery
 
 	Sums []Sum
 	Next []byte // catalogue key at which the next page starts; nil on the last page
@@ -49,7 +49,7 @@ type Sum struct {
 	Ranges   uint32
 	Bytes    uint64
 	Old      uint64 // bytes of superseded MVCC versions
-	Left     uint32 // ranges that have yet to switch to the protocol of their policy
+	Left     uint32 // ranges that do not yet use the replication protocol that their policy specifies
 }
 
 // Add merges the next page of a survey into s.
@@ -87,7 +87,7 @@ func (s *Survey) sum(more Sum) {
 	s.Sums = append(s.Sums, more)
 }
 
-// Of returns the totals of a keyspace or topic. The other ID must be 0.
+// Of returns the totals of keyspace k or of topic t. One of the two IDs must be 0.
 func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 	i := slices.IndexFunc(s.Sums, func(sum Sum) bool { return sum.Keyspace == k && sum.Topic == t })
 	if i < 0 {
@@ -108,7 +108,7 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 				continue
 			}
 			all++
-			// instance 0: the replica was never created
+			// An instance ID of 0 means that the replica was never created, so it is not lost.
 			if now, known := instance(r.Node); known && now != r.Instance && r.Instance != 0 {
 				lost++
 				s.lostOn(r.Node)
@@ -180,8 +180,8 @@ func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 	}
 }
 
-// underReplicated reports whether a range has fewer voters than its target. normal is the target if
-// neither the range nor its policy sets one.
+// underReplicated reports whether a range has fewer voters than its target. The argument normal is
+// the default target, used if neither the range nor its policy sets a replica count.
 func (v *View) underReplicated(d *base.RangeDescriptor, normal int) bool {
 	if d.Target > 0 {
 		normal = int(d.Target)

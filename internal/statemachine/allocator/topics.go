@@ -17,15 +17,16 @@ type Hosts struct {
 	Replicas int
 }
 
-// Complete reports whether all nodes have reported in this term or have had time to. Until then,
-// placement cannot know which nodes are alive.
+// Complete reports whether the view shows reliably which nodes are alive. That is the case once all
+// nodes have reported in this term, or once the term has lasted longer than DeadAfter.
 func (v *View) Complete(now clock.Mono) bool {
 	return len(v.alive(now)) >= v.Catalogue.Nodes.Len() || now.Sub(v.Since) > v.DeadAfter
 }
 
-// Hosts chooses the nodes for a topic or keyspace with the given replica count (0 for the default)
-// and domains. It prefers live nodes. If the default count needs more, it adds dead nodes, which
-// create their replicas when they return (R6).
+// Hosts chooses the nodes for a topic or keyspace with the given replica count and locality
+// constraints. A count of 0 selects the default. Hosts prefers live nodes. If there are too few
+// live nodes for the default count, it also uses dead nodes, which create their replicas when they
+// return (R6).
 func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (Hosts, error) {
 	all := slices.DeleteFunc(v.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
 		return v.drain(d.Node) != nil || d.Peer == ""
@@ -56,8 +57,8 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 			len(alive), len(all), n).WithRemedy("restart the nodes that are down")
 	}
 	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)
-	// Interleave the failure domains, so that ranges that start at different offsets in the list
-	// load the nodes evenly.
+	// Order the nodes so that neighbours in the list are in different failure domains. Each range
+	// starts picking nodes at a different offset in the list, so the load is spread evenly.
 	nodes, _ := farthest(alive, len(alive))
 	return Hosts{nodes, n}, nil
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// saving tracks which part of the log and which epoch the host has persisted or is persisting.
+// saving tracks the host's progress in persisting the log and the epoch.
 type saving struct {
 	inFlight       []save // saves that have not completed, oldest first
 	submitted      uint64 // the log has been passed to the host up to this index
@@ -20,13 +20,13 @@ type saving struct {
 
 // save describes the part of one Ready that the host is persisting.
 type save struct {
-	end   uint64 // the last index that it covers; lowered if the log is truncated meanwhile
+	end   uint64 // the last index in the save; lowered if the log is truncated during the save
 	epoch uint64
 	begun clock.Mono
 }
 
-// diskStalledSince returns the start time of the oldest in-flight save if it has taken probeTicks
-// or longer, and 0 otherwise.
+// diskStalledSince returns the start time of the oldest in-flight save if that save has taken at
+// least probeTicks ticks. Otherwise it returns 0.
 func (m *Machine) diskStalledSince() clock.Mono {
 	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick {
 		return s.inFlight[0].begun
@@ -46,7 +46,7 @@ func (s *saving) truncate(i uint64) {
 // applied tracks how far the range's state machine has applied the log.
 type applied struct {
 	mark    base.LogMark
-	config  replication.Configuration // from the latest configuration entry up to mark
+	config  replication.Configuration // the configuration in the latest applied configuration entry
 	configs []configuration           // configurations passed to the host but not applied yet
 }
 
@@ -102,8 +102,8 @@ func (m *Machine) effective() bool { return m.state.config.Epoch >= m.epoch }
 // head's log.
 func (m *Machine) durable() uint64 { return m.durableAfter(m.saving.saved) }
 
-// durableAfter returns the value that durable will have once this replica has persisted its log up
-// to saved.
+// durableAfter predicts the result of m.durable() for the time when this replica has persisted its
+// log up to the given index.
 func (m *Machine) durableAfter(saved uint64) uint64 {
 	p := &m.place
 	if saved = min(saved, p.verified); p.isHead() {
@@ -112,8 +112,8 @@ func (m *Machine) durableAfter(saved uint64) uint64 {
 	return min(saved, p.upstreamSaved)
 }
 
-// advance raises the commit index at the tail, which decides it, and at a syncing replica, which
-// learns it from the tail.
+// advance raises the commit index of a tail or a syncing replica. The tail commits the entries that
+// the whole write path has persisted. A syncing replica adopts the tail's commit index.
 func (m *Machine) advance() {
 	p := &m.place
 	switch {

@@ -7,15 +7,17 @@ import (
 )
 
 // entries is the replica's log. The newest entries stay in memory until they are both saved and
-// committed. Older ones are read from the host's log store.
+// committed. Older entries are read from the host's log store.
 type entries struct {
-	stored   replication.Log
-	list     []base.Entry // entries from index first on; never overwritten, because callers may hold slices
+	stored replication.Log
+	// list holds the in-memory entries, starting at the index in the field first. Its elements are
+	// never overwritten, because callers may hold slices of it.
+	list     []base.Entry
 	first    uint64
 	bytes    int          // memory used by list
 	appended sizes        // statistics of the entries appended since the replica started
 	last     base.LogMark // the last entry of the log
-	start    base.LogMark // the mark of the latest snapshot; the log begins after it
+	start    base.LogMark // the last entry included in the latest snapshot; the log begins after it
 	broken   func(kind fault.Kind, format string, v ...any)
 }
 
@@ -67,8 +69,8 @@ func (l *entries) has(mark base.LogMark) bool {
 	return ok && t == mark.Term
 }
 
-// read returns consecutive entries in (after, upTo]: at least one, and otherwise no more than
-// maxBytes of them. The caller must not change them.
+// read returns a prefix of the entries in (after, upTo], with a total size of at most maxBytes. The
+// first entry is returned even if it is larger. The caller must not modify the entries.
 func (l *entries) read(after, upTo uint64, maxBytes int) []base.Entry {
 	if after+1 < l.first {
 		list, err := l.stored.Entries(after+1, min(upTo+1, l.first), maxBytes)
@@ -128,7 +130,8 @@ func (l *entries) release(i uint64) {
 	}
 }
 
-// reset discards the log and restarts it after a snapshot at mark.
+// reset discards the log after a snapshot. The new log starts after the snapshot's last entry,
+// which is given by mark.
 func (l *entries) reset(mark base.LogMark) {
 	l.list, l.first, l.bytes, l.last, l.start = nil, mark.Index+1, 0, mark, mark
 }

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// place holds all of a replica's state for one epoch: its position in the chain and its progress
-// with its neighbours. Installing a configuration record replaces it.
+// place holds all of a replica's state for one epoch: its position in the chain and its replication
+// progress with its neighbours. Each newly installed configuration record starts a new place.
 type place struct {
 	self        base.ReplicaID
 	config      replication.Configuration
@@ -21,28 +21,34 @@ type place struct {
 	upstreamSaved uint64 // all predecessors have persisted the log up to this index
 	tailCommit    uint64 // the tail's commit index; used by syncing replicas
 
-	matched    bool       // an append has matched the log, so verified is valid; always true at the head
-	helloSince clock.Mono // since when a hello has been waiting for an append; 0 if none is
-	// invited is set once the predecessor has sent an invitation. The predecessor repeats the
-	// invitation until it receives a hello.
+	// matched is true once an append has matched the local log, which makes the field verified
+	// valid. It is always true at the head.
+	matched    bool
+	helloSince clock.Mono // when the replica began requesting entries with hello messages; 0 if it is not waiting
+	// invited is set once the predecessor has asked this replica for a hello message. The
+	// predecessor repeats that request until it receives a hello.
 	invited bool
-	hello   bool // the next Ready must send a hello
+	hello   bool // the next Ready must send a hello message, which requests entries
 	reply   bool // the next Ready must send an acknowledgement
 	lastAck ackState
 
-	down, up    rounds
-	roundWanted bool // start a new round once the one in flight has returned
+	down, up rounds
+	// roundWanted requests a new confirmation round (see rounds.go) as soon as the round in flight
+	// has returned.
+	roundWanted bool
 
-	saved      bool // the epoch is durable
-	publishing bool // the host is publishing the status with the durable epoch in its current iteration
-	// publishedAt is a time by which the host had certainly published that status, or 0 if it has
-	// not yet. Only heartbeats sent after it are known to tell placement that this replica is
-	// active in the epoch.
+	saved bool // the epoch is durable
+	// publishing is set during the host iteration that first publishes a status with the durable
+	// epoch.
+	publishing bool
+	// publishedAt is a time by which the host had certainly published a status with the durable
+	// epoch, or 0 if it has not done so yet. Only heartbeats sent after this time are certain to
+	// report that this replica is active in the epoch.
 	publishedAt clock.Mono
 }
 
-// ackState is the content of an acknowledgement to the predecessor. A new one is sent when it
-// changes.
+// ackState is the content of an acknowledgement to the predecessor. The replica sends a new
+// acknowledgement whenever this content changes.
 type ackState struct {
 	verified uint64 // set only by a syncing replica
 	commit   uint64
@@ -102,8 +108,8 @@ func (m *Machine) install(c replication.Configuration) {
 		p.requestAppend(m.now)
 		return
 	}
-	// A term has a single head, and does not survive that head's restart. This guarantees that no
-	// two different entries have the same index and term.
+	// Each term has a single head, and a head that restarts may not continue its term. This
+	// guarantees that no two different entries have the same index and term.
 	if c.Term != c.Epoch && !continues {
 		p.active = false
 		return
@@ -114,7 +120,7 @@ func (m *Machine) install(c replication.Configuration) {
 	}
 }
 
-// fence stops this replica from participating in epoch and all earlier epochs.
+// fence stops this replica from participating in the given epoch and in all earlier epochs.
 func (m *Machine) fence(epoch uint64) {
 	if epoch < m.epoch || epoch >= limit {
 		return
@@ -124,8 +130,8 @@ func (m *Machine) fence(epoch uint64) {
 	m.epoch = epoch
 }
 
-// requestAppend sends a hello to the predecessor, and repeats it on every tick until an append
-// arrives.
+// requestAppend asks the predecessor for entries by sending a hello message. The hello is repeated
+// on every tick until an append arrives.
 func (p *place) requestAppend(now clock.Mono) {
 	if p.predecessor.Replica != 0 && p.helloSince == 0 {
 		p.helloSince, p.hello = now, true

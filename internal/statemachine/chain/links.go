@@ -13,8 +13,9 @@ import (
 type link struct {
 	to base.ReplicaDescriptor
 
-	// greeted is set once the neighbour has sent a hello. end is the last entry of its log, and
-	// from is its commit index.
+	// greeted is set once the neighbour has requested entries with a hello message. The fields end
+	// and from hold the last log entry and the commit index that the neighbour reported in that
+	// message.
 	greeted bool
 	end     base.LogMark
 	from    uint64
@@ -27,11 +28,11 @@ type link struct {
 	commit   uint64 // the neighbour's commit index
 	lastSent body   // the body of the last message sent to it
 
-	invited      bool       // an invitation was sent recently, or none is needed
+	invited      bool       // the neighbour was recently asked for a hello, or does not need to be asked
 	probe        bool       // the next message must request a reply
 	ticks        int        // ticks since its last response or the last probe
 	waitingSince clock.Mono // since when a response has been outstanding; 0 if none is
-	stranded     bool       // it needs entries that this replica has already truncated
+	stranded     bool       // the neighbour needs entries that this replica has already truncated
 
 	sending          bool // a snapshot is being sent to it
 	snapshotCooldown int  // ticks until another snapshot may be sent
@@ -44,7 +45,7 @@ type flight struct {
 }
 
 // snapshotInstallTicks is how long a neighbour has to install a received snapshot before another
-// one may be sent.
+// snapshot may be sent to it.
 const snapshotInstallTicks = 20
 
 // probeTicks is the number of ticks without a response after which a neighbour is probed.
@@ -52,8 +53,8 @@ const probeTicks = 2
 
 func (l *link) syncs() bool { return l.to.Role == base.RoleSyncing }
 
-// greet restarts a link after a hello. end is the last entry of the neighbour's log, and from is
-// its commit index.
+// greet resets a link after the neighbour has sent a hello message. The argument end is the last
+// entry of the neighbour's log, and from is the neighbour's commit index.
 func (l *link) greet(end base.LogMark, from uint64) {
 	was := *l
 	*l = link{
@@ -71,8 +72,9 @@ func (l *link) greet(end base.LogMark, from uint64) {
 }
 
 // begin determines the index from which to send the log to a neighbour, and reports whether sending
-// can proceed. It waits until this replica has verified everything that the neighbour knows to be
-// committed. If the log no longer reaches back far enough, a syncing neighbour gets a snapshot.
+// can proceed. Sending must wait until this replica's log is known to match the head's up to the
+// neighbour's commit index. If a syncing neighbour needs entries that were already truncated, it
+// gets a snapshot instead.
 func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	p := &m.place
 	if l.begun && l.next >= m.log.before() {
@@ -86,7 +88,7 @@ func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	}
 	next := l.from
 	if l.end.Index <= p.verified && m.log.has(l.end) {
-		next = l.end.Index // its log is a prefix of ours, so no entry needs to be resent
+		next = l.end.Index // the neighbour's log is a prefix of this log, so nothing is resent
 	}
 	if next < m.log.before() {
 		l.stranded = !l.syncs()
@@ -132,8 +134,8 @@ func (m *Machine) feed(l *link, out *replication.Ready) {
 	}
 }
 
-// emptyAppend returns an append without entries. Its Prev tells the neighbour that the log has been
-// sent up to l.next, so that it can detect a gap.
+// emptyAppend returns an append message without entries. Its Prev field shows that the log has been
+// sent up to l.next, so that the neighbour can detect missing entries.
 func (m *Machine) emptyAppend(l *link, content *body) replication.Outgoing {
 	msg := m.message(l.to, content)
 	msg.Message.Prev = m.log.mark(l.next)
@@ -150,7 +152,9 @@ func (l *link) hasUpdate(content *body) bool {
 
 // noteSent records that content was sent to the neighbour.
 func (l *link) noteSent(content *body) {
-	saved := max(l.lastSent.saved, content.saved) // announce may already have queued a higher index to follow a save
+	// Keep the higher index. Machine.announce may already have queued a message with a higher
+	// index, to be sent after a save.
+	saved := max(l.lastSent.saved, content.saved)
 	l.lastSent, l.probe = *content, false
 	l.lastSent.saved = saved
 }
@@ -181,7 +185,9 @@ func (l *link) responseDue(commit uint64) bool {
 	switch {
 	case !l.begun:
 		return !l.greeted || l.stranded
-	case l.acked < l.next: // even if everything is committed, because the window may be full
+	// An acknowledgement is due even if all entries are committed, because the flow-control window
+	// may be full.
+	case l.acked < l.next:
 		return true
 	case l.syncs():
 		return l.commit < commit
@@ -222,7 +228,8 @@ func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	}
 }
 
-// tick retransmits hellos, probes and rounds that may have been lost.
+// tick retransmits the messages that may have been lost: hellos (requests for entries), probes and
+// confirmation rounds.
 func (m *Machine) tick() {
 	p := &m.place
 	m.pending = m.pending || m.diskStalledSince() != 0 // so that the host publishes the disk stall
@@ -241,7 +248,7 @@ func (m *Machine) tick() {
 	}
 }
 
-// quiescent reports whether nothing is outstanding that a tick would retransmit.
+// quiescent reports whether a tick would have nothing to retransmit.
 func (p *place) quiescent(commit uint64) bool {
 	own, echo := p.ownRound()
 	return p.saved && p.helloSince == 0 && (own == nil || *own <= echo) &&
@@ -257,9 +264,10 @@ func (p *place) keep() uint64 {
 	return p.links[0].acked + 1
 }
 
-// waitsFor returns the neighbour whose response this replica is waiting for, and since when. A
-// replica with a stalled disk returns itself: it still responds to messages, so no neighbour would
-// report it.
+// waitsFor returns the neighbour whose response this replica is waiting for, and when the wait
+// began. If this replica's disk is stalled, waitsFor returns the replica's own ID. The replica must
+// report that stall itself, because it still responds to messages and so looks healthy to its
+// neighbours.
 func (m *Machine) waitsFor() (base.ReplicaID, clock.Mono) {
 	p := &m.place
 	if since := m.diskStalledSince(); since != 0 {

@@ -3,9 +3,10 @@
 // that all members have persisted.
 //
 // The package implements one replica as a deterministic state machine without I/O. It tracks the
-// order of the members, the progress of its neighbours, and the rounds that confirm head and tail.
-// Placement decides the membership. The host interprets entries, stores the log and transports
-// messages.
+// order of the members and the progress of the replica's neighbours. It also runs the message
+// rounds by which the head and the tail confirm that they still have their roles. The placement
+// service decides the membership. The caller, called the host, interprets entries, stores the log
+// and transports messages.
 //
 // A Machine is not safe for concurrent use.
 package chain
@@ -24,7 +25,7 @@ type Machine struct {
 	now  clock.Mono
 	log  entries
 
-	epoch     uint64 // the epoch of the latest installed record or fence
+	epoch     uint64 // the epoch of the latest installed configuration or fence request
 	place     place  // the replica's state in that epoch
 	termStart uint64 // at the head, the index of the term's first entry
 
@@ -39,8 +40,9 @@ type Machine struct {
 }
 
 // New returns the Machine for a replica, initialized from its persisted state. The replica stays
-// inactive until it receives a configuration with a higher epoch, because it cannot know what it
-// did in the current epoch before it restarted.
+// inactive until it receives a configuration with a higher epoch than the persisted epoch. It
+// cannot resume the persisted epoch, because it does not know what it did in that epoch before the
+// restart.
 func New(o Options) (*Machine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -61,9 +63,10 @@ func New(o Options) (*Machine, error) {
 		saving: saving{submitted: last, saved: last, epoch: o.HardState.Term, submittedEpoch: o.HardState.Term},
 		state:  applied{mark: base.LogMark{Index: o.Applied, Term: appliedTerm}, config: o.Config},
 	}
-	// A new log is persisted with the epoch that precedes its first one. A restarted replica may
-	// already have been entering that first epoch, so it treats the epoch as used. A range created
-	// by a split or from a snapshot has nothing persisted yet.
+	// A new log is created with a persisted epoch one below its first real epoch. If the replica
+	// has restarted in that state, it may have been entering the first epoch, so it treats that
+	// epoch as already used. This does not affect a range created by a split or from a snapshot,
+	// which has nothing persisted yet.
 	if o.Restarted && o.HardState.Term+1 == o.Config.Epoch {
 		m.epoch = o.Config.Epoch
 	}

@@ -14,7 +14,7 @@ type kind byte
 const (
 	// Sent toward the tail, and from the tail to syncing replicas:
 	kindAppend   kind = 1 // the entries that follow Prev, and the sender's progress
-	kindInvite   kind = 2 // the sender has entered the epoch and requests a hello
+	kindInvite   kind = 2 // the sender has entered the epoch and asks the receiver to send kindHello
 	kindSnapshot kind = 3 // describes a snapshot whose files were transferred separately
 	// Sent toward the head:
 	kindHello kind = 4 // requests entries; Prev is the last entry of the sender's log
@@ -25,20 +25,22 @@ const (
 type body struct {
 	kind  kind
 	reply bool // the receiver must acknowledge even if its state has not changed
-	// saved is, in an append, the index up to which every replica from the head to the sender has
-	// persisted the log.
+	// saved is set only in an append. Every replica from the head to the sender has persisted the
+	// log up to this index.
 	saved  uint64
 	commit uint64 // the sender's commit index
 	rounds
 }
 
-// rounds carries the round trips by which head and tail confirm their roles. Messages toward the
-// tail carry the head's latest round and the echo of the tail's. Messages toward the head carry the
-// tail's latest round and the echo of the head's. A round is identified by the time at which it was
-// started.
+// rounds carries the state of the confirmation rounds. In a round, the head or the tail confirms
+// its role by sending a timestamp to the other end of the chain, which echoes it back. The
+// timestamp is the start time of the round, and identifies the round.
+//
+// A message toward the tail carries the head's latest round and the echo of the tail's round. A
+// message toward the head carries the tail's latest round and the echo of the head's round.
 type rounds struct{ round, echo clock.Mono }
 
-// merge raises round and echo to the values in by, and reports whether either changed.
+// merge raises r.round and r.echo to the values in the argument, and reports whether r changed.
 func (r *rounds) merge(by rounds) bool {
 	was := *r
 	r.round, r.echo = max(r.round, by.round), max(r.echo, by.echo)

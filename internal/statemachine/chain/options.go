@@ -12,10 +12,10 @@ import (
 type Options struct {
 	replication.Start
 
-	MaxMessageBytes     int // limit on the entries in one message or one batch to apply; 0 means 1 MiB
+	MaxMessageBytes     int // limit on entry bytes per message and per batch to apply; 0 means 1 MiB
 	MaxInflightMessages int // limit on unacknowledged messages to one neighbour; 0 means 256
 	MaxInflightBytes    int // limit on unacknowledged bytes to one neighbour; 0 means 16 MiB
-	MaxUncommittedBytes int // limit on uncommitted entries at the head; 0 means 64 MiB
+	MaxUncommittedBytes int // limit on the bytes of uncommitted entries at the head; 0 means 64 MiB
 }
 
 const limit = replication.Limit

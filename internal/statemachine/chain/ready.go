@@ -9,9 +9,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// notePublished tracks when the host has published a status with the replica's durable epoch. The
-// host publishes at the end of the iteration in which the save completes, so only a later iteration
-// can be sure of it. notePublished returns true if it needs that further iteration.
+// notePublished sets p.publishedAt once the host has certainly published a status with the
+// replica's durable epoch. The host publishes the status at the end of the iteration in which the
+// epoch becomes durable. The time can therefore be recorded only in a later iteration.
+// notePublished returns true to request that extra iteration.
 func (p *place) notePublished(now clock.Mono) bool {
 	switch {
 	case !p.saved || p.publishedAt != 0:
@@ -46,7 +47,7 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	return out, out.Save || len(out.Early)+len(out.Committed) > 0
 }
 
-// save adds any unsaved snapshot, entries and epoch to out.
+// save adds the snapshot, entries and epoch that still have to be persisted to the Ready.
 func (m *Machine) save(out *replication.Ready) {
 	s := &m.saving
 	if m.snapshot == nil && s.submitted == m.log.last.Index && s.submittedEpoch == m.epoch {
@@ -66,8 +67,8 @@ func (m *Machine) save(out *replication.Ready) {
 	s.inFlight = append(s.inFlight, save{end: s.submitted, epoch: m.epoch, begun: m.now})
 }
 
-// announce queues a message that tells the successor that the save in out is durable. The host
-// sends it as soon as the save completes.
+// announce queues a message that informs the successor that the entries in this Ready are durable.
+// The host sends the message as soon as it has saved those entries.
 func (m *Machine) announce(out *replication.Ready) {
 	p := &m.place
 	if !out.Save || len(p.links) == 0 {
@@ -83,7 +84,8 @@ func (m *Machine) announce(out *replication.Ready) {
 		&body{kind: kindAppend, saved: saved, commit: m.commit, rounds: p.down}))
 }
 
-// apply adds to out the next entries that are both committed and locally durable.
+// apply adds the next entries to apply to the Ready. An entry qualifies once it is both committed
+// and locally durable.
 func (m *Machine) apply(out *replication.Ready) {
 	end := min(m.commit, m.saving.saved)
 	if m.dispatched >= end {
@@ -98,7 +100,8 @@ func (m *Machine) apply(out *replication.Ready) {
 	m.pending = m.pending || m.dispatched < end
 }
 
-// replyUpstream adds to out any hello or acknowledgement that is due to the predecessor.
+// replyUpstream adds the pending messages for the predecessor to the Ready: a hello (a request for
+// entries), an acknowledgement, or both.
 func (m *Machine) replyUpstream(out *replication.Ready) {
 	p := &m.place
 	if p.predecessor.Replica == 0 {

@@ -6,24 +6,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A replica in an old epoch cannot tell that the chain has continued without it. Before the head or
-// tail serves a linearizable read, it must therefore confirm its role, either by its node's lease
-// or by a round. A round is a timestamp that passes through every member of the write path and
-// returns, like the heartbeat round of Raft's read index. Rounds are safe because members respond
-// only within their own epoch, and placement never evicts a replica that could still serve reads.
+// A replica in an old epoch cannot detect that the chain has continued without it. Before the head
+// or tail serves a linearizable read, it must therefore confirm its role, either by its node's
+// lease or by a round. A round is a timestamp that passes through every member of the write path
+// and returns, like the heartbeat round of Raft's read index.
+//
+// Rounds are safe for two reasons. Members respond only within their own epoch, and the placement
+// service never evicts a replica that could still serve reads.
 
-// Confirm reports whether this replica was certainly the head at some instant at or after since. It
-// relies on the node's lease, unless byRound is set, or on a completed round that started at or
-// after since. If the head has neither, Confirm starts a round and returns false. Call it again
+// Confirm reports whether this replica was certainly the head at some instant at or after the time
+// since. The evidence is either the node's lease or a completed confirmation round that started no
+// earlier than that time. If byRound is set, only a round counts.
+//
+// If the head has no such evidence yet, Confirm starts a round and returns false. Call it again
 // after the next Step.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.now = now
 	return m.place.isHead() && (!byRound && m.leased() || m.confirmed(since))
 }
 
-// Reads returns how this replica should serve a read of the newest versions that arrived at since.
-// The tail knows exactly which entries are committed. Another serving replica has every entry that
-// might be committed, so it can read keys that no unapplied entry touches.
+// Reads returns how this replica should serve a read of the newest versions. The argument since is
+// the time at which the read arrived.
+//
+// The tail knows exactly which entries are committed. Every other serving replica has all entries
+// that might be committed, so it can read the keys that no unapplied entry touches.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	m.now = now
 	p := &m.place
@@ -37,7 +43,7 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 		}
 		return replication.Reads{Way: replication.ReadElsewhere, Replica: p.tail}
 	case !m.effective():
-		return replication.Reads{Way: replication.ReadLater} // it may not yet know all commits of earlier epochs
+		return replication.Reads{Way: replication.ReadLater} // the tail may not know all commits of earlier epochs yet
 	case m.leased() || m.confirmed(since):
 		return replication.Reads{Way: replication.ReadHere, Index: m.commit}
 	}
@@ -51,14 +57,16 @@ func (m *Machine) leased() bool {
 	return after != 0 && sent > after && m.now < until
 }
 
-// leaseAfter returns the time after which a heartbeat must have been sent for the resulting lease
-// to cover this replica. It returns 0 if no lease does yet.
+// leaseAfter returns the time from which new node leases cover this replica. A lease covers the
+// replica only if the heartbeat that obtained it was sent after this time. The result is 0 if no
+// lease can cover the replica yet.
 func (p *place) leaseAfter() clock.Mono {
 	return p.publishedAt
 }
 
-// confirmed reports whether a round that this replica started at or after since has returned. If
-// not, it makes sure that such a round is in flight or will follow the current one.
+// confirmed reports whether this replica has completed a confirmation round that started at or
+// after the time since. If not, it starts a new round when needed, either now or after the round in
+// flight has returned.
 func (m *Machine) confirmed(since clock.Mono) bool {
 	p := &m.place
 	own, echo := p.ownRound()
@@ -66,7 +74,7 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	case !p.saved:
 		return false
 	case own == nil || echo >= since && echo > 0:
-		return true // the only member of the write path needs no confirmation
+		return true // a round has returned, or this replica is alone in the write path and needs none
 	case *own < since:
 		p.roundWanted = true
 		m.beginRound()
@@ -74,8 +82,9 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	return false
 }
 
-// ownRound returns the latest round that this replica started as head or tail, and the latest echo
-// that it received. own is nil if the replica is neither, or is alone in the write path.
+// ownRound returns the latest confirmation round that this replica started as head or tail, and the
+// latest echo that it received. The result own is nil if the replica starts no rounds, because it
+// is in the middle of the chain or alone in the write path.
 func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	switch {
 	case p.head == p.tail:
@@ -88,8 +97,8 @@ func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	return nil, 0
 }
 
-// beginRound starts a round if one is wanted, unless the previous round is still in flight and has
-// not timed out.
+// beginRound starts a confirmation round if one has been requested. It does nothing while the
+// previous round is in flight and has not timed out.
 func (m *Machine) beginRound() {
 	p := &m.place
 	own, echo := p.ownRound()

@@ -8,8 +8,8 @@ import (
 )
 
 // Step handles a message from another replica. It returns an error if the message belongs to
-// another epoch or could not have come from a correct replica. The Machine is unchanged in that
-// case.
+// another epoch or could not have come from a correct replica. A rejected message leaves the
+// Machine unchanged.
 func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	m.now = now
 	got := received{Message: &msg}
@@ -24,7 +24,8 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	case kindAppend:
 		return m.handleAppend(&got)
 	case kindInvite:
-		// the predecessor has just entered the epoch, or has truncated entries needed here
+		// The predecessor has just entered the epoch, or has truncated entries that this replica
+		// needs.
 		if !p.invited || p.helloSince == 0 {
 			p.invited, p.helloSince = true, m.now
 		}
@@ -45,8 +46,8 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 func (m *Machine) handleAppend(msg *received) error {
 	p := &m.place
 	end := msg.Prev.Index + uint64(len(msg.Entries))
-	// After a snapshot, the response to a hello may contain no new entries, and must still be
-	// accepted.
+	// Accept an append without new entries if this replica is waiting for a response to its hello
+	// message. That can happen after a snapshot.
 	if !p.matched || end > p.verified || p.helloSince != 0 && end == p.verified {
 		if !m.log.has(msg.Prev) || !p.matched && msg.Prev.Index < m.commit {
 			p.requestAppend(m.now)
@@ -88,8 +89,8 @@ func (m *Machine) accept(msg *received) error {
 	return nil
 }
 
-// handleSnapshot restarts the log after a snapshot, unless this replica has already committed that
-// far.
+// handleSnapshot accepts a snapshot and restarts the log after it. It ignores a snapshot whose
+// index this replica has already committed.
 func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 	p := &m.place
 	if s.Mark.Index <= m.commit {
@@ -104,8 +105,9 @@ func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 	p.requestAppend(m.now)
 }
 
-// handleAck handles an acknowledgement from a downstream neighbour. The commit index from a
-// successor in the write path originates at the tail, so this replica adopts it.
+// handleAck handles an acknowledgement from a downstream neighbour. If the neighbour is the
+// successor in the write path, this replica adopts its commit index, because that index originates
+// at the tail.
 func (m *Machine) handleAck(msg *received) {
 	l := m.place.link(msg.From)
 	l.arrived(msg.Prev.Index)

@@ -5,7 +5,7 @@ package entrycache
 
 // Share is a memory budget that the entry caches of all ranges on a node have in common.
 type Share interface {
-	// Take reserves n bytes. It returns false if the budget has too few left.
+	// Take reserves n bytes. It returns false if fewer than n bytes are left in the budget.
 	Take(n int) bool
 	// Put releases n bytes.
 	Put(n int)
@@ -32,8 +32,8 @@ type Cache[E any] struct {
 // overhead is the approximate memory that an entry uses in addition to its data, in bytes.
 const overhead = 128
 
-// New returns an empty cache that takes at most maxBytes from share. If share is nil, only maxBytes
-// limits it. size returns the length of an entry's data.
+// New returns an empty cache that reserves at most maxBytes from the shared budget. If share is
+// nil, maxBytes is the only limit. The function size must return the length of an entry's data.
 func New[E any](share Share, maxBytes int, size func(E) int) Cache[E] {
 	if share == nil {
 		share = unlimited{}
@@ -53,7 +53,9 @@ func (r *Cache[E]) Put(first uint64, entries []E) {
 	case first < r.end():
 		keep := first - r.first
 		r.free(r.list[keep:])
-		r.list = r.list[:keep:keep] // callers may hold slices of the replaced entries, so don't overwrite those
+		// Cap the slice, so that the append below copies it. Callers may still be reading the
+		// replaced entries.
+		r.list = r.list[:keep:keep]
 	}
 	r.list = append(r.list, entries...)
 	held, need := len(r.list)-len(entries), 0 // no memory is reserved for the new entries yet
@@ -72,8 +74,8 @@ func (r *Cache[E]) Put(first uint64, entries []E) {
 	r.bytes += need
 }
 
-// Forget drops all entries. Call it when the underlying log changes other than through Put, as when
-// a snapshot is installed.
+// Forget drops all cached entries. Call it whenever the log changes without a call to Put, for
+// example when a snapshot is installed.
 func (r *Cache[E]) Forget() {
 	r.share.Put(r.bytes)
 	r.list, r.bytes = nil, 0
@@ -87,8 +89,8 @@ func (r *Cache[E]) free(dropped []E) {
 	}
 }
 
-// From returns the cached entries from index i on, or nil if entry i is not cached. The caller must
-// not modify the slice, and the cache never does.
+// From returns the cached entries starting at index i, or nil if entry i is not cached. The caller
+// must not modify the returned slice. The cache does not modify it either.
 func (r *Cache[E]) From(i uint64) []E {
 	if i < r.first || i >= r.end() {
 		return nil

@@ -10,9 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// pbProtocolSwitch is an entry type that Almanac adds to upstream's three. Upstream only checks
-// whether an entry is a configuration change, and passes any other type through unchanged. Its own
-// no-op is a normal entry without data, so a command must always have data.
+// pbProtocolSwitch is an entry type that Almanac adds to the three types of etcd's Raft library.
+// The library only checks whether an entry is a configuration change, and passes any other type
+// through unchanged. The library's no-op is a normal entry without data, so a command must always
+// have data.
 const pbProtocolSwitch pb.EntryType = 4
 
 // All entries share these type pointers. That is safe because messages and entries are immutable.
@@ -22,14 +23,15 @@ var (
 	pbSwitch        = pbProtocolSwitch.Enum()
 )
 
-// pbEntry is an upstream entry together with storage for its pointer fields, which saves
+// pbEntry is a Raft library entry together with storage for its pointer fields, which saves
 // allocations.
 type pbEntry struct {
 	entry       pb.Entry
 	index, term uint64
 }
 
-// toPB converts any number of entries with two allocations.
+// toPB converts entries to the Raft library's format. It uses two allocations for the whole slice
+// instead of several per entry.
 func toPB(entries []base.Entry) []*pb.Entry {
 	if len(entries) == 0 {
 		return nil
@@ -69,9 +71,9 @@ func fromPB(e *pb.Entry) base.Entry {
 	return out
 }
 
-// converter converts upstream entries to base.Entry, and caches the results for one Ready. The same
-// run of entries typically appears several times: in the save, in the append to each follower, and
-// among the committed entries.
+// converter converts the Raft library's entries to base.Entry, and caches the results for one
+// Ready. The same run of entries typically appears several times: in the save, in the append to
+// each follower, and among the committed entries.
 type converter struct {
 	runs []run
 }
@@ -113,9 +115,9 @@ func snapshotToPB(s *replication.SnapshotMeta) *pb.Snapshot {
 	}}
 }
 
-// The Body of a hard state encodes the replica that this one voted for in the term, or 0 if it has
-// not voted. An empty Body means that the vote is unknown. The replica then acts as if it had voted
-// for itself, so it cannot vote twice in that term.
+// The Body of a hard state encodes the ID of the candidate that this replica voted for in the term,
+// or 0 if it has not voted. An empty Body means that the vote is unknown. The replica then acts as
+// if it had voted for itself, so it cannot vote twice in that term.
 
 func encodeVote(vote uint64) string { return string(binary.AppendUvarint(nil, vote)) }
 

@@ -17,15 +17,16 @@ type handover struct {
 }
 
 const (
-	// handoverTimeoutTicks is how long the target has to take over. It is much longer than an
-	// election takes.
+	// handoverTimeoutTicks is how long the target of a leadership transfer has to become leader.
+	// The timeout is much longer than a normal election.
 	handoverTimeoutTicks = 3
-	// maxSuccessorLag is the number of entries by which the target may lag when a transfer starts.
-	// It catches up while proposals are blocked.
+	// maxSuccessorLag is the number of entries by which the target of a leadership transfer may lag
+	// when the transfer starts. The target catches up while proposals are blocked.
 	maxSuccessorLag = 1000
 )
 
-// handOver starts a leadership transfer to wanted, or to the best candidate if wanted is 0.
+// handOver starts a leadership transfer to the given replica, or to the best candidate if the ID is
+// 0.
 func (m *Machine) handOver(wanted base.ReplicaID) {
 	if !m.status.IsLeader || m.status.Successor != 0 {
 		return
@@ -36,13 +37,13 @@ func (m *Machine) handOver(wanted base.ReplicaID) {
 	}
 }
 
-// successor returns the voter that can take over soonest, or 0 if none can take over now. If wanted
-// is not 0, only that replica is considered. The target of the last failed transfer is chosen only
-// if there is no other.
+// successor returns the voter that can take over leadership soonest, or 0 if no voter can take over
+// now. If the argument wanted is not 0, only that replica is considered. The target of the last
+// failed transfer is chosen only if there is no other candidate.
 func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 	match := uint64(0)
-	// Upstream clears RecentActive at every quorum check, so a recently echoed round also counts as
-	// activity.
+	// The Raft library clears RecentActive at every quorum check. A follower therefore also counts
+	// as active if it has recently acknowledged an append or heartbeat.
 	activeSince := max(0, m.now.Add(-m.voteLease.length))
 	m.node.WithProgress(func(n uint64, typ etcdraft.ProgressType, pr tracker.Progress) {
 		id := base.ReplicaID(n)
@@ -58,9 +59,11 @@ func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 	return best
 }
 
-// transfer asks another voter to take over leadership. If to is this replica, it aborts the
-// transfer in progress. After the first request, this leader holds no lease for the rest of its
-// term, even if the transfer fails, because the target may still campaign.
+// transfer asks another voter to take over leadership. Passing this replica's own ID aborts the
+// transfer in progress.
+//
+// Once a transfer has been requested, this leader holds no lease for the rest of its term. That
+// remains true if the transfer fails, because the target may still campaign.
 func (m *Machine) transfer(to base.ReplicaID) {
 	_, voter := m.rounds.voters.IDs()[uint64(to)]
 	if !m.status.IsLeader || !voter || to == m.opts.Replica && m.status.Successor == 0 {

@@ -16,33 +16,36 @@ import (
 )
 
 // Leader leases. The leader tags each round of appends or heartbeats with its monotonic send time.
-// A follower that handles a round grants a vote lease: for voteLeaseDuration it neither grants
-// votes or pre-votes nor wins a pre-vote itself, so it cannot help to elect another leader. Its
-// responses echo the latest round that it has handled in the term.
+// A follower that handles a round grants a vote lease, which is a promise not to help elect another
+// leader for voteLeaseDuration. During that time, the follower grants no votes or pre-votes, and
+// does not win a pre-vote itself. The follower's responses echo the latest round that it has
+// handled in the term.
 //
-// If a quorum has echoed a round, each of its members started a vote lease after the round was
-// sent. Every other quorum includes one of them, so no other leader can be elected until the send
-// time plus voteLeaseDuration. The leader's lease ends somewhat earlier than that.
+// If a quorum has echoed a round, each member of that quorum started a vote lease after the round
+// was sent. Any two quorums overlap, so no other leader can be elected until the send time plus
+// voteLeaseDuration. The leader's lease ends somewhat earlier than that.
 //
-// The vote lease is measured in monotonic time, not in upstream's ticks, because upstream forgets
-// its leader, and with it its own protection, whenever it sees a higher term. Only votes for a
-// leadership transfer bypass the vote lease, since the old leader has dropped its lease first. A
-// restarted replica does not remember its vote leases, so it acts as if it had just granted one.
+// The vote lease is measured in monotonic time, not in the Raft library's ticks. The library's own
+// protection is not enough, because the library forgets its leader whenever it sees a higher term.
+// Only votes for a leadership transfer bypass the vote lease, since the old leader has dropped its
+// lease first. A restarted replica does not remember its vote leases, so it acts as if it had just
+// granted one.
 
-// leaseDuration returns the length of a leader lease. It is 10 % shorter than a vote lease, to
-// tolerate that much clock drift.
+// leaseDuration returns the length of a leader lease. It is 10 % shorter than the followers' vote
+// leases, so it tolerates clock drift of up to 10 %.
 func leaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return voteLeaseDuration(tick, electionTicks) / 10 * 9
 }
 
-// voteLeaseDuration returns the length of a vote lease. It is shorter than the election timeout
-// regardless of tick phase, so it never delays an election.
+// voteLeaseDuration returns how long a follower promises not to help elect another leader. The
+// duration is one tick less than the election timeout. It therefore never delays an election,
+// wherever between two ticks the promise starts.
 func voteLeaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return time.Duration(electionTicks-1) * tick
 }
 
-// rounds tracks the lease rounds of one term. Only handled is used by a follower. The other fields
-// are the leader's.
+// rounds tracks the heartbeat rounds of one term, on which leader leases are based. A follower uses
+// only the field `handled`. The leader uses the other fields.
 type rounds struct {
 	self   base.ReplicaID
 	voters quorum.JointConfig
@@ -57,7 +60,8 @@ type rounds struct {
 	handled clock.Mono // the latest round received from this term's leader
 }
 
-// always is the round that a leader counts as echoed by itself. It is later than every real round.
+// always is the round that a leader counts as its own acknowledgement. It is later than every real
+// round, so the leader counts toward the quorum of each round.
 const always = clock.Mono(math.MaxInt64)
 
 // reset clears the rounds for a new term, or for a configuration installed from a snapshot.
@@ -107,7 +111,7 @@ func (r *rounds) soleVoter() bool {
 }
 
 // AckedIndex implements quorum.AckedIndexer. It presents echoed send times as log indexes, so that
-// upstream's commit calculation yields the latest round echoed by a quorum.
+// the Raft library's commit calculation yields the latest round echoed by a quorum.
 func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	if base.ReplicaID(id) == r.self {
 		return quorum.Index(always), true
@@ -116,8 +120,8 @@ func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	return quorum.Index(sentAt), ok
 }
 
-// leaseUntil returns when this leader's lease expires, or 0 if it holds none. The lease of a sole
-// voter counts from the latest time passed to the Machine.
+// leaseUntil returns when this leader's lease expires, or 0 if it holds none. A sole voter needs no
+// acknowledgements, so its lease starts at the latest time passed to the Machine.
 func (m *Machine) leaseUntil() clock.Mono {
 	switch {
 	case !m.status.IsLeader || m.rounds.transferred || m.rounds.quorum == 0:
@@ -134,11 +138,13 @@ func (m *Machine) leased() bool {
 	return m.now < m.leaseUntil() && m.opts.Steady.Since(m.rounds.quorum)
 }
 
-// Confirm reports whether this replica was certainly the leader at some instant at or after since.
-// It relies on the leader lease, unless byRound is set, or on a round that was sent at or after
-// since and acknowledged by a quorum. If the leader has neither, Confirm makes sure that a round is
-// in flight and returns false. Call it again after the next Step. Callers that need a later instant
-// than the round in flight share the next round.
+// Confirm reports whether this replica was certainly the leader at some instant at or after the
+// time since. The evidence is either the leader lease or a heartbeat round that was sent no earlier
+// than that time and acknowledged by a quorum. If byRound is set, only a round counts.
+//
+// If the leader has no such evidence yet, Confirm ensures that a round is in flight and returns
+// false. Call it again after the next Step. If the round in flight started too early for some
+// callers, they all share the next round.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.at(now)
 	r := &m.rounds
@@ -151,17 +157,19 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 		return true
 	case r.begun == 0 || r.quorum >= r.begun:
 		r.begun = now
-		// From marks the message as local. Step never accepts MsgBeat from the network.
+		// Setting From marks the message as local. Step never accepts MsgBeat from the network.
 		_ = m.node.Step(&pb.Message{Type: pb.MsgBeat.Enum(), From: new(etcdraft.LocalAppendThread)})
 		m.observe()
 	}
 	return false
 }
 
-// Reads returns how to serve a read of the newest versions that arrived at since. The leader serves
-// it once its leadership is confirmed, and a follower redirects it to the leader or to the target
-// of a transfer. The read index is the commit index of the last Ready, because no other replica can
-// know a later one yet.
+// Reads returns how to serve a read of the newest versions. The argument since is the time at which
+// the read arrived. The leader serves the read once its leadership is confirmed. A follower
+// redirects the read to the leader, or to the target of a leadership transfer.
+//
+// The read index is the commit index as of the last Ready, because no other replica can know a
+// later commit index yet.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
 	case m.status.IsLeader && m.readyCommit >= m.status.TermStart && m.Confirm(now, since, false):
@@ -175,7 +183,8 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	return replication.Reads{Way: replication.ReadNowhere}
 }
 
-// at advances the Machine's time to now. The time never moves backwards.
+// at advances the Machine's time to the given time. It ignores a time that is earlier than the
+// current one.
 func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 
 // voteLease keeps this replica from helping another replica to become leader while the current
@@ -183,17 +192,18 @@ func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 type voteLease struct {
 	leaderLease, length time.Duration // durations of a leader lease and of a vote lease
 	until               clock.Mono    // expiry of the vote lease granted with the latest round
-	withheldUntil       clock.Mono    // expiry of the vote lease assumed after a restart
+	withheldUntil       clock.Mono    // expiry of the vote lease that a restarted replica assumes it has granted
 	joined              bool          // at startup, the log held unapplied changes that may add voters
 }
 
-// voteLeaseActive reports whether a vote lease, either granted or assumed after a restart, forbids
-// this replica to help elect a leader now.
+// voteLeaseActive reports whether a vote lease currently forbids this replica to help elect a
+// leader. This includes the vote lease that a restarted replica assumes it has granted.
 func (m *Machine) voteLeaseActive() bool { return m.now < m.voteLease.until || m.withheld() }
 
-// withheld reports whether the vote lease assumed after a restart is still active. Unlike a normal
-// vote lease, it also blocks leadership transfers, and the replica does not campaign at all. A sole
-// voter is exempt, because it cannot have granted a vote lease.
+// withheld reports whether this replica must still withhold its vote after a restart, in case it
+// had granted a vote lease before. During this time, the replica does not campaign, and does not
+// vote even for a leadership transfer. A sole voter is exempt, because it cannot have granted a
+// vote lease.
 func (m *Machine) withheld() bool {
 	return m.now < m.voteLease.withheldUntil && (m.voteLease.joined || !m.rounds.soleVoter())
 }

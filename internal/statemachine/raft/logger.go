@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// logger forwards upstream's log messages to slog. A panic or fatal message means that an invariant
-// is violated, so the logger panics with an error that names the range and replica. The error's
-// kind is Corrupt if upstream failed on a corrupt log.
+// logger forwards the Raft library's log messages to slog. A panic or fatal message means that an
+// invariant is violated, so the logger panics with an error that names the range and replica. The
+// error's kind is Corrupt if the library failed on a corrupt log.
 type logger struct {
 	to      *slog.Logger // may be nil
 	rangeID base.RangeID
@@ -47,8 +47,8 @@ func text(format string, v []any) string {
 	return fmt.Sprintf(format, v...)
 }
 
-// Upstream's info messages describe every vote and election timeout of every range, so they are
-// logged at debug level.
+// The Raft library's info messages describe every vote and election timeout of every range, so they
+// are logged at debug level.
 
 func (l *logger) Debug(v ...any)                   { l.write(slog.LevelDebug, "", v) }
 func (l *logger) Debugf(format string, v ...any)   { l.write(slog.LevelDebug, format, v) }

@@ -1,10 +1,14 @@
-// Package raft is a thin wrapper around go.etcd.io/raft, which the comments call upstream. It adds
-// leader leases measured in monotonic time, a voting delay after restarts, immediate log positions
-// for proposals, and validation of incoming messages. It is the only package that uses upstream's
-// types. The host interprets entries, stores the log, transports messages and provides the contents
-// of snapshots.
+// Package raft is a thin wrapper around etcd's Raft library, go.etcd.io/raft, and is the only
+// package that uses the library's types. It adds:
+//   - leader leases measured in monotonic time;
+//   - a delay before a restarted replica votes;
+//   - an index and term for each proposal, returned immediately;
+//   - validation of incoming messages.
 //
-// A Machine is not safe for concurrent use. It is deterministic except for upstream's randomized
+// The caller, called the host, interprets entries, stores the log, transports messages and provides
+// the contents of snapshots.
+//
+// A Machine is not safe for concurrent use. It is deterministic except for the library's randomized
 // election timeouts.
 package raft
 
@@ -38,15 +42,16 @@ type Machine struct {
 	voteLease  voteLease
 	succession succession
 	handover   handover
-	// timeoutNow is the leader's request to take over. Upstream ignores it while membership changes
-	// are unapplied, so Applied delivers it again.
+	// timeoutNow is the leader's request that this replica take over leadership. The Raft library
+	// ignores the request while membership changes are unapplied, so the Applied method delivers it
+	// again.
 	timeoutNow        *pb.Message
 	campaignTicksLeft int    // remaining ticks on which to retry a requested campaign
-	deferredTicks     int    // ticks since the leader's last message, not yet passed to upstream
+	deferredTicks     int    // ticks since the leader's last message that the Raft library has not seen yet
 	readyCommit       uint64 // the commit index as of the last Ready
 	logEnd            logEnd
 
-	proposed      []base.Entry // proposals not yet passed to upstream
+	proposed      []base.Entry // proposals not yet passed to the Raft library
 	proposedBytes int
 	saves         []save     // saves in flight, oldest first
 	applying      []applying // batches being applied, oldest first
@@ -106,8 +111,8 @@ func New(o Options) (*Machine, error) {
 		PreVote:                   true,
 		StepDownOnRemoval:         true,
 		DisableProposalForwarding: true,
-		// Propose validates membership changes itself. Upstream would silently replace an invalid
-		// one with an empty entry.
+		// Propose validates membership changes itself. The Raft library would replace an invalid
+		// change with an empty entry, without reporting an error.
 		DisableConfChangeValidation: true,
 		Logger:                      &logger{to: o.Logger, rangeID: o.Range, replica: o.Replica},
 	})
@@ -127,7 +132,8 @@ func New(o Options) (*Machine, error) {
 	return m, nil
 }
 
-// observe copies upstream's state into m.status. Call it whenever that state may have changed.
+// observe copies the Raft library's state into m.status. Call it whenever that state may have
+// changed.
 func (m *Machine) observe() {
 	st := m.node.BasicStatus()
 	led, was := m.status.IsLeader, m.status.Term
@@ -149,8 +155,8 @@ func (m *Machine) observe() {
 	case !s.IsLeader:
 		s.TermStart = 0
 	case !led || s.Term != was:
-		// A new leader has just appended the term's no-op entry. Its own Match is still the index
-		// before that entry.
+		// A new leader has just appended the term's no-op entry. The leader's own Match index does
+		// not include that entry yet.
 		m.node.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {
 			if id == uint64(m.opts.Replica) {
 				s.TermStart = pr.Match + 1
@@ -191,13 +197,15 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 func (m *Machine) tick() {
 	m.deferredTicks++
 	if m.withheld() {
-		return // the tick is deferred, so the wait after a restart counts toward the election timeout
+		// The tick is deferred rather than dropped, so that the wait after a restart counts toward
+		// the election timeout.
+		return
 	}
 	m.storage.tick()
 	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.voteLease.until {
-		// Most ticks reach a follower whose leader is alive, and have no effect. They are therefore
-		// deferred, and passed to upstream only after the vote lease has expired without a message
-		// from the leader.
+		// Ticks have no effect on a follower whose leader is alive, which is the common case. The
+		// follower therefore defers them. It passes them to the Raft library only if its vote lease
+		// expires without another message from the leader.
 		m.campaignTicksLeft = 0
 		return
 	}
@@ -217,11 +225,12 @@ func (m *Machine) tick() {
 	}
 }
 
-// campaignRetryTicks is the number of ticks on which a requested campaign is retried while there is
-// no leader. The other replicas of a new range may not exist yet.
+// campaignRetryTicks is for how many ticks a requested campaign is retried while there is no
+// leader. Retries are needed because the other replicas of a new range may not exist yet.
 const campaignRetryTicks = 20
 
-// campaign starts an election now, unless a vote lease is active.
+// campaign starts an election now. It does nothing while this replica's vote lease (its promise not
+// to help elect another leader) is active.
 func (m *Machine) campaign() {
 	if m.voteLeaseActive() {
 		return
@@ -236,8 +245,8 @@ func (m *Machine) campaign() {
 // caller must not modify data afterwards. The data of a configuration entry is an encoded
 // replication.Change.
 //
-// Proposals are buffered and passed to upstream as one batch before any other input, because each
-// proposal call to upstream sends a message to every follower.
+// Proposals are buffered, because the Raft library sends a message to every follower for each
+// proposal call. The buffer is passed to the library as one batch before any other input.
 func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0:
@@ -273,8 +282,8 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	return base.LogMark{Index: m.status.LastIndex, Term: m.status.Term}, nil
 }
 
-// flush passes the buffered proposals to upstream. Every method that may change upstream's state
-// must call it first.
+// flush passes the buffered proposals to the Raft library. Every method that may change the
+// library's state must call flush first.
 func (m *Machine) flush() {
 	if len(m.proposed) == 0 {
 		return

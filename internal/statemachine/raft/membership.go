@@ -11,15 +11,16 @@ import (
 
 // Membership changes. A change is a log entry, and takes effect on a replica when that replica
 // applies it. replication.Configuration.After defines which changes are valid and which are
-// ignored. The range's state machine calls the same function, so the two always agree.
+// ignored. The range's state machine calls the same function, so it always agrees with this package
+// on the members.
 
 // members is a replica's current configuration, together with the membership changes in progress.
 type members struct {
 	replication.Configuration
 	changed   uint64       // on the leader, the log index of the latest change in this term
 	committed []base.Entry // changes that are committed but not applied yet
-	// unknownSender is the most recent sender that is not in the configuration. It may be a new
-	// member, so its node is remembered for responses.
+	// unknownSender is the most recent sender that is not in the configuration. The sender may be a
+	// new member, so its node is remembered in order to route responses to it.
 	unknownSender base.ReplicaDescriptor
 }
 
@@ -38,8 +39,8 @@ func (s *members) stays(id base.ReplicaID) bool {
 }
 
 // check rejects a membership change that is invalid or that the leader must not propose now. Only
-// one change may be in progress, so the log must be applied up to idle, which covers the previous
-// change and all entries of earlier leaders.
+// one change may be in progress at a time. The leader must therefore have applied the log up to the
+// index idle. That index covers the previous change and all entries of earlier leaders.
 func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64) *fault.Error {
 	var change replication.Change
 	err := change.Decode(data)
@@ -50,8 +51,8 @@ func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64
 		return fault.New(fault.Busy, "another membership change of the range is in progress").
 			WithRemedy("retry when that change has finished")
 	case s.Joint() && !s.stays(leader):
-		// The other replicas may lack the end of the leader's log. If it left the Raft group now,
-		// they could need its vote and never get it.
+		// The other replicas may lack the end of the leader's log. If the leader left the Raft
+		// group now, they might need its vote and never get it.
 		return fault.New(fault.Busy, "replica %d must transfer leadership before it leaves the Raft group", leader)
 	case !ok:
 		return fault.New(fault.Invalid,
@@ -73,9 +74,9 @@ func (s *members) note(committed []base.Entry) bool {
 	return len(s.committed) > before
 }
 
-// persistCommit makes out sync the commit index, because a membership change was committed. Removed
-// replicas may be destroyed soon. A replica that restarted with only the old configuration could
-// then wait forever for their votes.
+// persistCommit makes the host sync the commit index to disk after a membership change has been
+// committed. Otherwise this replica could restart with the old configuration, and wait forever for
+// votes from removed replicas that have been destroyed.
 func (m *Machine) persistCommit(out *replication.Ready) {
 	if out.HardState.Term == 0 {
 		out.HardState = replication.HardState{Term: m.status.Term, Commit: m.status.Commit, Body: m.ballot.body}
@@ -86,7 +87,7 @@ func (m *Machine) persistCommit(out *replication.Ready) {
 	}
 }
 
-// install applies to upstream the committed membership changes up to the applied index.
+// install passes the committed membership changes up to the applied index to the Raft library.
 func (m *Machine) install(applied uint64) {
 	for s := &m.storage.members; len(s.committed) > 0 &&
 		s.committed[0].Index <= applied; s.committed = s.committed[1:] {
@@ -103,11 +104,11 @@ func (m *Machine) install(applied uint64) {
 	}
 }
 
-// confChange converts the difference between two configurations to upstream's format.
+// confChange converts the difference between two configurations to the Raft library's format.
 func confChange(from, to replication.Configuration) *pb.ConfChangeV2 {
 	cc := &pb.ConfChangeV2{}
 	if from.Joint() {
-		return cc // an empty change leaves the joint configuration
+		return cc // an empty change makes the library exit the joint configuration
 	}
 	add := func(t pb.ConfChangeType, id base.ReplicaID) {
 		cc.Changes = append(cc.Changes, &pb.ConfChangeSingle{Type: t.Enum(), NodeId: new(uint64(id))})
@@ -135,7 +136,7 @@ func confChange(from, to replication.Configuration) *pb.ConfChangeV2 {
 	return cc
 }
 
-// confState converts a configuration to upstream's format.
+// confState converts a configuration to the Raft library's format.
 func confState(c replication.Configuration) *pb.ConfState {
 	cs := &pb.ConfState{AutoLeave: new(false)}
 	joint := c.Joint()
@@ -158,8 +159,9 @@ func confState(c replication.Configuration) *pb.ConfState {
 	return cs
 }
 
-// When a leader appends a configuration entry, upstream parses its data as a ConfChangeV2 protobuf.
-// Almanac's own encoding is therefore wrapped in that message's context field.
+// When a leader appends a configuration entry, the Raft library parses the entry's data as a
+// ConfChangeV2 protobuf. Almanac's own encoding is therefore wrapped in that message's context
+// field.
 
 const contextField = 3<<3 | 2 // protobuf tag of ConfChangeV2.context: field 3, length-delimited
 

@@ -17,9 +17,9 @@ type body struct {
 	// commit is the sender's commit index, capped at the part of the log that the receiver has.
 	commit uint64
 	hint   uint64 // in a rejection of an append, the highest index at which the logs may match
-	// round is the leader's monotonic send time in an append or heartbeat. In a response, it is the
-	// latest round that the sender has handled in the term. 0 means none. Leader leases are
-	// measured from it.
+	// round is the send time from which leader leases are measured. In an append or heartbeat, it
+	// is the leader's monotonic send time. In a response, it echoes the latest send time that the
+	// follower has handled in the term. 0 means none.
 	round    clock.Mono
 	reject   bool
 	transfer bool // the vote request is part of a leadership transfer

@@ -16,8 +16,9 @@ const maxNoticeDelay = 10 * time.Millisecond
 
 // notices delays commit notices, which are empty appends that only advance a follower's commit
 // index. The next entries usually follow soon and carry the commit index anyway, so a notice waits
-// briefly for them, unless a request is waiting for the followers to apply. This halves the
-// messages of a busy range, and followers apply larger batches.
+// briefly for those entries. This halves the messages of a busy range, and lets followers apply
+// larger batches. Notices are not delayed while a request is waiting for the followers to apply
+// entries.
 type notices struct {
 	to      map[uint64]*notice // by follower ID
 	until   clock.Mono         // when the delayed notices must be sent; 0 if there are none
@@ -70,8 +71,8 @@ func (n *notices) release(now clock.Mono) (out []*pb.Message) {
 	return out
 }
 
-// await makes the delayed notices due now, and disables the delay until followers have been sent a
-// commit index of at least a.Index.
+// await makes the delayed commit notices due immediately. It also disables the delay until the
+// followers have been sent a commit index of at least a.Index.
 func (n *notices) await(now clock.Mono, a replication.Awaited) {
 	if n.awaited = max(n.awaited, a.Index); n.until != 0 {
 		n.until = now

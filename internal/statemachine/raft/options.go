@@ -16,8 +16,9 @@ import (
 
 // Options holds a replica's identity, persisted state and limits.
 //
-// A restarted replica may have granted a vote lease before the restart. It therefore neither votes
-// nor campaigns until one vote lease after the start of the process, unless it is the sole voter.
+// Before a restart, a replica may have granted a vote lease (a promise not to help elect another
+// leader). A restarted replica therefore neither votes nor campaigns for voteLeaseDuration after
+// the process starts. A sole voter does not wait.
 type Options struct {
 	replication.Start
 
@@ -25,7 +26,7 @@ type Options struct {
 	Cache          entrycache.Share // memory budget shared by the entry caches of all ranges; nil means unlimited
 	CacheBytes     int              // limit on this range's entry cache; 0 means 1 MiB
 
-	MaxMessageBytes     int // limit on the entries in one message or one Ready; 0 means 1 MiB
+	MaxMessageBytes     int // limit on entry bytes per message and per Ready; 0 means 1 MiB
 	MaxInflightMessages int // limit on unacknowledged appends to one follower; 0 means 256
 	MaxInflightBytes    int // limit on unacknowledged bytes to one follower; 0 means 16 MiB
 

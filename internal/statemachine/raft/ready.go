@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// save is the data that a Ready asked the host to persist, and the messages to deliver to upstream
-// once it is durable.
+// save holds the data that a Ready asked the host to persist. It also holds the messages to deliver
+// to the Raft library once that data is durable.
 type save struct {
 	entries  []*pb.Entry
 	snapshot *replication.SnapshotMeta
@@ -22,11 +22,12 @@ type save struct {
 // applying is a batch of committed entries that the host has not finished applying.
 type applying struct {
 	last uint64      // the index of the batch's last entry
-	then *pb.Message // the message to deliver to upstream once the batch is applied
+	then *pb.Message // the message to deliver to the Raft library once the batch is applied
 }
 
 // Ready returns the pending work for the host, or false if there is none. The caller must not
-// modify the result. For the leader lease, the appends and heartbeats in it count as sent at now.
+// modify the result. The leader lease uses the argument now as the send time of the returned
+// appends and heartbeats.
 func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.at(now)
 	if !m.status.Pending {
@@ -71,7 +72,8 @@ type ballot struct {
 	body string
 }
 
-// hardState converts upstream's hard state. It encodes the vote only if that has changed.
+// hardState converts the Raft library's hard state. It encodes the vote again only if the vote has
+// changed.
 func (b *ballot) hardState(hs *pb.HardState) replication.HardState {
 	if vote := hs.GetVote(); vote != b.vote || b.body == "" {
 		*b = ballot{vote, encodeVote(vote)}
@@ -82,8 +84,8 @@ func (b *ballot) hardState(hs *pb.HardState) replication.HardState {
 // offers holds the metadata of the snapshots received since the last Ready.
 type offers []*replication.SnapshotMeta
 
-// taken returns the metadata of the snapshot that upstream accepted, or nil if it is not among the
-// offers.
+// taken returns the metadata of the snapshot that the Raft library accepted, or nil if that
+// snapshot was not received since the last Ready.
 func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
 	i := slices.IndexFunc(o, func(meta *replication.SnapshotMeta) bool {
 		return meta.Mark == base.LogMark{Index: s.GetMetadata().GetIndex(), Term: s.GetMetadata().GetTerm()}
@@ -94,7 +96,8 @@ func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
 	return o[i]
 }
 
-// end records the last index and term of the log, which upstream exposes only through a Ready.
+// end records the last index and term of the log, which the Raft library exposes only through a
+// Ready.
 func (m *Machine) end(rd *replication.Ready) {
 	end := base.LogMark{Index: m.status.LastIndex, Term: m.status.LastTerm}
 	if rd.Snapshot != nil {
@@ -111,9 +114,9 @@ func (m *Machine) end(rd *replication.Ready) {
 	m.logEnd = logEnd{end.Index, end.Index}
 }
 
-// messages divides upstream's messages into those that may be sent before the save (Early) and
-// those that must wait for it (Late). Messages that upstream addresses to itself are kept, and
-// delivered once the host has saved or applied the entries.
+// messages divides the Raft library's messages into those that may be sent before the save (Early)
+// and those that must wait for the save (Late). Messages that the library addresses to itself are
+// kept, and delivered once the host has saved or applied the entries.
 func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 	if n := len(rd.Messages); n > 0 {
 		out.Early = make([]replication.Outgoing, 0, n)
@@ -133,7 +136,7 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 	}
 }
 
-// release adds the commit notices that are due to out.
+// release adds the delayed commit notices that are now due to the outgoing messages.
 func (m *Machine) release(out *replication.Ready) {
 	for _, msg := range m.notices.release(m.now) {
 		// The follower may have been removed while the notice was delayed.
@@ -181,8 +184,8 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 			own.declines = m.declines()
 		}
 	case pb.MsgSnap:
-		// The host streams the state as of this Ready, which may be newer than when upstream
-		// requested the snapshot.
+		// The host sends the state as of this Ready. That state may have advanced since the Raft
+		// library requested the snapshot.
 		snapshot = &replication.SnapshotMeta{Mark: m.storage.applied, Config: m.storage.members.Configuration}
 	}
 	return replication.Outgoing{Node: m.storage.members.nodeOf(to), Message: replication.Message{
@@ -210,7 +213,7 @@ func (m *Machine) Saved(now clock.Mono) {
 	}
 	m.storage.saved(s.entries)
 	for _, msg := range s.then {
-		// The error can be ignored: upstream drops messages from an earlier term.
+		// The error can be ignored: the Raft library drops messages from an earlier term.
 		_ = m.node.Step(msg)
 	}
 	m.observe()

@@ -13,12 +13,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// transferContext is the context with which upstream marks vote requests for a leadership transfer.
+// transferContext is the Context value with which the Raft library marks vote requests for a
+// leadership transfer.
 const transferContext = "CampaignTransfer"
 
-// Step handles a message from another replica. It returns an error if the message could not have
-// come from a correct replica, and the Machine is unchanged in that case. Messages that are merely
-// stale, or that a vote lease forbids acting on, are dropped without an error.
+// Step handles a message from another replica. If the message could not have come from a correct
+// replica, Step returns an error and leaves the Machine unchanged. Stale messages are dropped
+// without an error. So are election messages that a vote lease forbids this replica to act on.
 func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	m.at(now)
 	got := received{Message: &msg}
@@ -45,15 +46,15 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 		return got.errInvalid(fault.Invalid, err.Error())
 	}
 	m.observe()
-	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term { // upstream has not started the campaign yet
+	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term { // the Raft library has not started the campaign yet
 		m.timeoutNow = &in.message
 	}
 	m.afterStep(&got)
 	return nil
 }
 
-// mustIgnore reports whether handling a message would violate a vote lease, or would make this
-// replica take over leadership while it declines to.
+// mustIgnore reports whether this replica must drop a message. It drops election messages that
+// would break its vote lease. While it declines leadership, it also drops requests to take over.
 func (m *Machine) mustIgnore(msg *received) bool {
 	switch msg.kind {
 	case pb.MsgVote:
@@ -68,8 +69,9 @@ func (m *Machine) mustIgnore(msg *received) bool {
 	return false
 }
 
-// afterStep does the lease accounting for a handled message. A follower records the leader's round
-// and renews its vote lease, and a leader records the follower's echo.
+// afterStep updates the lease state after a message has been handled. A follower records the
+// leader's send time and renews its vote lease. A leader records the send time that the follower
+// has echoed.
 func (m *Machine) afterStep(msg *received) {
 	if msg.term != m.status.Term {
 		return
@@ -91,7 +93,8 @@ func (m *Machine) afterStep(msg *received) {
 	}
 }
 
-// check rejects messages that a correct replica would never send, so that upstream never sees them.
+// check rejects messages that a correct replica would never send, so that the Raft library never
+// sees them.
 func (m *Machine) check(msg *received) error {
 	switch {
 	case msg.Range != m.opts.Range:
@@ -153,8 +156,8 @@ func (m *Machine) checkLeader(msg *received) error {
 
 // panicLostLog panics because entries that this replica had persisted are missing. A log that lost
 // its tail looks like a shorter valid log, so only the leader's commit index reveals the loss. The
-// leader will not resend those entries, so the replica would otherwise be stuck without reporting
-// an error.
+// leader will not resend those entries. Without the panic, the replica would be stuck and report no
+// error.
 func (msg *received) panicLostLog(last uint64) {
 	panic(fault.New(fault.Corrupt,
 		"raft, replica %d: acknowledged entries have been lost: this replica acknowledged index %d to replica %d, "+
@@ -211,7 +214,7 @@ func (msg *received) errInvalid(kind fault.Kind, reason string) error {
 		msg.kind, msg.From, msg.To, msg.term, reason).OnRange(msg.Range)
 }
 
-// incoming is an upstream message together with storage for its pointer fields, which saves
+// incoming is a Raft library message together with storage for its pointer fields, which saves
 // allocations.
 type incoming struct {
 	message                                      pb.Message
@@ -220,8 +223,8 @@ type incoming struct {
 	reject                                       bool
 }
 
-// incoming converts a validated message to upstream's format, and updates the bounds on the log's
-// last index.
+// incoming converts a validated message to the Raft library's format, and updates the bounds on the
+// log's last index.
 func (m *Machine) incoming(msg *received) *incoming {
 	in := &incoming{
 		kind: msg.kind,
@@ -234,9 +237,9 @@ func (m *Machine) incoming(msg *received) *incoming {
 		m.logEnd.mayBe(msg.Prev.Index + uint64(len(msg.Entries)))
 		in.message.Entries = toPB(msg.Entries)
 	case pb.MsgHeartbeat:
-		// Appends since the last Ready may have truncated the log, so only a lower bound on its
-		// last index is known. Capping the commit index is harmless, because the next message
-		// carries it again.
+		// Cap the commit index so that it cannot exceed the log's last index. Only a lower bound on
+		// that index is known, because appends since the last Ready may have truncated the log. The
+		// cap is harmless, because the next message carries the commit index again.
 		in.commit = min(in.commit, max(m.logEnd.min, m.status.Commit))
 	case pb.MsgSnap:
 		m.logEnd.mayBe(msg.Snapshot.Mark.Index)
@@ -253,7 +256,8 @@ func (m *Machine) incoming(msg *received) *incoming {
 	return in
 }
 
-// logEnd holds bounds on the log's last index, which upstream exposes only through a Ready.
+// logEnd holds a lower and an upper bound on the log's last index. The Raft library exposes the
+// exact index only through a Ready.
 type logEnd struct{ min, max uint64 }
 
 func (e *logEnd) mayBe(i uint64) { e.min, e.max = min(e.min, i), max(e.max, i) }

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// storage implements upstream's Storage on top of the host's durable log, with a cache of the
-// newest entries. The leader mostly sends and commits entries that it has just saved, so these need
-// not be read back or converted again.
+// storage implements the Raft library's Storage interface on top of the host's durable log, with a
+// cache of the newest entries. The leader mostly sends and commits entries that it has just saved,
+// so the cache avoids reading and converting those entries again.
 type storage struct {
 	log     replication.Log
 	hard    replication.HardState // the hard state loaded at startup
@@ -30,8 +30,8 @@ func newRecent(share entrycache.Share, maxBytes int) entrycache.Cache[*pb.Entry]
 }
 
 // idleTicks is the number of ticks without a new entry after which the cache is emptied, so that
-// idle ranges release its memory. By then each follower either has the entries or lags so far that
-// it is served from the log.
+// idle ranges free their cache memory. By then, each follower either has the cached entries or lags
+// so far that its entries are read from disk anyway.
 const idleTicks = 50
 
 // tick empties the cache of an idle range.

@@ -15,8 +15,8 @@ func (e *Bodies) Room(n int) []byte {
 	return e.chunk[len(e.chunk):]
 }
 
-// Keep reserves a body that was appended to the result of the last Room call, and returns it. Later
-// calls never overwrite it.
+// Keep marks the memory of an encoded body as used, so that later bodies do not overwrite it, and
+// returns the body. The body must have been appended to the slice that Room returned last.
 func (e *Bodies) Keep(body []byte) []byte {
 	e.chunk = e.chunk[:len(e.chunk)+len(body)]
 	return body[:len(body):len(body)]

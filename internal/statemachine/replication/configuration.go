@@ -10,8 +10,8 @@ import (
 
 // Configuration lists the replicas of a range, with their nodes and roles.
 type Configuration struct {
-	Epoch   uint64 // rises with every change
-	Term    uint64 // the term of a chain's head; Raft elections keep their own terms
+	Epoch   uint64 // incremented by every configuration change
+	Term    uint64 // the term of a chain's head; unused by Raft, which tracks its own terms
 	Members []base.ReplicaDescriptor
 }
 
@@ -74,7 +74,7 @@ func (c *Configuration) Append(b []byte) []byte {
 	return codec.AppendList(codec.AppendNumbers(b, c.Epoch, c.Term), c.Members, codec.AppendReplica)
 }
 
-// Read reads a configuration of any protocol.
+// Read decodes a Raft or chain configuration from r, without validating it.
 func (c *Configuration) Read(r *codec.Reader) {
 	c.Epoch, c.Term = r.Uvarint(), r.Uvarint()
 	c.Members = codec.List(r, codec.MinReplica, (*codec.Reader).Replica)
@@ -97,9 +97,9 @@ func (c *Configuration) validChain() bool {
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolChain.Has(r.Role) })
 }
 
-// Change is a Raft membership change, stored as the data of a configuration entry. It replaces the
-// members of the configuration whose epoch is Epoch. If the range is at another epoch when the
-// entry is applied, the change is ignored.
+// Change is a Raft membership change, stored as the data of a configuration entry. Members is the
+// new member list, and Epoch is the configuration epoch on which the change is based. The change is
+// ignored if the range has a different epoch when the entry is applied.
 type Change struct {
 	Epoch   uint64
 	Members []base.ReplicaDescriptor
@@ -122,8 +122,8 @@ func (x *Change) Decode(data []byte) error {
 // false if the entry must be ignored. The result is deterministic, so all replicas agree. Errors
 // have kind Corrupt.
 //
-// Under Raft, the replicas validate the change themselves. A chain's configuration was validated by
-// placement before its record was written, so it is accepted if its epoch is newer.
+// Under Raft, the replicas validate the change themselves. For a chain, the placement service has
+// already validated the configuration, so Next only checks that the new epoch is higher.
 func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, err error) {
 	before := ConfigurationOf(d)
 	if d.Protocol == base.ProtocolChain {

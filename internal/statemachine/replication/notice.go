@@ -2,8 +2,9 @@ package replication
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Notice is an input from the host to a replication state machine, other than a message from
-// another replica. A state machine ignores notices that do not apply to its protocol.
+// Notice is an input to a replication state machine from its host, the code that performs the I/O.
+// Messages from other replicas are not notices. A state machine ignores notices that do not apply
+// to its protocol.
 type Notice interface{ notice() }
 
 // Tick signals that one tick interval has passed. The host does not make up for missed ticks.
@@ -12,9 +13,9 @@ type Tick struct{}
 // Campaign asks the replica to campaign for leadership if the range has no leader.
 type Campaign struct{}
 
-// HandOver asks the leader to transfer leadership to To, or to any replica if To is 0. The transfer
-// starts only if the target can take over immediately, and Status.Successor then names it.
-// Otherwise nothing happens.
+// HandOver asks the leader to transfer leadership to the replica To, or to any replica if To is 0.
+// The request is ignored unless the target can take over immediately. Once the transfer has
+// started, Status.Successor is the target.
 type HandOver struct{ To base.ReplicaID }
 
 // Retire signals that the node is shutting down, so the replica must not take over leadership.
@@ -30,12 +31,12 @@ type SnapshotSent struct {
 	OK bool
 }
 
-// Awaited signals that a request is waiting for followers to apply up to Index, so they should be
-// notified without delay when it is committed.
+// Awaited signals that a request is waiting for the followers to apply the log up to Index. The
+// leader should therefore notify the followers as soon as that index is committed.
 type Awaited struct{ Index uint64 }
 
-// Configure delivers a chain configuration that placement has written. The replica installs it if
-// its epoch is higher than the current one.
+// Configure delivers a chain configuration that the placement service has written to the catalogue.
+// The replica installs the configuration if its epoch is higher than the replica's current epoch.
 type Configure struct{ Configuration }
 
 // Fence asks a chain replica to stop participating in Epoch and all earlier epochs.

@@ -18,7 +18,8 @@ type HardState struct {
 	Body string
 }
 
-// SnapshotMeta describes a snapshot, which holds the state after applying the log up to Mark.
+// SnapshotMeta describes a snapshot of a range's state. Mark is the index and term of the last log
+// entry that the snapshot includes.
 type SnapshotMeta struct {
 	Mark   base.LogMark
 	Config Configuration
@@ -31,8 +32,8 @@ type Message struct {
 	Node     base.NodeID // the sender's node, as identified by the receiving node
 	Protocol base.Protocol
 	Epoch    uint64 // the sender's configuration epoch
-	// Prev is the mark of the entry before Entries. In a message without entries the protocol
-	// may use it for another mark.
+	// Prev is the index and term of the log entry that precedes Entries. In a message without
+	// entries, the protocol may use Prev to refer to another log entry.
 	Prev     base.LogMark
 	Entries  []base.Entry
 	Snapshot *SnapshotMeta // set if the files of a snapshot were transferred before this message
@@ -49,19 +50,22 @@ type Outgoing struct {
 // Ready is the work that a replication state machine has accumulated for its host since the
 // previous Ready.
 //
-// The host installs Snapshot, sends Early, applies Committed, and then calls Applied. If Save is
-// set, it also persists HardState and Entries, sends Late once they are durable, and then calls
-// Saved. Saves are asynchronous: the host may fetch the next Ready while they are in flight, but
-// must complete them in order.
+// The host installs Snapshot, sends the messages in Early, applies the entries in Committed, and
+// then calls Applied. If Save is set, the host also persists HardState and Entries. Once they are
+// durable, it sends the messages in Late and calls Saved.
+//
+// Saves are asynchronous. The host may fetch the next Ready while saves are in flight, but must
+// complete the saves in order.
 type Ready struct {
 	HardState HardState // zero if unchanged
 	Entries   []base.Entry
 	Snapshot  *SnapshotMeta // to be installed before Entries are saved
-	// Save requires the host to call Saved. Even an empty save must complete after the earlier
-	// ones, because the messages in Late may depend on their data.
+	// Save requires the host to persist HardState and Entries, and then to call Saved. A save with
+	// nothing to write must still wait for all earlier saves, because the messages in Late may
+	// depend on the data of those saves.
 	Save bool
-	// MustSync is false if only the commit index changed, which by itself need not be made durable
-	// (S4).
+	// MustSync is true if the save must be synced to disk. It is false if only the commit index
+	// changed, because the commit index need not be durable (S4).
 	MustSync  bool
 	Early     []Outgoing // messages that may be sent before the save
 	Late      []Outgoing // messages to send only after the save, such as votes and append acknowledgements

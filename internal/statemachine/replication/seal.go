@@ -5,9 +5,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Seal is the data of the final log entry before a range changes its replication protocol. Entries
-// after it are ignored. If the range's epochs differ from the seal's when it is applied, the seal
-// itself is ignored and the log continues.
+// Seal is the data of the log entry that ends a range's log under its current replication protocol,
+// so that the range can switch to the protocol To. Entries after the seal are ignored.
+//
+// A seal takes effect only if the range still has the given SpanEpoch and ConfigEpoch when the seal
+// is applied. Otherwise the seal is ignored and the log continues.
 type Seal struct {
 	To                     base.Protocol
 	SpanEpoch, ConfigEpoch uint64
@@ -25,7 +27,8 @@ func (x *Seal) Decode(data []byte) error {
 	return r.End("the log entry that ends a replication protocol")
 }
 
-// Ends reports whether the seal takes effect on range d and so ends its log.
+// Ends reports whether applying the seal ends the log of range d. It returns false if the seal must
+// be ignored.
 func (x *Seal) Ends(d *base.RangeDescriptor) bool {
 	c := ConfigurationOf(d)
 	return x.To != 0 && x.To != d.Protocol && x.SpanEpoch == d.SpanEpoch && x.ConfigEpoch == d.ConfigEpoch && !c.Joint()

@@ -14,9 +14,11 @@ type Start struct {
 	Range   base.RangeID
 	Replica base.ReplicaID
 
-	Config    Configuration // the configuration at index Applied
-	HardState HardState     // as persisted, and reconciled with the applied state by recovery (S4)
-	Applied   uint64        // index of the last entry applied to the range's state
+	Config Configuration // the configuration at index Applied
+	// HardState is the persisted hard state. Crash recovery has already made it consistent with the
+	// applied state (S4).
+	HardState HardState
+	Applied   uint64 // index of the last entry applied to the range's state
 	Log       Log
 
 	// Tick is the interval between Tick notices. After ElectionTicks ticks without a message from
@@ -24,18 +26,20 @@ type Start struct {
 	Tick          time.Duration
 	ElectionTicks int
 
-	// Lease returns the node lease from placement, if it covers this range. sent is when the
-	// heartbeat that obtained the lease was sent, and until is when the lease expires. Both are 0
-	// if there is no such lease.
+	// Lease returns the times of the read lease that the placement service has granted to this
+	// node. The result sent is when the node sent the heartbeat that obtained the lease, and until
+	// is when the lease expires. Both are 0 if the node has no lease that covers this range.
 	Lease func() (sent, until clock.Mono)
-	// Steady detects clock pauses, which invalidate the Raft leader leases that replicas grant each
-	// other.
+	// Steady detects whether the monotonic clock has paused. A pause invalidates a Raft leader
+	// lease, which is measured on that clock.
 	Steady clock.Steady
 
-	// Restarted is true unless the replica was just created. A restarted replica may have granted
-	// vote leases that it no longer remembers.
+	// Restarted is true unless the replica was just created. Before a restart, a replica may have
+	// granted a vote lease (a promise not to help elect another leader) that it no longer
+	// remembers.
 	Restarted bool
-	// Started is the start time of the process. Every forgotten vote lease was granted before it.
+	// Started is the start time of the process. Any vote lease that the replica has forgotten was
+	// granted before this time.
 	Started clock.Mono
 }
 
@@ -43,9 +47,10 @@ type Start struct {
 // arithmetic on them never overflows.
 const Limit = uint64(1) << 62
 
-// CheckLog verifies that the persisted state is consistent with the log, as recovery guarantees
-// (S4). If no hard state has been saved yet, it derives one from the start of the log. It returns
-// either an error of kind Corrupt that names protocol p, or an error from reading the log.
+// CheckLog verifies that the persisted state is consistent with the log, which crash recovery
+// should guarantee (S4). If no hard state has been saved yet, CheckLog derives it from the start of
+// the log. An inconsistency is returned as an error of kind Corrupt that names protocol p. An error
+// from reading the log is returned unchanged.
 func (s *Start) CheckLog(p base.Protocol) error {
 	first, last := s.Log.First(), s.Log.Last()
 	if first == 0 || last+1 < first || last >= Limit || s.HardState.Term >= Limit {
@@ -83,15 +88,17 @@ func (s *Start) Corrupt(p base.Protocol, format string, args ...any) error {
 	return fault.New(fault.Corrupt, "saved "+p.String()+" state: "+format, args...).OnRange(s.Range)
 }
 
-// Log is the durable log, which the host maintains. A replication state machine reads it only from
-// within its own methods. It cannot continue after an error from Entries, or from Term with an
-// index in bounds, and panics with that error, as for every log failure (S6).
+// Log is the durable log, which the host maintains. A replication state machine reads the log only
+// during calls to the state machine's own methods.
+//
+// A failure to read the log is fatal (S6). The state machine panics if Entries returns an error, or
+// if Term returns an error for an index that is in bounds.
 type Log interface {
 	First() uint64 // the first index in the log: the truncated index + 1
 	Last() uint64  // the last index in the log; First − 1 if the log is empty
 	// Term returns the term of entry i, which lies in [First − 1, Last].
 	Term(i uint64) (uint64, error)
-	// Entries returns a prefix of the entries in [lo, hi). It returns at least one entry, and
-	// otherwise at most maxBytes. The caller owns the slice.
+	// Entries returns a prefix of the entries in [lo, hi), with a total size of at most maxBytes.
+	// The first entry is returned even if it is larger. The caller owns the slice.
 	Entries(lo, hi uint64, maxBytes int) ([]base.Entry, error)
 }

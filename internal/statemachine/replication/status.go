@@ -7,7 +7,9 @@ import (
 
 // Status describes a replica's replication state and its view of the range.
 type Status struct {
-	Epoch       uint64 // the installed configuration's epoch; a chain reports it only once it is durable
+	// Epoch is the epoch of the installed configuration. A chain replica reports a new epoch only
+	// after persisting it.
+	Epoch       uint64
 	Term        uint64
 	IsLeader    bool           // this replica is the Raft leader or chain head in Term
 	Leader      base.ReplicaID // the leader in Term; 0 if unknown
@@ -15,42 +17,50 @@ type Status struct {
 	// Successor is the target of this replica's leadership transfer, or 0 if there is none. It
 	// stays set until the new leader is known. A leader accepts no proposals while it is set.
 	Successor base.ReplicaID
-	// LastIndex and LastTerm identify the last log entry. On a leader they include all proposals.
-	// On other replicas they are as of the last Ready.
+	// LastIndex and LastTerm identify the last log entry. On a leader, this includes proposals that
+	// no Ready has returned yet. On other replicas, the values date from the last Ready.
 	LastIndex uint64
 	LastTerm  uint64
-	// TermStart is the index of the first entry of Term on the leader, and 0 on other replicas. A
-	// leader serves no requests until it has applied that entry (K4).
+	// TermStart is the index of the leader's first log entry in the current term. It is 0 on other
+	// replicas. A leader serves no requests until it has applied that entry (K4).
 	TermStart uint64
 	Commit    uint64
 	Applied   uint64
 	Pending   bool       // Ready has something to return
 	Quiescent bool       // ticks have no effect until other input arrives
-	ReadyAt   clock.Mono // when a timer makes Ready return work; 0 if none is set
+	ReadyAt   clock.Mono // when delayed work becomes due and Ready should be called; 0 if there is none
 
-	// The remaining fields describe a chain replica, mainly for placement. They are zero under
-	// Raft.
+	// The remaining fields describe a chain replica, mainly for the placement service. They are
+	// zero under Raft.
 
-	Role      base.Role // the replica's role in Epoch
-	Active    bool      // it participates in Epoch; once it stops, it never resumes in that epoch
-	Fenced    bool      // it participates in no epoch, and applies nothing more until a new one begins
-	Effective bool      // it has applied the configuration entry of Epoch
-	Saved     uint64    // the log is durable up to this index
-	EntrySize uint64    // mean size in bytes of the entries appended since startup
-	// Keep is the first log index that the successor may still need from this replica, or 0 if
-	// there is none. The host must not truncate it.
+	Role base.Role // the replica's role in Epoch
+	// Active is true while the replica participates in Epoch. A replica that becomes inactive stays
+	// inactive for the rest of that epoch.
+	Active bool
+	// Fenced is true if the replica participates in no epoch. It then applies no more entries until
+	// a new epoch begins.
+	Fenced    bool
+	Effective bool   // the replica has applied the configuration entry of Epoch
+	Saved     uint64 // the log is durable up to this index
+	EntrySize uint64 // mean size in bytes of the entries appended since startup
+	// Keep is the first log index that the next replica in the chain may still need, or 0 if there
+	// is no next replica. The host must keep the log from this index on.
 	Keep uint64
-	// Commits is the replica that is first to learn the commit index (the tail), and can therefore
-	// provide the read index for a read of the newest versions. 0 means Leader.
+	// Commits is the replica that learns the commit index first, which in a chain is the tail. That
+	// replica can provide the read index for a read of the newest versions. If Commits is 0, use
+	// Leader instead.
 	Commits base.ReplicaID
-	// WaitsFor is the neighbour whose response this replica has been waiting for since the time
-	// Since. It is the replica itself if its disk is stalled, and 0 if it is not waiting.
+	// WaitsFor is the neighbour whose response this replica is waiting for, and Since is when the
+	// wait began. WaitsFor is this replica's own ID if its disk is stalled, and 0 if it is not
+	// waiting.
 	WaitsFor base.ReplicaID
 	Since    clock.Mono
-	// LeaseAfter is the time by which the host had published a status with Epoch. A node lease
-	// covers this replica only if it was obtained by a later heartbeat. Under such a lease, the
-	// replica may read the newest versions from its local store, provided that no unapplied entry
-	// in its log touches the keys. 0 means that it may not.
+	// LeaseAfter is the time by which the host had published a status with the current Epoch. The
+	// node's read lease covers this replica only if the lease was obtained by a heartbeat sent
+	// after this time. If LeaseAfter is 0, no lease covers the replica.
+	//
+	// While a lease covers it, the replica may read the newest version of a key from its local
+	// store. Keys that an unapplied log entry touches are excluded.
 	LeaseAfter clock.Mono
 }
 
@@ -68,10 +78,10 @@ type Way uint8
 const (
 	ReadNowhere   Way = iota // no known replica can serve the read
 	ReadHere                 // this replica serves the read once it has applied up to Index
-	ReadLater                // a confirmation or election is pending; retry after the next Step
-	ReadElsewhere            // Replica serves the read
-	// ReadClean means that this replica serves the read from its local store if the keys are clean,
-	// that is, if no unapplied entry in its log touches them. Otherwise it first gets a read index
-	// from Replica.
+	ReadLater                // a leadership check or an election is in progress; retry after the next Step
+	ReadElsewhere            // the replica named in Reads.Replica serves the read
+	// ReadClean means that this replica serves the read from its local store if the keys are clean.
+	// Keys are clean if no unapplied log entry touches them. For other keys, this replica first
+	// gets a read index from the replica named in Reads.Replica.
 	ReadClean
 )
