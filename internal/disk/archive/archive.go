@@ -43,12 +43,13 @@ type Manifest struct {
 	Roles    [][]byte  `json:"roles,omitempty"`
 	// Omitted lists the keyspaces and topics that the backup excludes, by name and, if known, ID.
 	Omitted []Owner `json:"omitted,omitempty"`
-	// Complete is set if the backup excludes nothing. Older manifests have neither field.
+	// Complete is set if the backup excludes nothing. Manifests from older releases have neither
+	// Complete nor Omitted.
 	Complete bool `json:"complete,omitempty"`
 }
 
-// Owner describes a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
-// Record and Groups are encoded as in the API.
+// Owner describes a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set. The
+// fields Record and Groups hold its settings and its consumer groups, in the API's encoding.
 type Owner struct {
 	Keyspace string   `json:"keyspace,omitempty"`
 	Topic    string   `json:"topic,omitempty"`
@@ -69,7 +70,8 @@ func (o *Owner) String() string {
 }
 
 // Range lists the chunks of one range, in key order. Index and Term identify the last entry of the
-// range's log. If they are equal in two backups, so are the range's records.
+// range's log. If a range has the same Index and Term in two backups, its records are identical in
+// both.
 type Range struct {
 	ID        uint64  `json:"id"`
 	Index     uint64  `json:"index"`
@@ -90,8 +92,8 @@ type Gap struct {
 	Before uint64 `json:"before"`
 }
 
-// Chunk refers to a chunk file by the name of the backup that wrote it and the SHA-256 of its
-// records.
+// Chunk identifies a file of compressed records. The file's path consists of the name of the backup
+// that wrote the file and the SHA-256 of the records.
 type Chunk struct {
 	Backup string `json:"backup"`
 	Sum    string `json:"sum"`
@@ -151,8 +153,8 @@ func openFiles(location string) (files, error) {
 // memory. A single record can be as large as a request.
 const maxChunkBytes = 64 << 20
 
-// Name returns the name of a backup that starts at the given time. Names sort chronologically, and
-// number distinguishes backups that start in the same millisecond.
+// Name returns the name of a backup that starts at the given time. Names sort chronologically. The
+// parameter `number` distinguishes backups that start in the same millisecond.
 func Name(at time.Time, number uint16) string {
 	return strings.Replace(at.UTC().Format("20060102-150405.000"), ".", "-", 1) + fmt.Sprintf("-%04x", number)
 }
@@ -214,7 +216,8 @@ func (a *Archive) List(ctx context.Context) ([]string, error) {
 	return names, err
 }
 
-// Read returns the manifest of a backup, or that of the latest backup if the name is empty.
+// Read returns the manifest of the named backup. If name is empty, it returns the manifest of the
+// latest backup.
 func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	if name == "" {
 		entries, err := a.Entries(ctx)
@@ -259,14 +262,16 @@ func decode(name string, text []byte) (*Manifest, error) {
 			WithRemedy("use the version that created the backup, or a later one")
 	}
 	for c := range m.Chunks() {
-		if strings.ContainsAny(c.Backup+c.Sum, "/\\.") { // both become parts of a path, which must stay in the archive
+		// Both fields become part of a file path, which must not lead outside the archive.
+		if strings.ContainsAny(c.Backup+c.Sum, "/\\.") {
 			return nil, corrupt
 		}
 	}
 	return m, nil
 }
 
-// OmissionsKnown reports whether the manifest records what the backup excludes.
+// OmissionsKnown reports whether the manifest records which keyspaces and topics the backup
+// excludes. Manifests from older releases do not.
 func (m *Manifest) OmissionsKnown() bool { return m.Complete || len(m.Omitted) > 0 }
 
 // Chunks returns the chunks of all ranges.

@@ -68,8 +68,9 @@ func (d *dir) read(_ context.Context, name string) ([]byte, error) {
 	return data, d.explain(err)
 }
 
-// list follows symbolic links as read does, so that both see the same files. It does not enter
-// folders of other programs, which may be unreadable.
+// list returns the files in a folder. It follows symbolic links, so that it finds the same files as
+// the method read. It skips subfolders that do not belong to the archive, because those may be
+// unreadable.
 func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 	entries, err := os.ReadDir(d.at(folder))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -100,8 +101,8 @@ func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 func (d *dir) remove(_ context.Context, name string) error {
 	err := os.Remove(d.at(name))
 	if folder := path.Dir(name); chunkFolder.MatchString(folder) {
-		// Rmdir fails unless the folder is empty. os.Remove is unsuitable, because it would also
-		// delete a symbolic link to a folder that is not empty.
+		// Remove the chunk folder if it is empty. Use Rmdir, because os.Remove would also delete a
+		// symbolic link to a folder that still has files.
 		_ = syscall.Rmdir(d.at(folder))
 	}
 	if errors.Is(err, fs.ErrNotExist) {

@@ -23,9 +23,11 @@ type Entry struct {
 // maxManifestReads limits the manifests that are read concurrently.
 const maxManifestReads = 8
 
-// Entries returns all backups, oldest first. It orders them by revision, because a name only
-// reflects the clock of the machine that ran the command. A backup with an unreadable manifest is
-// placed after all backups whose names sort before it, so that it is not mistaken for an old one.
+// Entries returns all backups, oldest first. It sorts them by revision rather than by name, because
+// the time in a name comes from the client machine's clock.
+//
+// A backup with an unreadable manifest has no known revision. Entries places that backup after
+// every backup with an earlier name, so that it is not mistaken for an old backup.
 func (a *Archive) Entries(ctx context.Context) ([]Entry, error) {
 	names, err := a.List(ctx)
 	if err != nil {
@@ -72,7 +74,7 @@ func summarize(name string, m *Manifest) Entry {
 	return e
 }
 
-// Clusters returns the IDs of the clusters that the backups belong to, each once.
+// Clusters returns the distinct IDs of the clusters that the backups were taken from.
 func Clusters(entries []Entry) (ids []string) {
 	for _, e := range entries {
 		if e.Err == nil && !slices.Contains(ids, e.Manifest.Cluster) {

@@ -15,8 +15,8 @@ type files interface {
 	write(ctx context.Context, name string, data []byte) error
 	// read fails with fs.ErrNotExist if there is no such file.
 	read(ctx context.Context, name string) ([]byte, error)
-	// list returns the files in a folder, whose name must end with a slash. The result includes all
-	// files of the archive, and may include unrelated ones.
+	// list returns the files in a folder. The folder's name must end with a slash. The result
+	// includes all of the archive's files in that folder, and may also include unrelated files.
 	list(ctx context.Context, folder string) ([]file, error)
 	// remove removes a file. It is not an error if the file does not exist.
 	remove(ctx context.Context, name string) error
@@ -41,11 +41,12 @@ var (
 
 func (f file) isOwn() bool { return ownFile.MatchString(f.name) }
 
-// ownFiles lists the files in a folder that an archive has written.
+// ownFiles lists the files in a folder, omitting files whose names do not match the archive's
+// naming scheme.
 func (a *Archive) ownFiles(ctx context.Context, folder string) ([]file, error) {
 	all, err := a.files.list(ctx, folder)
 	return slices.DeleteFunc(all, func(f file) bool { return !f.isOwn() }), err
 }
 
-// backupName returns the name of the backup that a manifest or a draft describes.
+// backupName returns the name of a backup, given its manifest file or its draft manifest file.
 func backupName(f file) string { return strings.TrimSuffix(path.Base(f.name), ".json") }

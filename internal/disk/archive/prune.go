@@ -20,12 +20,14 @@ type Pruned struct {
 	Spared  []Spared
 }
 
-// Spared is an expired backup that Prune has kept, because no later backup replaces it.
+// Spared names an expired backup that Prune has kept because no later backup supersedes it.
 type Spared struct{ Name, Reason string }
 
-// Prune deletes the backups from before cutoff that a later backup supersedes. It then deletes the
-// chunks that no backup refers to and that are more than a week old (S8). It deletes only files
-// that an archive has written, and nothing in a location without backups.
+// Prune deletes old backups. A backup is deleted if it was created before cutoff and a later backup
+// supersedes it. Prune then deletes unreferenced chunks that are more than a week old (S8).
+//
+// Prune never deletes files that do not belong to the archive. If the location has no backups,
+// Prune deletes nothing.
 func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (done Pruned, err error) {
 	p := pruning{
 		Archive: a, now: now,
@@ -65,7 +67,7 @@ type pruning struct {
 	now        time.Time
 	candidates []file           // files to delete unless a backup refers to them
 	needed     map[string]bool  // names of the chunk files that backups refer to
-	checked    map[string]error // the results of reading chunks, by file name
+	checked    map[string]error // result of verifying each chunk, by file name
 	spared     []Spared
 }
 
@@ -78,14 +80,15 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 	if len(entries) == 0 { // The location may be wrong, or its manifests may be unreachable.
 		return nil, p.noBackup()
 	}
-	kept := make(map[string][]Entry) // by cluster, the newest first
+	kept := make(map[string][]Entry) // the backups that are kept, by cluster ID, newest first
 	for _, e := range slices.Backward(entries) {
 		if e.Err != nil {
 			return nil, unreadable(manifests+e.Name+".json", e.Err)
 		}
 		m := e.Manifest
-		// A backup expires only if both the client's clock (Made) and the cluster's clock
-		// (Revision) agree, so that one slow clock cannot expire it early.
+		// A backup has two creation times: m.Made from the client's clock, and m.Revision from the
+		// cluster's clock. Both must be before the cutoff, so that one slow clock cannot make the
+		// backup expire early.
 		if m.Made.Before(cutoff) && base.Timestamp(m.Revision).Millis() <= cutoff.UnixMilli() {
 			reason, err := p.reasonToKeep(ctx, e, kept[m.Cluster])
 			if err != nil {
@@ -102,9 +105,9 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 	return obsolete, nil
 }
 
-// reasonToKeep explains why none of the later backups supersedes an old one, or returns the empty
-// string if one does. It checks the oldest of them first, because that one shares the most chunks
-// with the old backup.
+// reasonToKeep explains why an expired backup must be kept. It returns the empty string if one of
+// the later backups supersedes the expired backup. It checks the later backups oldest first,
+// because the oldest shares the most chunks with the expired backup.
 func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (reason string, err error) {
 	reason = "it is the latest backup of cluster " + old.Manifest.Cluster
 	for _, e := range slices.Backward(later) {
@@ -124,9 +127,11 @@ func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (r
 	return reason, nil
 }
 
-// omittedOwner returns a keyspace or topic that the later backup omits and the old one does not, or
-// nil. If the later backup does not record its omissions, a deleted keyspace or topic counts as
-// omitted.
+// omittedOwner returns a keyspace or topic that is included in the old backup but excluded from the
+// later backup. It returns nil if there is none.
+//
+// Manifests from older releases do not list exclusions. With such a manifest, every missing
+// keyspace or topic counts as excluded, even if it was in fact deleted.
 func omittedOwner(later, old *Manifest) *Owner {
 	if old.Complete && len(later.Omitted) > 0 {
 		return &later.Omitted[0]
@@ -142,8 +147,9 @@ func omittedOwner(later, old *Manifest) *Owner {
 	return nil
 }
 
-// checkNewChunks verifies the chunks of a later backup that the old one does not share. Shared
-// chunks need no check: if one is corrupt, keeping the old backup would not help.
+// checkNewChunks verifies the chunks that the later backup uses and the old backup does not. Shared
+// chunks need no check. A corrupt shared chunk breaks both backups, so keeping the old backup would
+// not help.
 func (p *pruning) checkNewChunks(ctx context.Context, later, old string) error {
 	m, err := p.Read(ctx, old)
 	if fault.KindOf(err) == fault.NotFound { // A concurrent prune has deleted it.
@@ -175,15 +181,17 @@ func (p *pruning) checkNewChunks(ctx context.Context, later, old string) error {
 	return nil
 }
 
-// maxRenamedManifest is the size of the largest unrecognized file that Prune reads in case it is a
-// renamed manifest.
+// maxRenamedManifest limits the search for renamed manifests. Prune reads unrecognized JSON files
+// in the manifest folder, because a user may have renamed a manifest. It skips files larger than
+// this.
 const maxRenamedManifest = 256 << 20
 
-// markNeeded marks the chunks of all remaining backups, including backups that were created during
-// the prune. Those may be based on a backup that was just deleted; see Saving.Finish.
+// markNeeded records in p.needed which chunks the remaining backups use. It includes backups that
+// were created during the prune, because those may reuse chunks of a backup that was just deleted.
+// See Saving.Finish.
 func (p *pruning) markNeeded(ctx context.Context) error {
-	// Read the drafts first. In the opposite order, a draft that becomes a manifest between the two
-	// listings would be missed.
+	// Read the draft manifests before the final manifests. In the opposite order, a backup that
+	// finishes between the two listings would be missed.
 	for _, folder := range []string{drafts, manifests} {
 		files, err := p.files.list(ctx, folder)
 		if err != nil {
@@ -191,15 +199,16 @@ func (p *pruning) markNeeded(ctx context.Context) error {
 		}
 		for _, f := range files {
 			switch {
-			case f.isOwn() && folder == drafts && p.now.Sub(f.modTime) > gracePeriod: // Its backup was abandoned.
+			// A draft manifest this old belongs to an abandoned backup.
+			case f.isOwn() && folder == drafts && p.now.Sub(f.modTime) > gracePeriod:
 				p.candidates = append(p.candidates, f)
 			case f.isOwn():
 				if err := p.markChunks(ctx, f); err != nil {
 					return unreadable(f.name, err)
 				}
 			case path.Dir(f.name)+"/" == manifests && path.Ext(f.name) == ".json" && f.bytes <= maxRenamedManifest:
-				// A manifest that a user has renamed can still be restored by name, so it keeps its
-				// chunks.
+				// This file may be a manifest that a user has renamed. Such a backup can still be
+				// restored, so keep its chunks.
 				err := p.markChunks(ctx, f)
 				if kind := fault.KindOf(err); err != nil && kind != fault.Corrupt && kind != fault.PermissionDenied {
 					return err
@@ -228,8 +237,8 @@ func (p *pruning) markChunks(ctx context.Context, manifest file) error {
 	return nil
 }
 
-// unreadable returns the error for a manifest that Prune cannot read, so that it cannot determine
-// which chunks are in use.
+// unreadable returns the error for a manifest that Prune cannot read. Prune must stop in that case,
+// because it cannot determine which chunks are in use.
 func unreadable(name string, err error) error {
 	if fault.KindOf(err) != fault.Corrupt {
 		return err

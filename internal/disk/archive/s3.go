@@ -34,7 +34,8 @@ type bucket struct {
 	reached     atomic.Bool
 }
 
-// openBucket opens s3://BUCKET/PREFIX. The environment and the AWS profile specify the store.
+// openBucket opens the location s3://BUCKET/PREFIX. The endpoint and the credentials come from
+// environment variables and the AWS profile.
 func openBucket(location string) (*bucket, error) {
 	u, err := url.Parse(strings.ReplaceAll(location, "#", "%23")) // In S3, # is an ordinary character.
 	if err == nil && u.User != nil {
@@ -77,7 +78,8 @@ func openBucket(location string) (*bucket, error) {
 	return b, b.useRegion(config.region)
 }
 
-// useRegion signs all later requests for a region. The client discovers the region if it is empty.
+// useRegion creates the S3 client that signs all later requests for the given region. If region is
+// empty, the client discovers the bucket's region.
 func (b *bucket) useRegion(region string) error {
 	client, err := minio.New(b.server.Host, &minio.Options{
 		Creds: b.credentials, Secure: b.server.Scheme == "https", Region: region,
@@ -90,8 +92,9 @@ func (b *bucket) useRegion(region string) error {
 	return nil
 }
 
-// checkPrefix rejects a prefix under which a backup could get lost. Some stores normalize keys on
-// upload but not in listings, and an unexpanded shell variable would select the wrong location.
+// checkPrefix rejects an S3 prefix that could make a backup impossible to find. It rejects segments
+// such as "..", because some object stores normalize keys on upload but not in listings. It also
+// rejects unexpanded shell variables, which would select the wrong location.
 func (b *bucket) checkPrefix() error {
 	if syntax := datadir.ShellSyntax("/" + b.prefix); syntax != "" {
 		return fault.New(fault.Invalid, "the S3 prefix %q contains %s, which only a shell interprets",
@@ -150,7 +153,8 @@ func (b *bucket) list(ctx context.Context, folder string) (all []file, err error
 		}
 		return ctx.Err()
 	})
-	// A prefix that already holds backups evidently works in this store, so it stays usable.
+	// Validate the prefix only if it holds no backups yet. A prefix with backups evidently works in
+	// this object store, and must stay usable.
 	if err == nil && folder == manifests && !slices.ContainsFunc(all, file.isOwn) {
 		err = b.checkPrefix()
 	}
@@ -166,8 +170,8 @@ func (b *bucket) remove(ctx context.Context, name string) error {
 const (
 	// retryTimeout is how long a request is retried after its first failure.
 	retryTimeout = time.Minute
-	// maxFirstAttempts limits the attempts while the store has never responded, because the
-	// endpoint may be wrong.
+	// maxFirstAttempts limits the attempts of a request if the S3 server has never responded. The
+	// endpoint may then be wrong, so the request should fail quickly.
 	maxFirstAttempts = 4
 )
 
@@ -215,7 +219,9 @@ func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) e
 func isTransient(err error) bool {
 	var response minio.ErrorResponse
 	if !errors.As(err, &response) {
-		return !isUntrusted(err) // An error without a response is transient, unless the certificate is untrusted.
+		// There was no S3 response. Such an error is transient, except for an untrusted server
+		// certificate.
+		return !isUntrusted(err)
 	}
 	switch response.Code {
 	case "RequestTimeout", "RequestError", "InternalError", "IncompleteBody", "OperationAborted":

@@ -18,10 +18,10 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
 
-// s3Config specifies how to reach a store.
+// s3Config specifies how to reach an S3 server.
 type s3Config struct {
 	endpoint *url.URL
-	region   string // empty if it is to be discovered
+	region   string // empty if the S3 client must discover the region
 	caBundle string // a file with additional CA certificates, or empty
 }
 
@@ -33,7 +33,9 @@ func loadS3Config() (c s3Config, err error) {
 		return c, err
 	}
 	endpoint := cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
-	if endpoint == "" && profile == nil && name != "default" { // A typo must not send the backup to Amazon.
+	// Reject an unknown profile. Otherwise a typo in its name would send the backup to the default
+	// endpoint, Amazon S3.
+	if endpoint == "" && profile == nil && name != "default" {
 		return c, fault.New(fault.Invalid, "the AWS profile %q does not exist", name).
 			WithRemedy("set AWS_PROFILE to a profile in ~/.aws/config or ~/.aws/credentials, or unset it")
 	}
@@ -53,11 +55,12 @@ func loadS3Config() (c s3Config, err error) {
 	return c, nil
 }
 
-// s3EndpointKey is the key under which loadProfile returns the S3 endpoint of the services section.
+// s3EndpointKey is a key in the map that loadProfile returns. Its value is the S3 endpoint from the
+// profile's services section.
 const s3EndpointKey = "s3.endpoint_url"
 
-// loadProfile returns the settings of a profile in the shared AWS files, or nil if it is in
-// neither.
+// loadProfile returns the settings of an AWS profile, merged from the AWS config and credentials
+// files. It returns nil if neither file has the profile.
 func loadProfile(name string) (profile map[string]string, err error) {
 	config, err := loadAWSFile("AWS_CONFIG_FILE", "config")
 	if err != nil {
@@ -94,8 +97,9 @@ func loadProfile(name string) (profile map[string]string, err error) {
 	return profile, nil
 }
 
-// loadAWSFile reads the file that a variable names, or else the given file in ~/.aws. A missing
-// file counts as empty. So does one that is unreadable, unless the environment refers to it.
+// loadAWSFile reads the AWS config or credentials file. The path comes from the given environment
+// variable, and defaults to ~/.aws/<name>. A missing file counts as empty. An unreadable file is an
+// error only if that variable or AWS_PROFILE is set.
 func loadAWSFile(variable, name string) (*ini.File, error) {
 	path := os.Getenv(variable)
 	optional := path == "" && os.Getenv("AWS_PROFILE") == ""
@@ -112,7 +116,8 @@ func loadAWSFile(variable, name string) (*ini.File, error) {
 			WithRemedy("make it readable, or set %s to another file", variable)
 	}
 	file, err := ini.LoadSources(ini.LoadOptions{AllowNestedValues: true, SkipUnrecognizableLines: true}, text)
-	if err != nil { // The parser's error quotes a line, which may hold a secret.
+	// Do not wrap the parser's error. It quotes a line of the file, which may contain a secret.
+	if err != nil {
 		return nil, fault.New(fault.Invalid, "%s is not a valid AWS %s file", path, name).
 			WithRemedy("correct its syntax, or set %s to another file", variable)
 	}

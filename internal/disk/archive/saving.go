@@ -13,15 +13,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Saving is a backup in progress. It is incremental: chunks that its base, the latest backup in the
-// archive, already has are not stored again. It is safe for concurrent use until Finish is called.
+// Saving is a backup in progress. The backup is incremental: it reuses the chunks of its base
+// backup, which is the latest backup in the archive. A Saving is safe for concurrent use until
+// Finish is called.
 type Saving struct {
 	*Archive
 	name        string
 	began       time.Time
 	base        string           // name of the base backup; empty if there is none or it was deleted
 	baseCluster string           // ID of the cluster that the base backup was taken from
-	baseRanges  map[uint64]Range // the base backup's ranges whose chunks all exist, by range ID
+	baseRanges  map[uint64]Range // by range ID; omits ranges of the base backup that have a missing chunk
 
 	clusters []string // the clusters that had backups in the archive at the start
 
@@ -30,8 +31,8 @@ type Saving struct {
 	sent  uint64
 }
 
-// gracePeriod is how long Prune keeps files that no manifest refers to. They may belong to a backup
-// in progress, which writes its manifest last.
+// gracePeriod is how long Prune keeps files that no manifest refers to. Such files may belong to a
+// backup in progress, because a backup writes its manifest last.
 const gracePeriod = 7 * 24 * time.Hour
 
 // Begin starts a backup with the given name, based on the latest backup in the archive, if any.
@@ -73,7 +74,7 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	return s, nil
 }
 
-// OtherClusters returns the clusters, except the given one, that have backups in the archive.
+// OtherClusters returns the IDs of all other clusters that have backups in the archive.
 func (s *Saving) OtherClusters(cluster string) []string {
 	return slices.DeleteFunc(slices.Clone(s.clusters), func(c string) bool { return c == cluster })
 }
@@ -86,9 +87,9 @@ func sizes(files []file) map[string]int64 {
 	return all
 }
 
-// chunkKey identifies a chunk by its starting point: its first key or, for the first chunk of a
-// range, the range ID. After a split, the new range can thus reuse the chunks of the original range
-// from the next chunk boundary on.
+// chunkKey returns the map key of a chunk. For the first chunk of a range, the map key is the range
+// ID. For any other chunk, it is the key of the chunk's first record. Because most map keys omit
+// the range ID, a range created by a split can reuse the chunks of the original range.
 func chunkKey(r uint64, from []byte) string {
 	if len(from) == 0 {
 		return strconv.FormatUint(r, 10)
@@ -96,16 +97,16 @@ func chunkKey(r uint64, from []byte) string {
 	return string(from)
 }
 
-// UnchangedRange returns the base backup's entry for a range. ok is true only if the range has not
-// been written since, so that the entry can be reused as it is.
+// UnchangedRange returns the base backup's manifest entry for a range. ok is true only if the range
+// has had no writes since the base backup. The new backup can then reuse the entry.
 func (s *Saving) UnchangedRange(cluster string, now Range) (r Range, ok bool) {
 	r, ok = s.baseRanges[now.ID]
 	return r, ok && s.baseCluster == cluster && r.Index == now.Index && r.Term == now.Term
 }
 
-// KnownChunk returns the chunk of range r that starts at the key from, if the base backup or an
-// earlier attempt of this backup has stored one. sum is its SHA-256, and is empty if there is no
-// such chunk.
+// KnownChunk looks up an already stored chunk of range r, by the key of the chunk's first record.
+// The chunk may come from the base backup or from an earlier attempt of this backup. sum is the
+// chunk's SHA-256, or empty if there is no such chunk.
 func (s *Saving) KnownChunk(r uint64, from []byte) (c Chunk, sum []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -114,7 +115,8 @@ func (s *Saving) KnownChunk(r uint64, from []byte) (c Chunk, sum []byte) {
 	return c, sum
 }
 
-// Put compresses and stores a chunk with the records of range r that start at the key from.
+// Put compresses and stores one chunk of range r. The parameter `from` is the key at which the
+// chunk starts.
 func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk, error) {
 	sum := sha256.Sum256(records)
 	packed := s.encoder.EncodeAll(records, make([]byte, 0, s.encoder.MaxEncodedSize(len(records))))
@@ -152,9 +154,10 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 	m.Format, m.Name, m.Complete = Format, s.name, len(m.Omitted) == 0
 	text := encode(m)
 	file := m.Name + ".json"
-	// Write the draft before checking that the base backup still exists. Prune deletes backups
-	// first, and only then reads the drafts and manifests to find the chunks in use. So either
-	// Prune sees this draft, or the check below sees that the base is gone (S8).
+	// Write the draft manifest before checking that the base backup still exists. Prune works in
+	// the opposite order: it deletes backups first, and then reads drafts and manifests to find the
+	// chunks in use. So either Prune sees this draft, or the check below sees that the base backup
+	// is gone (S8).
 	if err := s.files.write(ctx, drafts+file, text); err != nil {
 		return false, err
 	}

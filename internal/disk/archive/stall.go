@@ -8,14 +8,15 @@ import (
 	"time"
 )
 
-// stallTimeout is how long a request may make no progress. A deadline for the whole request would
-// instead fail large transfers on slow links.
+// stallTimeout is how long an S3 request may transfer no data before it is aborted. There is no
+// deadline for the whole request, because that would break large transfers on slow links.
 const stallTimeout = time.Minute
 
 var errStalled = errors.New("the connection to the S3 server transferred no data for a minute")
 
-// stallDetector is an HTTP transport that aborts a request with errStalled if it makes no progress
-// while it sends its body, waits for the response or reads it.
+// stallDetector is an HTTP transport that aborts a request with errStalled if no data is
+// transferred for stallTimeout. It monitors the upload, the wait for the response, and the
+// download.
 type stallDetector struct{ next http.RoundTripper }
 
 // RoundTrip implements http.RoundTripper.

@@ -31,7 +31,7 @@ type Entry struct {
 	Outcome string `json:"outcome,omitempty"`
 }
 
-// size returns the total length of the fields that the caller of the audited call controls.
+// size returns the total length of the entry's fields whose content a client can choose.
 func (e *Entry) size() int { return len(e.User) + len(e.Method) + len(e.Needs) + len(e.Request) }
 
 // line is the JSON encoding of one line of the audit log.
@@ -44,12 +44,14 @@ type line struct {
 }
 
 const (
-	// maxFailureKinds limits the distinct failures per minute that get their own lines.
+	// maxFailureKinds is how many distinct failures are tracked at a time, each with its own log
+	// line. Further failures are only counted, so that a client cannot flood the log.
 	maxFailureKinds = 1000
 	// maxFieldBytes limits the length of the fields User, Method and Needs, which a client
 	// controls.
 	maxFieldBytes = 4 << 10
-	// maxFailureBytes limits the memory of the failures that are kept to count their repetitions.
+	// maxFailureBytes limits the total size of the failure entries that Log remembers in order to
+	// count repetitions.
 	maxFailureBytes = 8 << 20
 )
 
@@ -59,7 +61,7 @@ type Log struct {
 	now func() time.Time
 
 	mu     sync.Mutex
-	failed map[Entry]int // repetitions of each failure since the last call of Repeat
+	failed map[Entry]int // how often each failure has recurred since the last FlushRepeats
 	bytes  int           // total size of the keys of failed
 }
 
@@ -68,8 +70,8 @@ func New(out io.Writer, now func() time.Time) *Log {
 	return &Log{out: out, now: now, failed: make(map[Entry]int)}
 }
 
-// Add records a call. A failure that is identical to a recent one is only counted, and the next
-// call of Repeat writes the count.
+// Add records a call. If the same failure was logged recently, Add only counts the repetition. The
+// next FlushRepeats writes the count.
 func (l *Log) Add(e Entry) {
 	for _, text := range [...]*string{&e.User, &e.Method, &e.Needs} {
 		*text = strings.Clone((*text)[:min(len(*text), maxFieldBytes)]) // a slice would keep the whole text in memory
@@ -79,7 +81,8 @@ func (l *Log) Add(e Entry) {
 	}
 }
 
-// isFirstFailure reports whether e is a new failure that gets its own line. If not, it counts e.
+// isFirstFailure reports whether e is a new failure that gets its own line. For any other failure,
+// it increments a repetition count and returns false.
 func (l *Log) isFirstFailure(e Entry) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -89,7 +92,9 @@ func (l *Log) isFirstFailure(e Entry) bool {
 		l.bytes += e.size()
 		return true
 	}
-	if !seen { // a limit is reached, so count the failure by its outcome alone
+	// Too many distinct failures are being tracked. Drop the details of this failure, and count it
+	// together with all others that have the same outcome.
+	if !seen {
 		e = Entry{Outcome: e.Outcome}
 	}
 	l.failed[e]++

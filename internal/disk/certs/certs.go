@@ -45,7 +45,8 @@ type Dir struct {
 type Set struct {
 	Pair        tls.Certificate // Pair.Leaf is always set
 	Authorities []*x509.Certificate
-	// NotAfter is when Pair stops being valid: the earliest expiry in its chain, the CA included.
+	// NotAfter is when Pair stops being valid. This is the earliest expiry time of any certificate
+	// in the chain, including the CA's certificate.
 	NotAfter time.Time
 
 	pool *x509.CertPool
@@ -65,9 +66,11 @@ func (d Dir) Empty() bool { return !d.has(authorityFile, authorityKeyFile, pairF
 // CanIssue reports whether the directory contains the private key of a CA.
 func (d Dir) CanIssue() bool { return d.has(authorityKeyFile) }
 
-// Load reads the directory. It returns an Invalid error that names the offending file if the
-// certificate does not match its key, was not issued by a CA in ca.crt, or is outside its validity
-// period.
+// Load reads the certificates and the key from the directory. It returns an Invalid error, which
+// names the file at fault, in these cases:
+//   - The certificate does not match its key.
+//   - The certificate was not issued by a CA in ca.crt.
+//   - The certificate has expired or is not valid yet.
 func (d Dir) Load() (*Set, error) {
 	s, err := d.loadAuthorities()
 	if err != nil {
@@ -79,10 +82,12 @@ func (d Dir) Load() (*Set, error) {
 	return s, nil
 }
 
-// Reload reads the directory again and returns the set to use from now on, even if it also returns
-// an error. If ca.crt is readable, its CAs always take effect, because removing a CA revokes its
-// certificates and must not depend on the other files. The previous certificate stays in use while
-// the new one is invalid. Reload returns last itself if nothing has changed.
+// Reload reads the directory again and returns the set that replaces last. The caller must use the
+// returned set even if Reload also returns an error. If nothing has changed, the result is last.
+//
+// If the new certificate is invalid, the previous certificate stays in use. The CAs in a readable
+// ca.crt take effect regardless. Removing a CA revokes its certificates, and a problem in another
+// file must not prevent that revocation.
 func (d Dir) Reload(last *Set) (*Set, error) {
 	s, err := d.loadAuthorities()
 	if err != nil {
@@ -112,7 +117,7 @@ func (d Dir) loadAuthorities() (*Set, error) {
 	return trusting(list...), nil
 }
 
-// trusting returns a set that has only these CAs.
+// trusting returns a set that trusts the given CAs and has no certificate or key of its own.
 func trusting(authorities ...*x509.Certificate) *Set {
 	s := &Set{Authorities: authorities, pool: x509.NewCertPool()}
 	for _, ca := range authorities {
@@ -121,8 +126,8 @@ func trusting(authorities ...*x509.Certificate) *Set {
 	return s
 }
 
-// loadPair adds the certificate and its key to s, and verifies them against the CAs of s. The
-// certificate may be followed by those of intermediate CAs.
+// loadPair reads tls.crt and tls.key into s, and verifies the certificate against the CAs of s. In
+// tls.crt, the certificates of intermediate CAs may follow the leaf certificate.
 func (d Dir) loadPair(s *Set) error {
 	path := filepath.Join(d.Path, pairFile)
 	cert, err := d.read(pairFile)
@@ -159,7 +164,8 @@ func (d Dir) loadPair(s *Set) error {
 	return nil
 }
 
-// checkUnencrypted rejects a key that is protected by a passphrase, in either of its PEM forms.
+// checkUnencrypted returns an error if a private key is protected by a passphrase. It recognizes
+// both PKCS #8 encryption and legacy PEM encryption.
 func checkUnencrypted(path string, key []byte) error {
 	if !bytes.Contains(key, []byte("BEGIN ENCRYPTED")) && !bytes.Contains(key, []byte("4,ENCRYPTED")) {
 		return nil
@@ -195,8 +201,8 @@ func (s *Set) Verify(chain []*x509.Certificate, now time.Time) error {
 	return err
 }
 
-// validUntil verifies a chain, and returns the time at which its longest-lived path to a trusted CA
-// expires.
+// validUntil verifies a certificate chain and returns the time at which the chain expires. If
+// several paths lead to a trusted CA, it uses the path that stays valid longest.
 func (s *Set) validUntil(chain []*x509.Certificate, now time.Time) (until time.Time, err error) {
 	paths, err := chain[0].Verify(x509.VerifyOptions{
 		Roots: s.pool, Intermediates: trusting(chain[1:]...).pool, CurrentTime: now,
@@ -241,10 +247,12 @@ func read(path string) ([]byte, error) {
 	return plainPEM(b), nil
 }
 
-// plainPEM repairs the encoding of a PEM file that an editor or shell has changed. PEM is ASCII, so
-// dropping all non-ASCII and zero bytes removes byte order marks and converts UTF-16, even in a
-// concatenation of files with different encodings. It also separates blocks that were concatenated
-// without a newline. Package client has its own copy, because it cannot import this package.
+// plainPEM repairs a PEM file whose text encoding was changed by an editor or a shell. PEM is
+// ASCII, so plainPEM drops all zero bytes and non-ASCII bytes. This removes byte order marks and
+// converts UTF-16 to ASCII. It also inserts the missing newline between two concatenated PEM
+// blocks.
+//
+// Package client has a copy of this function, because it cannot import this package.
 func plainPEM(text []byte) []byte {
 	text = slices.DeleteFunc(text, func(c byte) bool { return c == 0 || c > unicode.MaxASCII })
 	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN"))
@@ -259,8 +267,8 @@ func Read(path string) ([]*x509.Certificate, error) {
 	return certificates(path, text)
 }
 
-// certificates parses the certificates in rest, the content of the file at path. It fails if there
-// are none.
+// certificates parses the PEM certificates in the byte slice rest, and fails if there are none.
+// path names the source file in error messages.
 func certificates(path string, rest []byte) ([]*x509.Certificate, error) {
 	var list []*x509.Certificate
 	for {
@@ -325,8 +333,8 @@ func (d Dir) issuer() (*issuer, error) {
 			authorityFile)
 }
 
-// intermediates returns the certificates that link the issuer to a root CA, beginning with its own.
-// Clients that trust only the root need them.
+// intermediates returns the chain of intermediate CA certificates from the issuer up to a root CA,
+// starting with the issuer's certificate. A client that trusts only the root CA needs this chain.
 func (i *issuer) intermediates() (list []*x509.Certificate) {
 	for c := i.cert; !bytes.Equal(c.RawIssuer, c.RawSubject) && !slices.Contains(list, c); {
 		list = append(list, c)

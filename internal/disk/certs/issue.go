@@ -59,7 +59,7 @@ func (d Dir) NewAuthority() error {
 }
 
 // NewNode issues a certificate for a node that is reachable at the given hosts. It writes the
-// certificate, its key and ca.crt to the directory to.
+// certificate, its key and ca.crt into the directory named by the parameter `to`.
 func (d Dir) NewNode(to string, hosts ...string) error {
 	for _, host := range hosts {
 		if _, err := netip.ParseAddr(host); err != nil && !hostName.MatchString(host) {
@@ -77,11 +77,14 @@ func (d Dir) issueNode(to string, hosts []string) error {
 	return d.issue(to, Node, hosts, x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth)
 }
 
-// EnsureNode ensures that the directory has a node certificate from the CA whose key is in ca.key.
-// It issues a new one if the current one is invalid, expires soon, lacks one of the hosts, or comes
-// from another CA. The exception is a certificate of another CA that an operator has installed as a
-// replacement. EnsureNode leaves that one unchanged, and returns an error because it cannot renew
-// it.
+// EnsureNode ensures that the directory has a node certificate signed with ca.key. It issues a new
+// certificate if the current certificate:
+//   - is invalid or expires soon,
+//   - lacks one of the hosts, or
+//   - was issued by another CA.
+//
+// There is one exception. If an operator has deliberately installed a certificate from another CA,
+// EnsureNode keeps that certificate and returns an error, because it cannot renew the certificate.
 func (d Dir) EnsureNode(hosts ...string) error {
 	ca, err := d.issuer()
 	if err != nil {
@@ -101,23 +104,25 @@ func (d Dir) EnsureNode(hosts ...string) error {
 	return d.issueNode(d.Path, hosts)
 }
 
-// issuedBy reports whether ca signed the certificate in tls.crt, or an intermediate CA in that
-// file.
+// issuedBy reports whether ca signed any certificate in tls.crt, either the leaf or an
+// intermediate.
 func (d Dir) issuedBy(ca *issuer) bool {
 	chain, _ := Read(filepath.Join(d.Path, pairFile)) // an unreadable file yields an empty chain, and thus false
 	return slices.ContainsFunc(chain, func(c *x509.Certificate) bool { return c.CheckSignatureFrom(ca.cert) == nil })
 }
 
-// hasReplacement reports whether tls.crt has an unexpired certificate of another CA that was
-// installed after ca.key. A CA rotation can bring a node either a new ca.key or a new certificate.
-// The two files then disagree, and only their modification times show which one is the new one.
+// hasReplacement reports whether an operator has replaced tls.crt with an unexpired certificate
+// from a CA other than ca. During a CA rotation, a node receives either a new ca.key or a new
+// tls.crt. The two files then belong to different CAs, and only their modification times show which
+// file is current.
 func (d Dir) hasReplacement(ca *issuer) bool {
 	chain, err := Read(filepath.Join(d.Path, pairFile))
 	if err != nil || d.Now().After(chain[0].NotAfter) || d.issuedBy(ca) || d.newer(authorityKeyFile, pairFile) {
 		return false
 	}
-	// If the certificate's CA is not in ca.crt, the CA was either removed or has yet to be added.
-	// The second is assumed if the certificate is newer than ca.crt.
+	// A certificate whose CA is missing from ca.crt is ambiguous: the CA may have been removed, or
+	// may not have been added yet. If tls.crt is newer than ca.crt, assume that the CA will be
+	// added.
 	return ca.trusted.Verify(chain, d.Now()) == nil || d.newer(pairFile, authorityFile)
 }
 
@@ -128,8 +133,8 @@ func (d Dir) newer(a, b string) bool {
 	return errA == nil && errB == nil && x.ModTime().After(y.ModTime())
 }
 
-// NewUser issues a client certificate for a user. It writes the certificate, its key and ca.crt to
-// the directory to.
+// NewUser issues a client certificate for a user. It writes the certificate, its key and ca.crt
+// into the directory named by the parameter `to`.
 func (d Dir) NewUser(to, name string) error {
 	if err := CheckUser(name); err != nil {
 		return err
@@ -172,8 +177,8 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 		}
 	}
 	cert, err := sign(c, ca.cert, &key.PublicKey, ca.key)
-	// A CA that another tool created may have constraints. Verify the new certificate, so that an
-	// invalid one never replaces a working one.
+	// A CA that was created by another tool may restrict which certificates it can sign. Verify the
+	// new certificate, so that an invalid certificate never replaces a working one.
 	if err == nil {
 		err = ca.trusted.Verify([]*x509.Certificate{cert}, now)
 	}
@@ -234,9 +239,9 @@ func newKey() (key *ecdsa.PrivateKey, text string, err error) {
 // issue time in milliseconds since the Unix epoch, as in a version 7 UUID.
 const serialRandomBits = 79
 
-// IssuedAt returns the time at which a certificate was issued. Certificates from this package are
-// backdated, and record their true issue time in the serial number. For other certificates, Made
-// returns NotBefore.
+// IssuedAt returns the time at which a certificate was issued. This package backdates NotBefore, so
+// it records the true issue time in the serial number. For a certificate from another tool,
+// IssuedAt returns NotBefore.
 func IssuedAt(c *x509.Certificate) time.Time {
 	made := time.UnixMilli(new(big.Int).Rsh(c.SerialNumber, serialRandomBits).Int64())
 	if made.Add(-backdate).Truncate(time.Second).Equal(c.NotBefore) {

@@ -16,15 +16,16 @@ const (
 	// FirstFormat is the data format of the first release. Convert upgrades a directory from this
 	// format.
 	FirstFormat = 1
-	// lastPebbleLogFormat is the last data format whose log store was a Pebble store, in the
-	// directory OldLog. ReplaceLog replaces that store with a journal.
+	// lastPebbleLogFormat is the last data format that kept the log store in Pebble, in the
+	// directory that Dir.OldLog returns. Later formats use package journal instead; see
+	// Dir.ReplaceLog.
 	lastPebbleLogFormat = 8
 )
 
 const (
 	convertingDir   = "converting" // holds the new data directory while Convert writes it
-	convertedDir    = "converted"  // the name of convertingDir once it is complete
-	formerDirPrefix = "format-"    // followed by the old format number; holds the replaced data directory
+	convertedDir    = "converted"  // convertingDir is renamed to this once the new data directory is complete
+	formerDirPrefix = "format-"    // "format-N" keeps the old data directory, of format N, after a conversion
 )
 
 // OldLog returns the directory that held the log store before format 9.
@@ -34,8 +35,8 @@ func (d *Dir) OldLog() string { return filepath.Join(d.path, "log") }
 var pebbleFile = regexp.MustCompile(
 	`^(\d{6,}\.(log|sst)|(MANIFEST|OPTIONS)-\d+|marker\.[a-z-]+\.\d+\..+|LOCK|staging)$`)
 
-// isPebbleStore reports whether a directory holds a Pebble store, intact or not. An empty mount
-// point does not, nor does a directory in which an operator keeps log files.
+// isPebbleStore reports whether a directory contains a Pebble store, even a corrupt one. It returns
+// false for an empty mount point, and for a directory in which an operator keeps text logs.
 func isPebbleStore(path string) bool {
 	entries, _ := os.ReadDir(path)
 	return slices.ContainsFunc(entries, func(e os.DirEntry) bool {
@@ -46,9 +47,9 @@ func isPebbleStore(path string) bool {
 // HasOldLog reports whether OldLog holds a log store of format 8 or earlier.
 func (d *Dir) HasOldLog() bool { return isPebbleStore(d.OldLog()) }
 
-// checkOldLog fails if the directory has an old format and a state store, but no log store.
-// Converting such a directory would create an empty log, which would hide the real one if that
-// reappeared.
+// checkOldLog fails if an old-format data directory has a state store but no log store, for example
+// because a disk is not mounted. Converting that directory would create an empty log store. The
+// node would then ignore the real log store when it reappeared.
 func (d *Dir) checkOldLog() error {
 	if d.format > lastPebbleLogFormat || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
 		return nil
@@ -58,9 +59,9 @@ func (d *Dir) checkOldLog() error {
 		WithRemedy("mount or copy the log store there, then start the node again")
 }
 
-// Upgrade raises FORMAT to the current format, so that earlier releases reject the directory. Call
-// it before the journal is opened. It fails with Corrupt, and changes nothing, if the log store
-// that still has to be converted is missing.
+// Upgrade writes the current format number to the FORMAT file, so that earlier releases reject the
+// directory. Call Upgrade before opening the journal. If the old log store still has to be
+// converted but is missing, Upgrade changes nothing and fails with Corrupt.
 func (d *Dir) Upgrade() error {
 	if err := d.checkOldLog(); err != nil || d.format == Format {
 		return err
@@ -72,12 +73,15 @@ func (d *Dir) Upgrade() error {
 	return nil
 }
 
-// ReplaceLog installs the directory from, a durable copy of OldLog in the journal's format, as the
-// log store. The caller must have checked that the existing journal, if any, holds no records.
-// After a crash, the data directory has either the complete copy or a journal without records. In
-// the second case, the next startup converts OldLog again.
+// ReplaceLog installs a converted log store and deletes the old Pebble log store. The parameter
+// `from` is the directory of the converted store, which must be durable. The caller must have
+// checked that any existing journal holds no records.
 //
-// No other code deletes the old log store, because only here is it known to be obsolete.
+// After a crash, the data directory has either the complete converted store or a journal without
+// records. If the journal has no records, the next startup repeats the conversion.
+//
+// Only ReplaceLog deletes the old log store, because no other code can be sure that the store is
+// obsolete.
 func (d *Dir) ReplaceLog(from string) error {
 	if err := d.Upgrade(); err != nil {
 		return err
@@ -99,7 +103,8 @@ var (
 	ownFile     = regexp.MustCompile(`^(` + lockFile + `|` + formatFile + `)$`)
 )
 
-// removeFiles removes the files in dir whose names match, and then dir itself if it is empty.
+// removeFiles removes the files in dir whose names match the pattern. If dir is then empty, it
+// removes dir too.
 func removeFiles(dir string, names *regexp.Regexp) error {
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, os.ErrNotExist) {
@@ -117,7 +122,7 @@ func removeFiles(dir string, names *regexp.Regexp) error {
 		return ioFault(err, "cannot remove the obsolete files in %s", dir)
 	}
 	if !foreign {
-		_ = os.Remove(dir) // This fails for a mount point, which may stay.
+		_ = os.Remove(dir) // This fails if dir is a mount point, which is harmless.
 	}
 	return nil
 }
@@ -127,14 +132,17 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// Outdated reports whether the directory has the format First. If so, Convert must run before the
-// stores are opened for any other purpose.
+// Outdated reports whether the directory still has the data format of the first release
+// (FirstFormat). In that case, call Convert before using the stores.
 func (d *Dir) Outdated() bool { return d.format == FirstFormat }
 
-// Convert replaces the stores and the identity of an outdated directory. It calls write to create
-// the new ones in an empty directory. The old ones are kept in Former, a complete data directory
-// that the old release can still open. If a crash interrupts Convert, the next Open either
-// completes the conversion or leaves the directory outdated.
+// Convert upgrades a data directory of FirstFormat to the current format. It calls the function
+// write to create new stores and a new identity file in an empty directory, and then moves these
+// into place. The old files move to the directory that Former returns, which the old release can
+// still open.
+//
+// If a crash interrupts Convert, the next Open either completes the conversion or leaves the
+// directory in the old format.
 func (d *Dir) Convert(write func(to *Dir) error) error {
 	if err := d.checkOldLog(); err != nil {
 		return err
@@ -171,12 +179,14 @@ func (d *Dir) Former() string {
 	return filepath.Join(d.path, formerDirPrefix+strconv.Itoa(FirstFormat))
 }
 
-// finishConversion moves the contents of convertedDir into place, if that directory exists. It
-// updates FORMAT first, so that the old release rejects a partly converted directory.
+// finishConversion completes a conversion by moving the new files from convertedDir into the data
+// directory. It does nothing if no conversion is in progress. It updates the FORMAT file first, so
+// that the old release rejects a partly converted directory.
 func (d *Dir) finishConversion() error {
 	from := filepath.Join(d.path, convertedDir)
 	former := &Dir{path: d.Former()}
-	// A directory of this name is the result of Convert only if a conversion is in progress.
+	// Ignore convertedDir unless a conversion is in progress. Otherwise Convert did not create that
+	// directory.
 	if !exists(filepath.Join(from, formatFile)) || !d.Outdated() && !exists(former.path) {
 		return nil
 	}
@@ -193,7 +203,7 @@ func (d *Dir) finishConversion() error {
 		{(*Dir).State, (*Dir).State},
 	} {
 		if _, err := os.Stat(part.new(next)); errors.Is(err, os.ErrNotExist) {
-			continue // an interrupted run has already moved this part
+			continue // an earlier, interrupted call has already moved this file or store
 		}
 		for _, move := range [][2]string{{part.old(d), part.old(former)}, {part.new(next), part.new(d)}} {
 			err := os.Rename(move[0], move[1])

@@ -48,8 +48,9 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 	return record, true, nil
 }
 
-// MarkCorrupt durably records that a store is corrupt, and the reason, in the marker file
-// `DAMAGED`. The next startup quarantines both stores. An existing marker is left unchanged.
+// MarkCorrupt durably writes the marker file `DAMAGED`, which records that a store is corrupt and
+// why. The marker makes the next startup quarantine both stores. An existing marker is left
+// unchanged.
 func (d *Dir) MarkCorrupt(reason string, now time.Time) error {
 	if _, ok, err := d.Corruption(); ok || err != nil {
 		return err
@@ -57,21 +58,23 @@ func (d *Dir) MarkCorrupt(reason string, now time.Time) error {
 	return d.writeFile(corruptionFile, now.UTC().Format(quarantineTimeLayout)+"\n"+reason+"\n")
 }
 
-// Corruption returns the reason that MarkCorrupt recorded. ok is false if there is no marker, or if
-// Renewed has removed it.
+// Corruption returns the reason that MarkCorrupt wrote to the marker file. ok is false if there is
+// no marker file.
 func (d *Dir) Corruption() (reason string, ok bool, err error) {
 	text, ok, err := d.readFile(corruptionFile)
 	head, rest, _ := strings.Cut(strings.TrimSpace(text), "\n")
 	if _, err := time.Parse(quarantineTimeLayout, head); err != nil {
-		rest = strings.TrimSpace(text) // there is no timestamp, so an operator wrote the file
+		rest = strings.TrimSpace(text) // the file has no timestamp line, so an operator created it by hand
 	}
 	return rest, ok, err
 }
 
-// Quarantine renames both stores if the directory is marked as corrupt, so that new stores can be
-// created, and returns their new paths. Call Renewed once the node has saved its identity for the
-// new stores. If a crash interrupts this sequence, repeat it from the start. Quarantined stores are
-// never deleted automatically, because they may hold the only copy of some data.
+// Quarantine moves both stores aside if the directory is marked as corrupt, so that the node can
+// create new stores. It returns the paths to which it moved the stores. The caller must then save
+// the node's new identity and call ClearCorruption. After a crash, repeat all three steps.
+//
+// Quarantined stores are never deleted automatically, because they may hold the only copy of some
+// data.
 func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
 	text, ok, err := d.readFile(corruptionFile)
 	if err != nil || !ok {
@@ -79,8 +82,8 @@ func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
 	}
 	at, _, _ := strings.Cut(text, "\n")
 	if _, err := time.Parse(quarantineTimeLayout, at); err != nil {
-		// An operator wrote the file. Add a timestamp to it, so that a retry after a crash uses the
-		// same names for the quarantined stores.
+		// The marker file has no timestamp, so an operator created it by hand. Add a timestamp, so
+		// that a retry after a crash chooses the same names for the quarantined stores.
 		at = now.UTC().Format(quarantineTimeLayout)
 		if err := d.writeFile(corruptionFile, at+"\n"+text); err != nil {
 			return nil, err
@@ -110,8 +113,9 @@ func (d *Dir) ClearCorruption() error {
 	return syncDir(d.path)
 }
 
-// MarkRejected durably records that the cluster has rejected this data directory, because it uses
-// another data directory for the same node. reason describes how the node detected this.
+// MarkRejected durably records that the cluster has rejected this data directory. This happens, for
+// example, if the same node has since run with another data directory. reason explains the
+// rejection.
 func (d *Dir) MarkRejected(reason string) error { return d.writeFile(rejectedFile, reason+"\n") }
 
 // Rejection returns the reason that MarkRejected recorded. ok is false if there is none.

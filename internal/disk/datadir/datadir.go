@@ -16,16 +16,15 @@ import (
 )
 
 // Format is the version of the data directory format that this binary reads and writes. It covers
-// everything in the directory: its files, and the keys and records of both stores. It never
-// decreases.
+// the files in the directory, and the keys and records of both stores. It never decreases.
 //
-// Raise it with every change that a binary of the previous format would misread, and provide a
-// conversion from every released format: 1, 8 and 9 so far (see convert.go). Each record starts
-// with its own format version, so a record needs no conversion if its decoder still supports the
-// older version.
+// Increment Format with every change that an older binary would misread. Also provide a conversion
+// from every released format, which so far means 1, 8 and 9 (see convert.go). Each record starts
+// with its own format version. An old record therefore needs no conversion as long as its decoder
+// supports that version.
 //
-// This version does not cover the commands in a log. New commands are gated by the range's feature
-// level (K12).
+// Format does not cover the commands in a range's log. The range's feature level determines which
+// commands may be used (K12).
 const Format = 10
 
 const (
@@ -44,10 +43,12 @@ type Dir struct {
 	format uint64
 }
 
-// Open opens and locks a data directory, and creates it if it does not exist. Its errors include a
-// remedy. The error kind is Unavailable if another process uses the directory, Invalid if the path
-// is not a data directory, Unimplemented if this binary does not support the format or the
-// operating system, and Corrupt if the FORMAT file is corrupt.
+// Open opens and locks a data directory, and creates the directory if it does not exist. Its errors
+// include a remedy and have these kinds:
+//   - Unavailable: another process is using the directory.
+//   - Invalid: the path is not a data directory.
+//   - Unimplemented: this binary does not support the data format or the operating system.
+//   - Corrupt: the FORMAT file is corrupt.
 func Open(path string) (*Dir, error) {
 	if err := checkPlatform(); err != nil {
 		return nil, err
@@ -119,9 +120,9 @@ func (d *Dir) takeLock() error {
 	return nil
 }
 
-// rejectForeign returns an error if the directory appears to belong to another program. Without a
-// FORMAT file, it may contain only certificates, lost+found, and the files that an interrupted
-// first start leaves behind.
+// rejectForeign returns an error if the directory appears to belong to another program. A directory
+// with a FORMAT file is always accepted. Any other directory may contain only certificates,
+// lost+found, and files left by an interrupted first start.
 func (d *Dir) rejectForeign() error {
 	entries, err := os.ReadDir(d.path)
 	if err != nil {

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// MakeDir is like os.MkdirAll, but calls sync with the parent of each directory that it creates, so
-// that the caller can make the new entry durable.
+// MakeDir is like os.MkdirAll, but lets the caller make the new directories durable. After creating
+// each directory, it calls the function sync with that directory's parent.
 func MakeDir(path string, mode fs.FileMode, sync func(dir string) error) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return os.MkdirAll(path, mode) // succeeds for an existing directory, and otherwise reports the problem

@@ -17,20 +17,23 @@ var (
 	remotePath = regexp.MustCompile(`^[^/]*@[^/]*:|^[^/]+:[/\\]|^\\\\`)
 	// hostPrefix matches host:path, which scp, rsync and rclone also read as a remote location.
 	hostPrefix = regexp.MustCompile(`^[\w.-]+:`)
-	// timeOfDay matches a name such as backup-12:30, whose colon does not end a host name.
+	// timeOfDay matches a file name that contains a time, such as backup-12:30. This keeps the name
+	// from being mistaken for host:path.
 	timeOfDay = regexp.MustCompile(`^([^/:]*[^/:.\d])?\d*\d\d:[0-5]\d(\D|$)`)
 )
 
-// ShellSyntax returns the first part of a path that only a shell interprets, or the empty string.
+// ShellSyntax returns the first piece of unexpanded shell syntax in a path, such as $HOME. It
+// returns the empty string if there is none.
 func ShellSyntax(path string) string { return shellSyntax.FindString(path) }
 
 // LocalPath validates a path that a user has supplied, and returns the path to open. It expands a
-// leading ~/, because paths in configuration files and service definitions do not pass through a
-// shell. It rejects all other shell syntax and remote locations, which would otherwise be created
-// as local files with those literal names.
+// leading ~/, because no shell processes the paths in configuration files and service definitions.
+// It rejects other shell syntax, such as $HOME, and remote locations, such as host:/dir. Otherwise
+// the program would create local files with those literal names.
 //
-// A path that exists literally is returned unchanged, because it may hold data, unless it can only
-// mean a remote location. The empty path is returned unchanged too.
+// If a file with the literal name already exists, it may hold data, so LocalPath returns the path
+// unchanged. A path that is clearly remote, such as a URL, is rejected even then. An empty path is
+// returned unchanged.
 func LocalPath(path string) (string, error) {
 	hasVolume := filepath.VolumeName(path) != "" // On Windows, C:\dir and \\host\share are ordinary paths.
 	_, err := os.Lstat(path)

@@ -10,11 +10,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// rootFile holds a record and its CRC32C.
+// rootFile holds the saved credentials of the user root, followed by their CRC32C.
 const rootFile = "ROOT"
 
 // SaveRoot durably stores the record that the node uses to authenticate the user root after a
-// restart. If that fails, it removes the previous record, which might accept revoked credentials.
+// restart. If the write fails, SaveRoot removes the previous record, because that record might
+// contain revoked credentials.
 func (d *Dir) SaveRoot(record []byte) error {
 	path := filepath.Join(d.path, rootFile)
 	sum := binary.BigEndian.AppendUint32(nil, crc32.Checksum(record, castagnoli))

@@ -1,10 +1,10 @@
 // Package engine defines the interfaces of a node's storage engines, which are ordered key-value
-// stores, and implements them on Pebble for the state store (S5). Two other packages implement them
-// too: journal for the log store, and memengine for tests. Package enginetest has the conformance
-// suite for implementations of Engine.
+// stores. It also provides the Pebble-based engine of the state store (S5). Package journal
+// provides the engine of the log store, and package memengine provides an engine for tests. Package
+// enginetest has the conformance suite for implementations of Engine.
 //
-// An engine treats keys as opaque bytes, except for the split into prefix and suffix that package
-// keys defines.
+// An engine treats keys as opaque bytes, with one exception: it uses keys.Split to separate a key's
+// prefix from its version suffix.
 package engine
 
 import (
@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// KV is the subset of operations that every engine supports, and is all that a log store needs. In
-// the engine of a log store, a synced commit is durable when it returns. The methods are safe for
-// concurrent use unless their comments state otherwise.
+// KV is the set of operations that every engine supports. A log store needs only these operations,
+// and requires that a synced commit is durable when it returns. The methods are safe for concurrent
+// use unless their comments state otherwise.
 type KV interface {
 	// Get returns the value of key, which the caller owns. ok is false if the key does not exist.
 	Get(key []byte) (value []byte, ok bool, err error)
@@ -56,18 +56,19 @@ type Engine interface {
 	// process staged.
 	Stage(name string, sst []byte) error
 
-	// StageSST is like Stage, but calls write to produce the contents of the SSTable.
+	// StageSST is like Stage, but builds the SSTable by calling the function `write`.
 	StageSST(name string, write func(SSTWriter) error) error
 
 	// Unstage removes staged files. It ignores unknown names.
 	Unstage(names ...string)
 
-	// Ingest makes the staged files visible, atomically and durably, and removes them from the
-	// staging area. The files must not overlap. Their range deletions cover all older data (S2).
+	// Ingest makes the named staged files visible, atomically and durably, and removes them from
+	// the staging area. The files must not overlap. Range deletions in the files apply to all older
+	// data (S2).
 	//
-	// The version cache is invalidated for [lower, upper). That span must therefore contain every
-	// MVCC version that the files write or delete, unless the caller invalidates those versions
-	// with storage.Forgetter before they are read.
+	// Ingest invalidates the version cache for [lower, upper). This span should contain every MVCC
+	// version that the files write or delete. The caller must invalidate any other affected
+	// versions with storage.Forgetter before they are read.
 	Ingest(lower, upper []byte, names ...string) error
 
 	// Compact reclaims the disk space of deleted data in [lower, upper), and has no other effect.
@@ -85,7 +86,7 @@ func Scan(r storage.Reader, lower, upper []byte, visit func(key, value []byte) e
 		return err
 	}
 	defer func() {
-		if e := it.Close(); err == nil { // an earlier error, such as that of visit, is returned unwrapped
+		if e := it.Close(); err == nil { // an earlier error, such as one from the callback, takes precedence
 			err = e
 		}
 	}()
@@ -106,8 +107,9 @@ type Batch interface {
 	storage.View
 	// Empty reports whether the batch has no writes.
 	Empty() bool
-	// Commit applies the batch atomically. If sync is set, Commit waits until the batch is durable,
-	// and fails on an engine without a write-ahead log. The batch must not be used afterwards.
+	// Commit applies the batch atomically. If sync is set, Commit waits until the batch is durable.
+	// Setting sync is an error on an engine without a write-ahead log. The batch must not be used
+	// afterwards.
 	Commit(sync bool) error
 	// Close discards an uncommitted batch. After Commit, it does nothing.
 	Close() error
@@ -120,9 +122,9 @@ type Snapshot interface {
 	Close() error
 }
 
-// SSTWriter writes one SSTable. Keys must be added in strictly increasing order, and so must range
-// deletions. A range deletion covers only data that is older than the file, not the file's own
-// keys. An SSTWriter is not safe for concurrent use.
+// SSTWriter writes one SSTable. Keys must be added in strictly increasing order. Range deletions
+// must also be added in increasing order. A range deletion applies only to data that is older than
+// the file, not to the file's own keys. An SSTWriter is not safe for concurrent use.
 type SSTWriter interface {
 	Set(key, value []byte) error
 	DeleteRange(lower, upper []byte) error

@@ -69,9 +69,9 @@ func (p *Pebble) checkFiles(dir string) error {
 	return checkFile(fs, dir, fmt.Sprintf("%06d.log", newest), uint32(newest))
 }
 
-// checkOptions checks the newest OPTIONS file. Almanac never changes the options that Pebble
-// compares at startup, so a mismatch means that the file is corrupt. Pebble itself would report it
-// as a configuration error. Corruption in the other options is harmless.
+// checkOptions checks Pebble's newest OPTIONS file for corruption. At startup, Pebble compares some
+// options with this file. Almanac never changes those options, so a mismatch means corruption,
+// although Pebble would report a configuration error. Corruption elsewhere in the file is harmless.
 func (p *Pebble) checkOptions(dir, path string) error {
 	f, err := p.fs.Open(path)
 	if err != nil {
@@ -88,8 +88,8 @@ func (p *Pebble) checkOptions(dir, path string) error {
 	return nil
 }
 
-// checkFile checks the write-ahead log with the given number, or a manifest if number is 0. The
-// chunks of a manifest carry no number.
+// checkFile checks a Pebble write-ahead log or manifest for corruption. For a write-ahead log,
+// number is the log's file number, which each chunk repeats. For a manifest, number must be 0.
 func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 	f, err := fs.Open(fs.PathJoin(dir, name))
 	if err != nil {
@@ -163,12 +163,13 @@ func firstBadChunk(b []byte, number uint32) int {
 	return at
 }
 
-// wasSynced reports whether the chunk at offset bad had been synced, in which case it cannot be a
-// torn write.
+// wasSynced reports whether the invalid chunk had been synced to disk. If so, the chunk is corrupt
+// rather than torn by a crash. The parameter `bad` is the chunk's offset.
 func wasSynced(b []byte, bad int, number uint32) bool {
 	for at := bad + 1; at < len(b); at++ {
 		c, ok := chunkAt(b, at, number)
-		// Pebble syncs each edit of a manifest before it writes the next one.
+		// Pebble syncs each manifest edit before writing the next. In a manifest, any later valid
+		// chunk therefore shows that the invalid chunk had been synced.
 		if ok && (number == 0 || c.synced > uint64(bad)) {
 			return true
 		}
@@ -176,9 +177,9 @@ func wasSynced(b []byte, bad int, number uint32) bool {
 	return number == 0 && isCompleteLastChunk(b, bad)
 }
 
-// isCompleteLastChunk reports whether the bad chunk at the given offset is the last chunk of a
-// manifest and was written completely. A torn write would have left a chunk that is too short or
-// contains sectors of zeros.
+// isCompleteLastChunk reports whether the invalid chunk at the given offset ends the manifest and
+// was written completely. A complete chunk cannot be a torn write, because a torn chunk is too
+// short or contains sectors of zeros.
 func isCompleteLastChunk(b []byte, at int) bool {
 	if at+headerLegacy > len(b) || at+headerLegacy+int(binary.LittleEndian.Uint16(b[at+4:])) != len(b) {
 		return false

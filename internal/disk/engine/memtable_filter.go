@@ -10,13 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// memtableFilter is a Bloom filter of the keys that may be in Pebble's memtables, that is, the keys
-// written since the second most recent flush. A lookup of any other key can skip the memtables.
-// They are the slowest place to search for a missing key, because only SSTables have Bloom filters
-// of their own.
+// memtableFilter is a Bloom filter of the keys that may be in Pebble's memtables. It contains the
+// keys written since the flush before the latest flush. If a key is not in the filter, a lookup can
+// skip the memtables. This saves time because memtables, unlike SSTables, have no Bloom filters of
+// their own.
 //
-// Keys cannot be removed from a Bloom filter, so there are two that alternate. Before a flush
-// starts, rotate retires the active one and directs later writes to the other. When the flush has
+// Keys cannot be removed from a Bloom filter, so two filters alternate. Before a flush starts,
+// rotate retires the active filter and directs later writes to the other filter. When the flush has
 // completed, the retired filter is cleared. A memtableFilter is safe for concurrent use.
 type memtableFilter struct {
 	// mu is read-locked while a batch commits, so that no commit is in progress during a rotation.
@@ -28,11 +28,11 @@ type memtableFilter struct {
 	blooms       [2]bloomFilter
 }
 
-// bloomFilter is a Bloom filter of key prefixes (keys without their suffixes). It also records the
-// key families in which spans were deleted.
+// bloomFilter is a Bloom filter of keys, without their MVCC version suffixes. It also records which
+// key families have had a range deletion.
 type bloomFilter struct {
-	// bits takes 128 KiB. With 60,000 keys, the writes of three busy seconds, the false positive
-	// rate is about 1%.
+	// The bit array takes 128 KiB. A busy node writes about 60,000 keys in three seconds, which
+	// gives a false positive rate of about 1%.
 	bits     [1 << 14]atomic.Uint64
 	families atomic.Uint64
 }
@@ -53,9 +53,9 @@ func (f *bloomFilter) reset() {
 	f.families.Store(0)
 }
 
-// rotate prepares for a flush by directing later writes to the other filter, if that one is clear.
-// If mustReport is true, the caller must call flushed with the outcome of the flush that it is
-// about to start.
+// rotate prepares for a flush by swapping the active and the retired Bloom filter. It skips the
+// swap if the retired filter has not been cleared yet. If mustReport is true, the caller must pass
+// the outcome of its flush to the method flushed.
 func (s *memtableFilter) rotate() (mustReport bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -76,28 +76,30 @@ func (s *memtableFilter) flushed(ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.flushPending = false; ok {
-		// Advance the epoch first, so that no batch trusts a miss in the cleared filter.
+		// Increment the epoch counter before clearing the filter. Open batches then stop using the
+		// filter, and cannot mistake a cleared key for an absent key.
 		s.epoch.Add(1)
 		s.blooms[(s.rotations.Load()+1)&1].reset()
 		s.retiredInUse = false
 	}
 }
 
-// batchFilter is one batch's handle on the memtableFilter. It becomes invalid when the filter's
-// epoch advances, because the batch's iterator may predate the SSTables that hold the cleared keys.
-// From then on, the batch also searches the memtables.
+// batchFilter is one batch's handle on the memtableFilter. The handle becomes invalid when keys are
+// cleared from the filter, which increments the filter's epoch counter. The batch's iterator may be
+// too old to see the new SSTables with those keys. A batch with an invalid handle therefore always
+// searches the memtables.
 type batchFilter struct {
 	s                *memtableFilter
-	rotations, epoch uint64 // the filter's values when the batch was created
+	rotations, epoch uint64 // the counters of the memtableFilter when the batch was created
 }
 
 func (s *memtableFilter) begin() batchFilter {
 	return batchFilter{s, s.rotations.Load(), s.epoch.Load()}
 }
 
-// isFiltered reports whether the filter tracks the family of key. It tracks the families in which
-// commands look up keys that mostly do not exist. Other keys would only raise the false positive
-// rate.
+// isFiltered reports whether the memtable filter tracks a key. The filter tracks only MVCC versions
+// and message IDs, because commands often look up such keys and find nothing. Tracking other key
+// families would only raise the false positive rate.
 func isFiltered(key []byte) bool {
 	return len(key) > 0 && (keys.Family(key[0]) == keys.FamilyVersion || keys.Family(key[0]) == keys.FamilyMessageID)
 }
@@ -109,12 +111,13 @@ func (b batchFilter) add(key []byte) {
 	}
 }
 
-// commit ensures that all writes of the batch stay in the filter until they are flushed. The caller
-// must commit the batch and then call done.
+// commit ensures that the batch's keys stay in the filter until the keys are flushed. The caller
+// must then commit the batch, and finally call the returned function.
 func (b batchFilter) commit(batch *pebble.Batch) (done func()) {
 	b.s.mu.RLock()
-	// After a rotation, the batch's keys are in the retired filter, which may be cleared before
-	// they are flushed. Add them to the active filter too.
+	// If the filters have rotated since the batch began, the batch's keys are in the retired
+	// filter. That filter may be cleared before the keys are flushed, so add the keys to the active
+	// filter too.
 	if rotations := b.s.rotations.Load(); rotations != b.rotations {
 		b.rotations = rotations
 		r := batch.Reader()
@@ -145,8 +148,8 @@ func families(lower, upper []byte) (set uint64) {
 	return set
 }
 
-// onlyFlushed reports whether it is certain that neither a memtable nor the batch has a write or
-// deletion of key, so that a lookup needs only the SSTables.
+// onlyFlushed reports whether a lookup of key needs to search only the SSTables. It returns true
+// only if the key is certainly not written or deleted in a memtable or in this batch.
 func (b batchFilter) onlyFlushed(key []byte) bool {
 	if !isFiltered(key) {
 		return false

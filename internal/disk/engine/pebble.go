@@ -35,11 +35,11 @@ type Pebble struct {
 	closing     chan struct{}
 	closeOnce   sync.Once
 
-	flushDue atomic.Bool // flushByAge has started its timer
+	flushDue atomic.Bool // a flush is scheduled; see flushByAge
 
 	sequences *sequences
-	// memFilter is nil if there is a write-ahead log, because such an engine serves no lookups of
-	// keys that mostly do not exist.
+	// memFilter lets lookups of absent keys skip the memtables. It is nil in an engine with a
+	// write-ahead log, which does not serve such lookups often.
 	memFilter *memtableFilter
 
 	// mu is read-locked while db is in use. Only Close takes the write lock, so a long flush does
@@ -94,9 +94,9 @@ func (p *Pebble) prepare() error {
 		return err
 	}
 	if p.opts.WAL {
-		// In a new store, Pebble creates the first write-ahead log before it raises the format
-		// version. Corruption in that log would be indistinguishable from a torn write, so flush in
-		// order to switch to a new log.
+		// In a new store, Pebble creates the first write-ahead log in an old file format. In that
+		// format, corruption is indistinguishable from a torn write. Flush, so that Pebble switches
+		// to a new log in the current format.
 		if err := p.Flush(); err != nil {
 			return err
 		}
@@ -121,12 +121,13 @@ func (p *Pebble) closeFS() {
 	}
 }
 
-// MapError converts an error of Pebble or of the file system to a fault.Error of the matching kind:
-// Corrupt, DiskFull, Stopped or Internal. It returns nil and errors that are already faults
-// unchanged.
+// MapError converts an error from Pebble or the file system to a fault.Error of the matching kind:
+// Corrupt, DiskFull, Stopped or Internal. If err is nil or already a fault.Error, MapError returns
+// it unchanged.
 func MapError(err error) error {
 	if err == nil {
-		// Return before f is declared: f escapes to the heap, and every write takes this path.
+		// Return early to avoid an allocation: the variable f below escapes to the heap, and every
+		// successful write calls this function.
 		return nil
 	}
 	var f *fault.Error

@@ -15,8 +15,8 @@ type iterSource interface {
 	NewIter(*pebble.IterOptions) (*pebble.Iterator, error)
 }
 
-// pebbleIter wraps a Pebble iterator and converts its errors to faults. Closing an iterator that
-// belongs to a batch returns it to the batch, whose next NewIter reuses it.
+// pebbleIter wraps a Pebble iterator and converts its errors to fault.Error. If the iterator
+// belongs to a batch, Close returns it to the batch for reuse by the next NewIter call.
 type pebbleIter struct {
 	*pebble.Iterator
 	b           *pebbleBatch // the batch that reuses the iterator after Close, or nil
@@ -75,7 +75,7 @@ type pebbleBatch struct {
 	spare        *pebbleIter // a closed iterator that the next NewIter reuses
 	filter       batchFilter
 	spareFlushed *pebbleIter // like spare, for iterators that read only SSTables
-	last         *sequence   // the sequence that was written most recently; saves a lookup
+	last         *sequence   // the key sequence of the latest write, cached to save a map lookup
 }
 
 // NewBatch implements Engine.
@@ -139,9 +139,9 @@ func (b *pebbleBatch) readable() error {
 	return b.p.acquire()
 }
 
-// Get does not use the spare iterator, because an iterator seeks in every level of the LSM tree.
-// Pebble's Get stops at the first level that has the key, and most records that commands read were
-// written recently.
+// Get prefers Pebble's point lookup to the batch's reusable iterator. An iterator seeks in every
+// level of the LSM tree, whereas a point lookup stops at the first level that has the key. Commands
+// mostly read recently written records, which are in the top levels.
 func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 	if err := b.readable(); err != nil {
 		return nil, false, err
@@ -170,8 +170,8 @@ func (b *pebbleBatch) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return it, nil
 }
 
-// iter returns an iterator over the batch and the engine. It reuses the last closed iterator if the
-// engine has not changed since, which costs a third as much as creating one.
+// iter returns an iterator over the batch and the engine. If the engine has not changed, iter
+// reuses the iterator that was closed last. Reuse costs a third as much as creating an iterator.
 func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 	if err := b.readable(); err != nil {
 		return nil, err

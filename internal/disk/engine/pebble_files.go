@@ -19,8 +19,8 @@ const (
 // openTables returns how many SSTables an engine keeps open.
 func openTables() int { return min(maxOpenTables, maxOpenFiles()/4) }
 
-// SpareFiles returns how many file descriptors remain for other uses after the given number of
-// engines have taken theirs. The process must stay within that number, because a flush fails if it
+// SpareFiles returns how many file descriptors the process may use for other purposes while the
+// given number of engines are open. The process must not use more, because a flush fails if it
 // cannot open its output file.
 func SpareFiles(engines int) int { return maxOpenFiles() - engines*(openTables()+otherOpenFiles) }
 
@@ -48,9 +48,10 @@ func (f backoffFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error
 	return f.FS.Create(path, c)
 }
 
-// WatchedFS wraps the file system of an engine, so that it notifies l of a full disk and its errors
-// include the file's path. If fs is nil, it uses the operating system's file system, and also
-// notifies l of slow operations. If the returned closer is not nil, close it after the engine.
+// WatchedFS wraps the file system of an engine. The wrapper adds file paths to errors, and notifies
+// the listener l when the disk is full. If fs is nil, WatchedFS wraps the operating system's file
+// system and also reports slow operations to l. If the returned closer is not nil, close it after
+// closing the engine.
 func WatchedFS(fs vfs.FS, l Listener) (vfs.FS, io.Closer) {
 	var closer io.Closer
 	if fs == nil {

@@ -24,11 +24,12 @@ func NewCache(bytes int64) *Cache { return pebble.NewCache(bytes) }
 
 // Options configure a Pebble engine. The zero value is valid.
 type Options struct {
-	// WAL enables Pebble's write-ahead log, so that synced commits are durable. Without it, data
-	// becomes durable through Flush, Ingest, and the flushes that memtable size or FlushAge
-	// trigger. Only the log stores of earlier releases use a write-ahead log.
+	// WAL enables Pebble's write-ahead log, so that synced commits are durable. Without a
+	// write-ahead log, data becomes durable only through a flush or an ingestion. Only the log
+	// stores of earlier releases set WAL.
 	WAL bool
-	// Cache is a shared block cache. If it is nil, the engine creates its own, of CacheBytes.
+	// Cache is a shared block cache. If Cache is nil, the engine creates a private cache of size
+	// CacheBytes.
 	Cache *Cache
 	// CacheBytes is the size of the engine's own cache. 0 means 8 MiB.
 	CacheBytes int64
@@ -38,13 +39,13 @@ type Options struct {
 	// Memtables is how many memtables may be in memory before writes stall until a flush completes.
 	// 0 means 4.
 	Memtables int
-	// FlushAge is how long a commit may stay in memory before a flush starts, if there is no
-	// write-ahead log. 0 means 3 s.
+	// FlushAge is how long a commit may stay in memory before a flush starts. 0 means 3 s. An
+	// engine with a write-ahead log ignores FlushAge.
 	FlushAge time.Duration
 	// FS is the file system. nil means the operating system's, monitored for slow operations.
 	FS vfs.FS
-	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6), and
-	// all writes return the error until it does. Fatal must not call the engine.
+	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6). In
+	// the meantime, all writes return that error. Fatal must not call the engine.
 	Fatal func(error)
 	// Listener is notified of disk problems and completed flushes.
 	Listener Listener
@@ -59,7 +60,8 @@ type Listener struct {
 	WriteStall func(stalled bool, reason string)
 	DiskSlow   func(path, op string, elapsed time.Duration) // an operation took too long
 	DiskFull   func()                                       // an operation failed because the disk is full
-	// a flush or compaction failed, and Pebble will retry it
+	// BackgroundError is called when a flush or compaction has failed. Pebble retries the
+	// operation.
 	BackgroundError func(error)
 	Corruption      func(error) // a file failed its checksum; the error names the file
 	Flushed         func()      // a flush has completed, so more data is durable
@@ -71,25 +73,24 @@ const (
 	defaultFlushAge   = 3 * time.Second
 	slowDiskThreshold = 2 * time.Second
 
-	// l0CompactionThreshold is twice the number of overlapping L0 files at which Pebble starts a
-	// compaction. With random keys, a compaction rewrites the whole level below, so compacting more
-	// files at once reduces write amplification. But every overlapping L0 file adds to read
-	// amplification.
+	// l0CompactionThreshold controls when Pebble compacts L0. A compaction starts when the number
+	// of overlapping L0 files reaches half this value. With random keys, each compaction rewrites
+	// the whole level below, so a higher value reduces write amplification. However, each
+	// overlapping L0 file increases read amplification.
 	l0CompactionThreshold = 8
 
-	// l0FileThreshold is the number of L0 files, overlapping or not, at which Pebble moves them to
-	// a lower level. Pebble can drop a fully deleted file without rewriting it only below L0. This
-	// number therefore bounds the disk space that deleted events still occupy, to about 128 MiB. A
-	// smaller number would make compactions rewrite more data.
+	// l0FileThreshold is the total number of L0 files at which Pebble moves files to a lower level,
+	// even if the files do not overlap. Pebble can drop a file whose keys are all deleted, but only
+	// once the file has left L0. This threshold therefore limits the disk space of deleted events
+	// to about 128 MiB. A lower threshold would make compactions rewrite more data.
 	l0FileThreshold = 64
 
-	// l0FileBytes and baseFileBytes are the target sizes of SSTables in L0 and in the base level
-	// below it. The size doubles with each further level.
+	// l0FileBytes is the target size of SSTables in L0. baseFileBytes is the target size in the
+	// base level, just below L0. The size doubles with each further level.
 	//
-	// Pebble extends a compaction with L0 files that overlap nothing below, as long as the total
-	// stays under 25 times baseFileBytes. That limit must be smaller than the amount of flushed
-	// data that triggers a compaction. Otherwise compactions rewrite files that Pebble could simply
-	// move.
+	// Pebble adds L0 files to a compaction even if they overlap no lower file, up to a total of 25
+	// times baseFileBytes. That total must be less than the amount of flushed data that triggers a
+	// compaction. Otherwise compactions would rewrite files that Pebble could simply move.
 	l0FileBytes   = 2 << 20
 	baseFileBytes = 512 << 10
 
@@ -108,10 +109,10 @@ var comparer = func() *pebble.Comparer {
 	return &c
 }()
 
-// immediateSuccessor appends to dst the smallest key above prefix that is itself a prefix. That is
-// usually prefix followed by a zero byte. The prefix of an MVCC version, however, ends with a
-// terminator, and any bytes after it are a suffix. Its successor is therefore the first key that
-// does not start with it.
+// immediateSuccessor appends to dst the smallest valid key prefix that sorts after the given
+// prefix, as Pebble's Comparer requires. Usually that is the given prefix plus a zero byte. The
+// prefix of an MVCC key is different: it ends with a terminator, so an added byte would count as a
+// version suffix. In that case, the function increments the terminator instead.
 func immediateSuccessor(dst, prefix []byte) []byte {
 	n := len(dst)
 	dst = append(append(dst, prefix...), 0)
@@ -229,8 +230,8 @@ func (g pebbleLogger) Fatalf(format string, args ...any) {
 	g.p.fail(err)
 }
 
-// firstErr returns the first error among args, which preserves that error's kind. If there is none,
-// it returns the formatted message as an error.
+// firstErr returns the first of args that is an error, so that the caller can classify the original
+// error. If no argument is an error, firstErr returns the formatted message as an error.
 func firstErr(format string, args []any) error {
 	for _, a := range args {
 		if err, ok := a.(error); ok {

@@ -176,10 +176,12 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 	}
 	p.version.Add(1)
 	if p.memFilter != nil {
-		p.memFilter.epoch.Add(1) // the SSTable-only iterators of open batches miss the new files
+		// Stop open batches from using their SSTable-only iterators, which cannot see the ingested
+		// files.
+		p.memFilter.epoch.Add(1)
 	}
 	for _, path := range paths {
-		p.fs.Remove(path) // Pebble removes the files itself, except empty ones
+		p.fs.Remove(path) // Pebble has already removed the file, unless the file was empty
 	}
 	return p.err()
 }

@@ -13,13 +13,16 @@ import (
 )
 
 // sequences reduces write amplification for append-only data. A sequence is a set of keys that
-// share a prefix and are written in increasing order (see keys.Sequence), such as the events of a
-// partition. This type finds the sequences that grow fast and gives each its own SSTables.
+// share a prefix and are written in increasing order, such as the events of a partition (see
+// keys.Sequence). This type finds the fast-growing ("busy") sequences and gives each of them its
+// own SSTables.
 //
-// An SSTable with parts of several sequences would span all keys between them, and each compaction
-// would rewrite it together with all older data in that span. An SSTable with part of a single
-// sequence overlaps nothing, so Pebble moves it down the levels without rewriting it. The type is
-// safe for concurrent use.
+// An SSTable that mixes several sequences spans all keys between those sequences. Each compaction
+// would rewrite that SSTable together with all older data in the span. An SSTable with new keys of
+// a single sequence overlaps no older file, so Pebble moves it down the levels without rewriting
+// it.
+//
+// The type is safe for concurrent use.
 type sequences struct {
 	mu   sync.Mutex
 	all  map[string]*sequence
@@ -30,19 +33,21 @@ type sequences struct {
 type sequence struct {
 	prefix string
 	bytes  atomic.Int64 // written since the last flush
-	// bytesPerFlush estimates the write rate. It rises immediately with the writes, and decays by
-	// averaging at each flush with fewer writes.
+	// bytesPerFlush estimates the write rate, and is updated at each flush. A higher rate replaces
+	// the estimate immediately. A lower rate is averaged with the estimate, so the estimate decays
+	// gradually.
 	bytesPerFlush int64
 }
 
-// busyBytes is how many bytes per flush a sequence needs to get its own SSTables. A flush holds
-// about 11 MiB, so 16 sequences that grow at the same rate all qualify.
+// busyBytes is the write rate, in bytes per flush, at which a key sequence gets its own SSTables. A
+// flush holds about 11 MiB, so 16 sequences that share the load evenly all reach this rate.
 const busyBytes = 512 << 10
 
 func newSequences() *sequences { return &sequences{all: make(map[string]*sequence)} }
 
-// of returns the sequence that contains key, or nil. last is the result for an earlier key, and
-// saves the map lookup if it matches.
+// This method returns the sequence that contains key, or nil if the key belongs to no sequence. The
+// parameter `last` is the result of an earlier call. If key belongs to that sequence too, no map
+// lookup is needed.
 func (s *sequences) of(key []byte, last *sequence) *sequence {
 	if last != nil && len(key) > len(last.prefix) && string(key[:len(last.prefix)]) == last.prefix {
 		return last
@@ -80,9 +85,9 @@ func (s *sequences) onFlush() {
 	slices.Sort(s.busy)
 }
 
-// fileLimit returns the key before which an SSTable that begins at start must end. If start is in a
-// busy sequence, that is the end of the sequence; otherwise it is the start of the next busy one.
-// nil means no limit.
+// fileLimit returns the exclusive upper bound for the keys of an SSTable whose first key is start.
+// If that key belongs to a busy (fast-growing) sequence, the bound is the end of the sequence.
+// Otherwise the bound is the start of the next busy sequence. nil means no bound.
 func (s *sequences) fileLimit(start []byte) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -104,9 +109,9 @@ func sequenceEnd(prefix string) []byte {
 	return e
 }
 
-// policy is Pebble's SpanPolicyFunc. It splits SSTables at fileLimit. It also keeps old MVCC
-// versions in the same blocks as new ones, because Pebble would buffer separate value blocks in
-// memory until their file is complete.
+// policy is Pebble's SpanPolicyFunc. It splits SSTables at the key that fileLimit returns. It also
+// stops Pebble from moving old MVCC versions to separate value blocks, because Pebble buffers those
+// blocks in memory until their file is complete.
 func (s *sequences) policy(start []byte) (pebble.SpanPolicy, []byte, error) {
 	p := pebble.SpanPolicy{DisableValueSeparationBySuffix: true, ValueStoragePolicy: pebble.ValueStorageLowReadLatency}
 	return p, s.fileLimit(start), nil

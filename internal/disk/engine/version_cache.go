@@ -11,14 +11,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// WithVersionCache wraps e with a cache of the newest MVCC version of recently used keys, which
-// saves reads a seek. The cache uses about the given number of bytes. If bytes is 0 or less,
-// WithVersionCache returns e unchanged. All writes must go through the returned engine, and each
-// version written must be newer than all existing versions of its key.
+// WithVersionCache wraps e with a cache of the newest MVCC version of each recently used key. A
+// cache hit saves a seek. The parameter `bytes` is the approximate size of the cache. If it is 0 or
+// less, WithVersionCache returns e unchanged.
 //
-// A version enters the cache as soon as a batch sets it, before the batch commits. A reader of an
-// older state recognizes by the version's timestamp that it is too new, and searches the engine
-// instead.
+// All writes must go through the returned engine. Each version written must be newer than all
+// existing versions of its key.
+//
+// A version enters the cache as soon as a batch sets it, before the batch commits. Readers
+// therefore check the cached version's timestamp. If the version is too new for the read, they
+// search the engine instead.
 func WithVersionCache(e Engine, bytes int) Engine {
 	if bytes <= 0 {
 		return e
@@ -36,16 +38,16 @@ type cachedEngine struct {
 	cache *versionCache
 }
 
-// versionCache maps a key prefix to the newest version under it. It is sharded by a hash of the
-// prefix.
+// versionCache maps each key, without its version suffix, to the key's newest MVCC version. The map
+// is sharded by a hash of the key.
 type versionCache struct {
 	limit  int // maximum size of one generation of one shard, in bytes
 	shards [16]shard
 }
 
-// shard approximates LRU eviction with two generations. When the young generation is full, it
-// becomes the old one. That evicts the entries of the previous old generation that were not used in
-// the meantime.
+// shard is one partition of the version cache. It approximates LRU eviction with a young and an old
+// generation of entries. New and recently used entries go into the young generation. When the young
+// generation is full, it replaces the old generation, whose entries are evicted.
 type shard struct {
 	mu         sync.RWMutex
 	bytes      int // size of the young generation
@@ -55,8 +57,8 @@ type shard struct {
 	openBatches int    // number of batches with uncommitted changes to the shard's keys
 }
 
-// cachedVersion is a cache entry. The bytes of its slices are immutable, because readers share
-// them.
+// cachedVersion is a cache entry. The contents of its slices must not be modified, because readers
+// share the slices.
 type cachedVersion struct{ suffix, value []byte }
 
 func (d *cachedVersion) size(prefix []byte) int {
@@ -109,9 +111,9 @@ func (h *versionCache) promote(s *shard, prefix []byte) *cachedVersion {
 	return found
 }
 
-// Learn implements storage.VersionCache. It caches the version that a reader found after a miss.
-// The version may be stale, and is discarded, if the shard has changed since the miss or had
-// uncommitted changes at that time.
+// Learn implements storage.VersionCache. It caches the version that a reader found in the engine
+// after a cache miss. Learn discards the version if it may be stale. That is the case if the shard
+// had uncommitted changes at the time of the miss, or has changed since.
 func (h *versionCache) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
 	if t.Moment == 0 || len(suffix) == 0 {
 		return
@@ -149,8 +151,8 @@ func (h *versionCache) add(s *shard, prefix []byte, entry *cachedVersion) {
 	s.bytes += size
 }
 
-// set caches a version that a batch writes. touched is the bit set of the shards that the batch has
-// changed.
+// set caches a version that a batch writes. It adds the key's shard to *touched, the bit set of the
+// shards that the batch has changed.
 func (h *versionCache) set(key, value []byte, touched *uint16) {
 	n := keys.Split(key)
 	if n == len(key) {
@@ -175,7 +177,8 @@ func (h *versionCache) set(key, value []byte, touched *uint16) {
 	}
 }
 
-// change records that a batch changes s, which is shard number i. s.mu must be held.
+// change records that a batch is changing this shard. i is the shard's index, and *touched is the
+// bit set of the shards that the batch has changed. s.mu must be held.
 func (s *shard) change(i uint64, touched *uint16) {
 	s.changes++
 	if *touched&(1<<i) == 0 {
@@ -184,8 +187,8 @@ func (s *shard) change(i uint64, touched *uint16) {
 	}
 }
 
-// invalidate is called when a batch deletes a version. It removes the cache entry for prefix,
-// unless the cached version is newer than the deleted one.
+// invalidate is called when a batch deletes an MVCC version. It removes the key's cache entry. A
+// cached version that is newer than the deleted version stays in the cache.
 func (h *versionCache) invalidate(prefix, suffix []byte, touched *uint16) {
 	i := xxhash.Sum64(prefix) % uint64(len(h.shards))
 	s := &h.shards[i]
@@ -230,8 +233,8 @@ func (s *shard) drop(prefix string) {
 	delete(s.old, prefix)
 }
 
-// endBatch records that a batch has ended. If the batch was not committed, endBatch clears the
-// shards that it touched, because they may hold its uncommitted versions.
+// endBatch records that a batch has been committed or discarded. For a discarded batch, it clears
+// every shard that the batch changed, because those shards may hold uncommitted versions.
 func (h *versionCache) endBatch(touched uint16, committed bool) {
 	for i := range h.shards {
 		if touched&(1<<i) == 0 {
@@ -281,8 +284,8 @@ type cachedBatch struct {
 	touched uint16 // bit set of the shards that the batch has changed
 }
 
-// Head implements storage.VersionCache. It returns the zero ticket, because the results of reads
-// through a batch are not cached.
+// Head implements storage.VersionCache. It always returns the zero HeadTicket, which causes Learn
+// not to cache the result. Versions that are read through a batch are never cached.
 func (b *cachedBatch) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
 	suffix, value, _, ok = b.cache.Head(prefix)
 	return suffix, value, t, ok

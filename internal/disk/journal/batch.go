@@ -16,7 +16,7 @@ const (
 	writeSet         = 2 // key, value
 	writeDelete      = 3 // key
 	writeDeleteRange = 4 // lower, upper
-	writeNothing     = 5 // a no-op, for a frame that is written only for its header
+	writeNothing     = 5 // no write; fills a frame whose only purpose is to store a new header
 )
 
 // emptyFrame returns a frame that changes no keys.
@@ -33,8 +33,8 @@ var framePool = sync.Pool{New: func() any { b := make([]byte, headerBytes, 4<<10
 
 const maxPooledFrameBytes = 4 << 20
 
-// NewBatch implements engine.KV. It ignores indexed, because a journal does not support reads from
-// a batch.
+// NewBatch implements engine.KV. It ignores the parameter `indexed`, because a journal does not
+// support reads from a batch.
 func (j *Journal) NewBatch(indexed bool) engine.Batch {
 	b := &batch{j: j, frame: framePool.Get().(*[]byte)}
 	*b.frame = (*b.frame)[:headerBytes]
@@ -123,8 +123,8 @@ func (j *Journal) write(frame []byte, sync bool) error {
 	return j.sync()
 }
 
-// apply updates the index with the writes of one frame, which start at offset at in segment p. mu
-// must be held, except while the journal is being opened.
+// apply updates the index with the writes of one frame. The parameter `at` is the offset of the
+// writes in segment p. mu must be held, except while the journal is being opened.
 func (j *Journal) apply(p *segment, at int64, writes []byte) error {
 	r := codec.NewReader(writes)
 	for r.Len() > 0 && !r.Failed() {

@@ -3,16 +3,16 @@ package journal
 import "bytes"
 
 const (
-	// slackSegments is how many closed segments the journal may keep in addition to twice the size
-	// of its live data.
+	// slackSegments is part of the compaction trigger. Compaction starts when the closed segments
+	// take more space than twice the live data plus this number of segments.
 	slackSegments = 2
 	// rewriteBatchBytes is the approximate amount of live data that compaction rewrites in one
 	// commit. Other commits wait meanwhile.
 	rewriteBatchBytes = 256 << 10
 )
 
-// needsCompaction reports whether the oldest segment should be reclaimed, because it has no live
-// data or the journal takes too much space. mu must be held.
+// needsCompaction reports whether the oldest segment should be reclaimed. That is the case if the
+// segment has no live data, or if the journal takes too much space. mu must be held.
 func (j *Journal) needsCompaction() bool {
 	closed := int64(len(j.segments) - 1)
 	return closed > 0 && (j.segments[0].live == 0 || (closed-slackSegments)*j.segmentBytes > 2*j.live)
@@ -36,7 +36,7 @@ func (j *Journal) compactLoop() {
 }
 
 // compactOldest reclaims the oldest segment if the journal needs compaction, and reports whether it
-// did. After an error, the segment stays until a later attempt.
+// reclaimed a segment. After an error, the segment stays until a later attempt.
 func (j *Journal) compactOldest() bool {
 	j.mu.Lock()
 	p, due := j.segments[0], j.needsCompaction() && !j.closed
@@ -99,8 +99,8 @@ type liveRecord struct {
 	at  location
 }
 
-// rewrite appends the listed records of p again, except those that have been overwritten or deleted
-// since the list was built.
+// rewrite copies the listed records from segment p to the end of the journal. It skips records that
+// have been overwritten or deleted since the list was built.
 func (j *Journal) rewrite(p *segment, list []liveRecord) error {
 	b := j.NewBatch(false).(*batch)
 	defer b.Close()
@@ -132,8 +132,8 @@ func (j *Journal) markObsolete(p *segment) error {
 	return j.commit(emptyFrame(), true)
 }
 
-// recycle keeps the file of an obsolete segment as the spare file for the next segment. It deletes
-// the file instead if it is oversized or cannot be renamed.
+// recycle keeps the file of an obsolete segment, so that the next new segment can reuse the file.
+// If the file is oversized or cannot be renamed, recycle deletes it instead.
 func (j *Journal) recycle(p *segment) {
 	err := p.file.Close()
 	if path := j.path(p.number); err != nil || p.size > 2*j.segmentBytes ||

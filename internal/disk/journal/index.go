@@ -12,31 +12,32 @@ import (
 // location identifies where a value is stored: its segment, and its offset and length in bytes.
 type location struct{ segment, offset, length uint32 }
 
-// run holds the locations of consecutive keys. Each key equals the previous one, with its last 8
-// bytes incremented as a big-endian number. The entries of a log have such keys, so an entry needs
-// little more memory than its location.
+// run stores the value locations for a series of consecutive keys. Two keys are consecutive if they
+// differ only by 1 in their last 8 bytes, read as a big-endian number. Log entries have consecutive
+// keys. A run stores only its first key, so an entry needs little more memory than its location.
 //
-// Clones of an index share runs. The existing elements of locations are therefore immutable,
-// although new ones may be appended.
+// Clones of an index share runs. Elements may therefore be appended to the slice locations, but
+// existing elements must not be modified.
 type run struct {
 	key       []byte // the first key of the run
 	locations []location
 }
 
-// maxRunLength limits the number of keys in a run, and thus the cost of copying the run when one of
-// its keys is overwritten.
+// maxRunLength limits the number of keys in a run. Overwriting a key copies its whole run, so long
+// runs would be expensive.
 const maxRunLength = 256
 
-// index maps keys to the locations of their values. It is a copy-on-write B-tree of runs, so
-// cloning it is cheap.
+// index maps keys to the locations of their values. It is a copy-on-write B-tree, so cloning it is
+// cheap. Each item of the tree is a run of consecutive keys.
 type index struct{ *btree.BTreeG[run] }
 
 func newIndex() index {
 	return index{btree.NewG(16, func(a, b run) bool { return bytes.Compare(a.key, b.key) < 0 })}
 }
 
-// keyDistance returns how often from must be incremented to reach to, which must not be smaller. ok
-// is false if the keys differ in length or before their last 8 bytes.
+// keyDistance returns the difference `to` minus `from`, reading the last 8 bytes of each key as a
+// big-endian number. The key `to` must not sort before `from`. ok is false if the keys differ in
+// length, or differ in any earlier byte.
 func keyDistance(from, to []byte) (n uint64, ok bool) {
 	if bytes.Equal(from, to) {
 		return 0, true
@@ -67,8 +68,8 @@ func (r *run) lowerBound(key []byte) int {
 	})
 }
 
-// findRun returns the run that contains key, or that key would extend, and the position of key in
-// that run.
+// findRun returns the run that contains key, and the key's index in that run. If key directly
+// follows the last key of a run, findRun returns that run and its length.
 func (x index) findRun(key []byte) (r run, i int, ok bool) {
 	x.DescendLessOrEqual(run{key: key}, func(it run) bool {
 		if n, related := keyDistance(it.key, key); related && n <= uint64(len(it.locations)) {
@@ -103,7 +104,8 @@ func (x index) set(key []byte, p location) (old location, had bool) {
 	return old, had
 }
 
-// remove removes the keys in [lower, upper) and calls forget with the location of each.
+// remove removes the keys in [lower, upper). For each removed key, it passes the location of the
+// key's value to the callback `forget`.
 func (x index) remove(lower, upper []byte, forget func(location)) {
 	var hit []run
 	x.DescendLessOrEqual(run{key: lower}, func(r run) bool {

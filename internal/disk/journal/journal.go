@@ -19,39 +19,43 @@ import (
 // keeps all keys in memory with the locations of their values. A synced commit therefore costs one
 // write and one fsync, and reading a value costs one read.
 //
-// A log store deletes most of its records soon, in the order in which it wrote them, so compaction
-// reclaims segments oldest first. Any records that are still live in such a segment are appended
-// again, so a long-lived record never pins a segment. The file is then reused for a new segment,
-// because an fsync is faster if the file does not grow.
+// A log store deletes most records soon, and in the order of writing, so compaction reclaims the
+// oldest segment first. Compaction copies that segment's remaining live records to the end of the
+// journal, so a long-lived record never pins a segment. The segment's file is then reused for a new
+// segment, because an fsync is faster if the file does not grow.
 type Journal struct {
 	opts     Options
 	dir      string
 	fs       vfs.FS
 	fsCloser io.Closer
 
-	writeMu      sync.Mutex // held while a commit is written; guards the fields down to zeros
-	active       *segment   // the segment that receives new commits
-	writer       vfs.File   // write handle of the active segment
-	salt         uint32     // checksum salt of the active segment
-	fileSize     int64      // size of the active file, including preallocated zeros and stale data
-	synced       int64      // durable length of the active segment
-	first        uint32     // number of the oldest segment that recovery needs
-	segmentBytes int64      // size at which a new segment is started
+	// writeMu is held while a commit is written. It guards all following fields up to and including
+	// the buffers out and zeros.
+	writeMu      sync.Mutex
+	active       *segment // the segment that receives new commits
+	writer       vfs.File // write handle of the active segment
+	salt         uint32   // checksum salt of the active segment
+	fileSize     int64    // size of the active file, including preallocated zeros and stale data
+	synced       int64    // durable length of the active segment
+	first        uint32   // number of the oldest segment that recovery needs
+	segmentBytes int64    // size at which a new segment is started
 	// failed is the error that all further writes return. A write error is permanent, because the
 	// state on disk is unknown afterwards (S6).
 	failed error
 
-	headFile     vfs.File // see headName
-	recordedSize int64    // fileSize as recorded in headFile; 0 until that names the active segment
+	headFile vfs.File // the HEAD file, which records where the journal ends; see headName
+	// recordedSize is the size of the active segment's file according to the HEAD file. It is 0
+	// until the HEAD file refers to the active segment.
+	recordedSize int64
 
 	out, zeros []byte // scratch buffers, because a vfs.File may modify the slice that it writes
 
-	// mu guards the following fields, and the live, readers and obsolete fields of the segments. It
-	// is never held during I/O.
+	// mu guards the fields below. It also guards segment.live, segment.readers and
+	// segment.obsolete. It is never held during I/O.
 	mu        sync.Mutex
 	locations index      // the location of each key's value
 	segments  []*segment // oldest first
-	live      int64      // total weight of the values in the index
+	live      int64      // estimated bytes of all live records; see location.weight
 	closed    bool
 
 	compactSignal chan struct{} // wakes compactLoop; has capacity 1
@@ -63,7 +67,7 @@ type segment struct {
 	number   uint32
 	file     vfs.File // read-only
 	size     int64    // total size of its frames, in bytes
-	live     int64    // total weight of its values that are in the index
+	live     int64    // estimated bytes of its live records; see location.weight
 	readers  int      // number of reads in progress, which keep the file from being recycled
 	obsolete bool     // compaction has removed the segment from Journal.segments
 }
@@ -79,8 +83,8 @@ type Options struct {
 	SegmentBytes int64
 	// FS is the file system. The default is the operating system's, monitored for slow operations.
 	FS vfs.FS
-	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6), and
-	// all writes return the error until it does. Fatal must not call the journal.
+	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6). In
+	// the meantime, all writes return that error. Fatal must not call the journal.
 	Fatal func(error)
 	// Listener is notified of disk problems.
 	Listener engine.Listener
@@ -147,7 +151,8 @@ func (p *segment) read(at location) ([]byte, error) {
 	return v, nil
 }
 
-// release ends one read of each segment, and recycles obsolete segments that have no readers left.
+// release decrements the reader count of each given segment. It recycles the obsolete segments that
+// have no readers left.
 func (j *Journal) release(segments ...*segment) {
 	j.mu.Lock()
 	var obsolete []*segment
@@ -193,7 +198,9 @@ func (j *Journal) Close() error {
 		return nil
 	}
 	if j.failed == nil && j.sync() == nil {
-		_ = j.saveHead() // so that corruption of the last commit will not look like a torn write
+		// Record where the journal ends, so that recovery cannot mistake corruption of the last
+		// commit for a torn write.
+		_ = j.saveHead()
 	}
 	j.failed = errClosed
 	j.mu.Lock()

@@ -10,14 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// headName is the name of the file that records the newest segment's number, a length up to which
-// that segment is durable, and the size of its file. No segment refers to its successor. Without
-// this record, a journal that lost its newest file, or the end of that file, would look like an
-// intact, older journal.
+// headName is the name of the HEAD file, which records where the journal ends. It holds the newest
+// segment's number, durable length and file size. Recovery needs this file to detect that the
+// newest segment was lost or cut short. No segment refers to its successor, so the remaining files
+// would look like an intact journal.
 //
-// The record is a frame with the segment number headNumber, whose content is the file size. Its
-// values are lower bounds, which are written only after the data that they describe is durable. A
-// missing or torn record therefore loses no data, and the journal opens without it.
+// The file contains one frame, with the segment number headNumber. The frame's body is the file
+// size. The recorded values are lower bounds, and are written only after the data that they
+// describe is durable. The journal can therefore open safely if the HEAD file is missing or torn.
 const (
 	headName   = "HEAD"
 	headNumber = 0
@@ -38,7 +38,8 @@ func (j *Journal) saveHead() error {
 	return j.headFile.SyncData()
 }
 
-// writeHead is saveHead without the fsync, so that a commit does not wait for a second one.
+// writeHead records the end of the journal in the HEAD file. Unlike saveHead, it does not sync the
+// file, so a commit waits for only one fsync.
 func (j *Journal) writeHead() error {
 	record := binary.BigEndian.AppendUint32(make([]byte, headerBytes), uint32(j.fileSize))
 	header{length: 4, number: headNumber, synced: uint32(j.synced), first: j.active.number}.encode(record, 0)
@@ -81,8 +82,8 @@ func (j *Journal) open() error {
 	if err := j.startSegment(); err != nil {
 		return err
 	}
-	// The frame that made these segments obsolete may have been only in the page cache.
-	// startSegment has synced it, so they can be removed safely.
+	// Remove obsolete segments only after startSegment. The frame that declared them obsolete may
+	// have been only in the page cache, and startSegment has made that frame durable.
 	for _, n := range numbers {
 		if n < j.first {
 			if err := j.fs.Remove(j.path(n)); err != nil {
@@ -118,8 +119,8 @@ func (j *Journal) load(numbers []uint32) error {
 	return nil
 }
 
-// extent returns the numbers of the oldest segment that recovery needs and of the newest segment
-// with a valid first frame. Both are 0 if the journal is empty.
+// extent returns the numbers of the first and last segments that recovery must read. The last
+// segment is the newest one whose first frame is valid. Both results are 0 if the journal is empty.
 func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint32, err error) {
 	for i, n := range slices.Backward(numbers) {
 		file, err := j.readFile(j.path(n))
@@ -136,8 +137,9 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		case n == durable.segment && int64(len(file)) < durable.fileSize:
 			err = fault.New(fault.Corrupt, "the file was truncated from %d bytes to %d", durable.fileSize, len(file))
 		case c.size > 0 || durable.segment == 0:
-			// Without a first frame, the salt is unknown. Only a journal of format 1, which has
-			// neither salts nor a HEAD file, can then be searched for later frames.
+			// Searching for later frames requires the checksum salt, which is in the segment's
+			// first frame. If that frame is missing, search only when there is no HEAD file. The
+			// journal may then have format 1, which uses neither salts nor a HEAD file.
 			err = checkTail(file, n, c)
 		}
 		if err != nil {
@@ -146,8 +148,9 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		if c.size > 0 {
 			return c.first, n, nil
 		}
-		// A power loss can interrupt the creation of a segment. A missing first frame is therefore
-		// acceptable, but only in the newest segment, and only if its predecessor exists.
+		// A power loss can interrupt the creation of a segment. The newest segment may therefore
+		// lack its first frame, provided that the previous segment exists. In any other case, a
+		// missing first frame is corruption.
 		if i < len(numbers)-1 || n > 1 && !slices.Contains(numbers, n-1) {
 			return 0, 0, engine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "the file's first frame is invalid"))
 		}

@@ -104,11 +104,12 @@ func readSegmentStart(writes []byte) (s segmentStart, err error) {
 type segmentContent struct {
 	segmentStart
 	size  int64  // total size of the frames; 0 if the first one is missing or invalid
-	first uint32 // the oldest segment that recovery needs, according to the last frame
+	first uint32 // number of the oldest segment that recovery needs, from the last frame's header
 }
 
-// readFrames reads a segment up to its first invalid frame. If visit is not nil, it is called with
-// the writes of each frame except the first.
+// readFrames reads a segment up to its first invalid frame. It passes the writes of each frame to
+// the callback `visit`, which may be nil. The segment's first frame holds no writes and is not
+// passed.
 func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) error) (c segmentContent, err error) {
 	for {
 		h, writes, ok := frameAt(file, number, c.salt, int(c.size))
@@ -128,8 +129,9 @@ func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) 
 	}
 }
 
-// checkTail distinguishes corruption from a torn write. It searches the data after the first
-// invalid frame, and fails if a valid frame there shows that the invalid one had been durable.
+// checkTail decides whether a segment's first invalid frame is corrupt or merely torn by a crash.
+// It searches the rest of the file for valid frames. If a later frame shows that the invalid frame
+// had been synced, checkTail returns a Corrupt error.
 func checkTail(file []byte, number uint32, c segmentContent) error {
 	for at := int(c.size) + 1; at < len(file)-headerBytes; at++ {
 		if binary.BigEndian.Uint32(file[at+8:]) != number { // a cheap test that rules out almost every offset
@@ -189,9 +191,10 @@ func (j *Journal) readFile(path string) ([]byte, error) {
 	return readAll(f)
 }
 
-// openForWrite renames the file old to path, which may be the same, and opens it without truncating
-// it. If old does not exist, it creates path. The journal avoids OpenReadWrite, because the
-// monitoring of slow operations does not cover files that are opened that way.
+// openForWrite renames a file and opens it for writing without truncating it. The parameters `old`
+// and `path` are the old and the new name, and may be equal. If the file does not exist,
+// openForWrite creates it under the new name. It avoids vfs.FS.OpenReadWrite, because Pebble does
+// not monitor files opened that way for slow operations.
 func (j *Journal) openForWrite(old, path string) (vfs.File, error) {
 	f, err := j.fs.ReuseForWrite(old, path, vfs.WriteCategoryUnspecified)
 	if errors.Is(err, os.ErrNotExist) {
@@ -259,10 +262,9 @@ func (j *Journal) syncDir(path string) error {
 	return d.Sync()
 }
 
-// preallocate extends the active segment's file with zeros, starting at offset from. An fsync of a
-// write that grows a file takes twice as long, because the file system must also commit the new
-// size and blocks to its own journal. The file at most doubles in size, so that small segments stay
-// small.
+// preallocate extends the active segment's file by writing zeros at the given offset. This makes
+// later fsyncs twice as fast, because the file system need not record a new file size and new
+// blocks each time. One call at most doubles the file's size, so that small segments stay small.
 func (j *Journal) preallocate(from int64) {
 	if j.zeros == nil {
 		j.zeros = make([]byte, zeroBytes)

@@ -8,17 +8,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Batch collects the writes of one worker iteration to any number of logs. They become durable
-// atomically. The methods that add writes do not return errors; Write returns the first one.
+// Batch collects the writes of one worker iteration to any number of range logs. All its writes
+// become durable atomically. The methods that add writes do not return errors. Instead, Write
+// returns the first error that occurred.
 //
 // A batch passes through three steps, which Commit combines:
 //  1. The worker that owns the logs fills the batch and calls Finalize.
 //  2. Write stores the batch, possibly on another goroutine.
 //  3. The worker calls Publish. Only then do readers of the logs see the batch's content.
 //
-// Batches are pipelined: after Finalize, the worker may fill the next batch, which builds on this
-// one. Batches that share a log must be written and published in the order in which they were
-// finalized.
+// Batches are pipelined: after Finalize, the worker may start to fill the next batch. Batches that
+// change the same log must be written and published in the order in which they were finalized.
 type Batch struct {
 	s         *Store
 	b         engine.Batch
@@ -35,7 +35,7 @@ type staged struct {
 	meta       meta         // state of the log after this batch; set by Finalize
 	before     meta         // state of the log before this batch, with earlier batches applied
 	prev       *Batch       // the previous unpublished batch that changes the log, or nil
-	truncateTo base.LogMark // the batch truncates the log up to this mark
+	truncateTo base.LogMark // index and term of the last entry that this batch truncates
 }
 
 // NewBatch returns an empty batch. The caller must commit or close it.
@@ -50,8 +50,8 @@ func (b *Batch) recordError(err error) {
 	}
 }
 
-// touch adds l to the batch and returns the state that l will have after the batch, for the caller
-// to update.
+// touch registers the log l as changed by this batch. It returns the metadata that the log will
+// have after the batch, which the caller then updates.
 func (b *Batch) touch(l *Log) *meta {
 	if l.b != b {
 		switch {
@@ -73,8 +73,8 @@ func (b *Batch) set(key, value []byte) {
 	b.recordError(b.b.Set(key, setChecksum(key, value)))
 }
 
-// Append adds consecutive entries to the log. They replace all existing entries at or above the
-// index of the first new one.
+// Append adds consecutive entries to the log. It first discards any existing entries whose index is
+// entries[0].Index or higher.
 func (b *Batch) Append(l *Log, entries []base.Entry) {
 	if len(entries) == 0 {
 		return
@@ -113,9 +113,9 @@ func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 	m.hard, m.exists = hs, true
 }
 
-// BeginProtocolEpoch starts a new protocol epoch, after the range has changed its replication
-// protocol (C7). It empties the log, whose next entry is the one after mark, and writes the epoch
-// and its first hard state.
+// BeginProtocolEpoch restarts the log after the range has switched to another replication protocol
+// (C7). It empties the log, so that the next entry has index mark.Index+1. It also stores the new
+// protocol epoch and the hard state hs.
 func (b *Batch) BeginProtocolEpoch(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
@@ -123,8 +123,8 @@ func (b *Batch) BeginProtocolEpoch(l *Log, epoch *ProtocolEpoch, mark base.LogMa
 	b.touch(l).protocolEpoch = epoch
 }
 
-// Truncate removes all entries up to and including upTo, and records that mark. It does nothing if
-// the log is already truncated at least that far.
+// Truncate removes all entries up to and including index upTo.Index, and stores upTo as the log's
+// truncation point. It does nothing if those entries have already been removed.
 func (b *Batch) Truncate(l *Log, upTo base.LogMark) {
 	m := b.touch(l)
 	if upTo.Index <= m.truncated.Index {
@@ -145,7 +145,7 @@ func (b *Batch) Truncate(l *Log, upTo base.LogMark) {
 	}
 }
 
-// Reset empties the log. The next entry is the one after mark.
+// Reset empties the log. The next entry appended must have index mark.Index+1.
 func (b *Batch) Reset(l *Log, mark base.LogMark) {
 	m := b.touch(l)
 	b.deleteEntries(l.r, m.truncated.Index+1, m.last.Index)
@@ -181,8 +181,9 @@ func (b *Batch) SetInitial(l *Log, record []byte) {
 	b.set(appendRecord(b.key[:0], l.r, recordInitial), append(newValue(b.val), record...))
 }
 
-// DeleteRange deletes all records of a range except its tombstones. Rule S3 specifies when that is
-// safe. The range's Log must not be used after this batch; call Store.Log for a new one.
+// DeleteRange deletes all of a range's records from the log store, except the tombstones of its
+// replicas. Rule S3 specifies when that is safe. Do not use the range's Log handle after this
+// batch. Call Store.Log to get a new handle.
 func (b *Batch) DeleteRange(r base.RangeID) {
 	m := b.touch(b.s.Log(r))
 	b.recordError(b.b.DeleteRange(appendRange(nil, r), appendRecord(nil, r, 0xff)))
@@ -194,9 +195,12 @@ func (b *Batch) SetTombstone(t Tombstone) {
 	b.set(appendTombstone(b.key[:0], t.Range, t.Replica), newValue(b.val))
 }
 
-// ForgetTombstones deletes the listed tombstones and records asOf, which Store.Forgotten returns.
-// Only requests to create a replica that are based on a catalogue older than asOf could still need
-// these tombstones, so the caller must reject such requests from then on.
+// ForgetTombstones deletes the listed tombstones and stores the timestamp asOf, which
+// Store.Forgotten later returns.
+//
+// A tombstone keeps a delayed request from recreating a removed replica. Afterwards, the caller
+// must provide that protection by rejecting every request to create a replica that is based on a
+// catalogue older than asOf.
 func (b *Batch) ForgetTombstones(list []Tombstone, asOf base.Timestamp) {
 	for _, t := range list {
 		b.recordError(b.b.Delete(appendTombstone(nil, t.Range, t.Replica)))
@@ -221,8 +225,8 @@ func (b *Batch) Commit(sync bool) error {
 	return nil
 }
 
-// Finalize marks the batch as complete, so that the next batch for the same logs can build on it.
-// The logs immediately stop serving the entries that this batch truncates, because Write may delete
+// Finalize marks the batch as complete, so that the worker can start the next batch for the same
+// logs. Entries that this batch truncates become unreadable immediately, because Write may delete
 // them at any time.
 func (b *Batch) Finalize() {
 	for i := range b.logs {
@@ -239,9 +243,9 @@ func (b *Batch) Finalize() {
 // IsFinalized reports whether Finalize has been called.
 func (b *Batch) IsFinalized() bool { return b.finalized }
 
-// Write writes a finalized batch to the engine. If sync is set, it waits until this batch and all
-// earlier ones are durable. If it fails, all later writes fail too, because the state on disk is
-// unknown (S6). Write need not run on the goroutine that owns the logs.
+// Write writes a finalized batch to the engine. If sync is set, Write waits until this batch and
+// all earlier batches are durable. After a failed write, all later writes fail too, because the
+// state on disk is unknown (S6). Write may run on a goroutine that does not own the logs.
 func (b *Batch) Write(sync bool) error {
 	if err := b.s.Failed(); err != nil {
 		return err

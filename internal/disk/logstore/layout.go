@@ -67,8 +67,8 @@ func setChecksum(key, value []byte) []byte {
 	return value
 }
 
-// verifyChecksum returns the body of a value, which aliases value, and whether its checksum is
-// valid.
+// verifyChecksum returns a stored value without its checksum, and reports whether the checksum is
+// valid. The returned slice shares memory with the argument.
 func verifyChecksum(key, value []byte) ([]byte, bool) {
 	if len(value) < 4 || binary.BigEndian.Uint32(value) != checksum(key, value[4:]) {
 		return nil, false
@@ -103,8 +103,8 @@ func decodeEntry(r base.RangeID, index uint64, key, value []byte) (base.Entry, e
 	return e, nil
 }
 
-// A mark is encoded as two varints. A hard state is two varints, followed by a protocol-specific
-// body.
+// A log mark (an index and a term) is encoded as two varints. A hard state is encoded as two
+// varints (the term and the commit index), followed by a protocol-specific body.
 
 func appendNumbers(b []byte, ns ...uint64) []byte {
 	for _, n := range ns {

@@ -22,10 +22,11 @@ type meta struct {
 	protocolEpoch *ProtocolEpoch
 	hard          replication.HardState
 	truncated     base.LogMark
-	last          base.LogMark // the same as truncated if the log is empty
+	last          base.LogMark // index and term of the last entry; equals the field truncated if the log is empty
 }
 
-// truncate advances the start of the log to mark. It does nothing if mark is outside the log.
+// truncate drops the entries up to mark.Index from the metadata. It does nothing if the log has no
+// entry with that index.
 func (m *meta) truncate(mark base.LogMark) {
 	if m.truncated.Index < mark.Index && mark.Index <= m.last.Index {
 		m.truncated = mark
@@ -40,10 +41,12 @@ type Log struct {
 	s         *Store
 	r         base.RangeID
 	published meta
-	next      meta   // the state after b is published
+	next      meta   // the metadata that the log will have once batch b is published
 	b         *Batch // the latest unpublished batch that changes this log, or nil
 
-	pendingTruncation base.LogMark // truncation point of the latest finalized batch, until it is published
+	// pendingTruncation is the truncation point of the latest finalized batch. It is zero again
+	// once that batch is published.
+	pendingTruncation base.LogMark
 }
 
 // Range returns the range of the log.
@@ -55,18 +58,19 @@ func (l *Log) First() uint64 { return l.published.truncated.Index + 1 }
 // Last returns the last index in the log. If the log is empty, that is First − 1.
 func (l *Log) Last() uint64 { return l.published.last.Index }
 
-// LastMark returns the index and term of the last entry. If the log is empty, it returns
-// Truncated.
+// LastMark returns the index and term of the last entry. For an empty log, it returns the same
+// value as the method Truncated.
 func (l *Log) LastMark() base.LogMark { return l.published.last }
 
-// Truncated returns the mark up to which entries were removed, by truncation or reset.
+// Truncated returns the log's truncation point: the index and term just before the first entry.
+// Batch.Truncate and Batch.Reset set it.
 func (l *Log) Truncated() base.LogMark { return l.published.truncated }
 
 // HardState returns the saved hard state, or zero if there is none.
 func (l *Log) HardState() replication.HardState { return l.published.hard }
 
-// ProtocolEpoch returns the protocol epoch that started when the range last changed its replication
-// protocol, or nil if it never has. The caller must not modify the result.
+// ProtocolEpoch returns the record of the range's latest switch to another replication protocol. It
+// returns nil if the range has never switched. The caller must not modify the result.
 func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.published.protocolEpoch }
 
 // Exists reports whether the store has any record of the range.
@@ -111,10 +115,12 @@ func (l *Log) Term(i uint64) (uint64, error) {
 	return e.Term, err
 }
 
-// Entries returns consecutive entries of [lo, hi), starting at lo. It returns as many as fit into
-// maxBytes, as measured by base.Entry.Size, but at least one. The caller owns the entries. It fails
-// with ErrCompacted or ErrUnavailable if the log does not cover all of [lo, hi), and with
-// fault.Corrupt if an entry is corrupt or missing.
+// Entries returns log entries with indexes in [lo, hi), starting at lo. It stops before their total
+// size (see base.Entry.Size) exceeds maxBytes, but always returns at least one entry. The caller
+// owns the entries.
+//
+// Entries fails with ErrCompacted or ErrUnavailable if part of [lo, hi) is outside the log. It
+// fails with fault.Corrupt if an entry is corrupt or missing.
 func (l *Log) Entries(lo, hi uint64, maxBytes int) ([]base.Entry, error) {
 	switch {
 	case lo >= hi:

@@ -1,7 +1,8 @@
-// Package logstore stores the replication logs of all ranges of a node in one engine, and defines
-// the key layout of that engine. With each log, it stores the replica's hard state, truncated mark,
-// first state record and protocol epoch. It also stores the node record and the tombstones of
-// removed replicas. It does not interpret entries, and is independent of the replication protocol.
+// Package logstore stores the replication logs of all ranges of a node in one storage engine, and
+// defines the key layout of that engine. With each log, it stores the replica's hard state, the
+// log's truncation point, the range's initial state and the protocol epoch. It also stores the
+// node's identity (the node record) and the tombstones of removed replicas. It does not interpret
+// entries, and is independent of the replication protocol.
 package logstore
 
 import (
@@ -15,8 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// Store is the log store of a node. It is safe for concurrent use; see Log and Batch for their
-// rules.
+// Store is the log store of a node. It is safe for concurrent use. Log and Batch have their own
+// concurrency rules.
 type Store struct {
 	e engine.KV
 
@@ -25,8 +26,8 @@ type Store struct {
 	failed error // error of the first failed write; all later writes return it (S6)
 }
 
-// Open opens the log store on an engine whose synced commits are durable. It verifies every entry.
-// The caller closes the engine.
+// Open opens the log store on the engine e, and verifies the checksum of every log entry. A synced
+// commit to e must be durable. The caller remains responsible for closing e.
 func Open(e engine.KV) (*Store, error) {
 	s := &Store{e: e, logs: map[base.RangeID]*Log{}}
 	var l *Log
@@ -131,7 +132,8 @@ func (s *Store) HasTombstone(t Tombstone) (bool, error) {
 	return ok, err
 }
 
-// Forgotten returns the timestamp that was passed to the last Batch.ForgetTombstones, or 0.
+// Forgotten returns the timestamp that the latest call of Batch.ForgetTombstones stored. It returns
+// 0 if there has been no such call.
 func (s *Store) Forgotten() (asOf base.Timestamp, err error) {
 	key := []byte{keyForgotten}
 	v, ok, err := s.e.Get(key)

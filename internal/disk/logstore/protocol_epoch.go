@@ -7,16 +7,17 @@ import (
 )
 
 // ProtocolEpoch describes a period during which a range uses one replication protocol. When a range
-// changes its protocol, it starts a new protocol epoch with an empty log, so a log never mixes the
-// entries of two protocols.
+// changes its protocol, it starts a new protocol epoch with an empty log. A log therefore never
+// mixes the entries of two protocols.
 //
-// The state store reflects a new protocol epoch only once the first entry of that epoch has been
-// applied. Until then, or if a crash loses that entry's effect, this record is the only source of
-// the range's protocol and replicas.
+// The state store records the new protocol only when the first entry of the new log is applied, and
+// a crash can undo that. In the meantime, only this record states the range's protocol and
+// replicas.
 type ProtocolEpoch struct {
 	Protocol base.Protocol
-	// Configuration is the initial configuration of the protocol epoch. Messages with a lower
-	// configuration epoch belong to an earlier protocol epoch.
+	// Configuration is the replica configuration with which the protocol epoch starts. A message
+	// with a lower configuration epoch (version number) than this belongs to an earlier protocol
+	// epoch.
 	replication.Configuration
 }
 

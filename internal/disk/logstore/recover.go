@@ -8,8 +8,9 @@ import (
 // Recovery is the state with which a replica restarts (S4).
 type Recovery struct {
 	HardState replication.HardState
-	// Reset is set if the log must first be reset to the applied mark, because it ends before that
-	// mark or has a different term there.
+	// Reset is set if the caller must empty the log and restart it after the last applied entry.
+	// This is needed if the log ends before the applied index, or has a different term at that
+	// index.
 	Reset bool
 }
 
@@ -20,10 +21,12 @@ type Extent interface {
 	Term(i uint64) (uint64, error)
 }
 
-// Recover reconciles a range's saved hard state and log with applied, the last entry that its state
-// store has applied, and returns the state to restart with. It handles both clean shutdowns and
-// crashes. It fails with fault.Corrupt if entries are missing between the applied index and the
-// start of the log, and also returns errors from reading the log.
+// Recover computes the state with which a replica restarts, after a clean shutdown or a crash. It
+// reconciles the saved hard state and the log with the state store. The parameter `applied`
+// identifies the last entry that the state store has applied.
+//
+// Recover fails with fault.Corrupt if entries are missing between the applied index and the start
+// of the log. It also returns any error from reading the log.
 func Recover(r base.RangeID, saved replication.HardState, log Extent, applied base.LogMark) (Recovery, error) {
 	rec := Recovery{HardState: saved}
 	if applied.Term > saved.Term {

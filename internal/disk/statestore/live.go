@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// CountLive scans all keys of a range, and returns the command that initializes the range's count
-// of live bytes. The scan may take seconds. It is cancelled, and fails with Unavailable, as soon as
-// more returns false.
+// CountLive measures the size of a range's live data by scanning all its keys. It returns the
+// command that initializes the range's counter of live bytes. The scan may take seconds. If the
+// callback `more` returns false, CountLive stops and fails with Unavailable.
 func (s *Store) CountLive(r base.RangeID, more func() bool) (h command.Header, c *command.CountLive, err error) {
 	snap := s.e.NewSnapshot() // the keys must be consistent with the state record
 	defer snap.Close()

@@ -30,15 +30,16 @@ func StateIn(from storage.Reader, r base.RangeID) (*command.State, error) {
 	return command.DecodeState(record)
 }
 
-// ReadRecords reads one chunk of a range's records for a backup, starting at the key from, in the
-// encoding that command.Load accepts. It reuses buf if that is large enough. next is the first key
-// of the following chunk, or nil if there is none. The range must have no locks.
+// ReadRecords reads one chunk of a range's records for a backup, in the encoding that command.Load
+// accepts. The parameter `from` is the first key to read, and `size` is the average chunk size in
+// bytes. The result `next` is the first key of the following chunk, or nil after the last chunk.
+// ReadRecords reuses buf if buf is large enough. The range must have no locks.
 //
-// Chunks are content-defined and have size bytes on average. A boundary depends only on the record
-// before it, so later backups split unchanged data at the same keys and can share chunks.
+// Chunking is content-defined: a boundary depends only on the record before it. Later backups
+// therefore split unchanged data at the same keys and can share chunks.
 //
-// Versions that are eligible for MVCC garbage collection are skipped. Each replica deletes them at
-// a different time, but all replicas must return the same records.
+// ReadRecords skips versions that are eligible for MVCC garbage collection. Replicas delete those
+// versions at different times, but must all return the same records.
 func ReadRecords(
 	buf []byte, r storage.Reader, st *command.State, from []byte, size int,
 ) (records, next []byte, err error) {
@@ -86,15 +87,15 @@ func readFamily(it storage.Iterator, records []byte, size int) (_, next []byte, 
 // reaches the cap.
 const maxChunkFactor = 3
 
-// isChunkBoundary reports whether a chunk ends after the record with the given key and length in
-// bytes. It decides by a hash of the key, with a probability that grows with the record's length,
-// so that chunks have size bytes on average.
+// isChunkBoundary reports whether a backup chunk ends after the record with the given key. The
+// parameter `bytes` is the record's length, and `size` is the desired average chunk size. The
+// decision depends on a hash of the key. A longer record is more likely to end a chunk.
 func isChunkBoundary(key []byte, bytes, size int) bool {
 	return xxhash.Sum64(key) < uint64(bytes)*(math.MaxUint64/uint64(bytes+size))
 }
 
-// Load durably ingests records of range r, which must be sorted by key. It does not invalidate the
-// version cache, so their keys must not have been read before.
+// Load durably ingests records into range r. The records must be sorted by key. Load does not
+// invalidate the version cache, so it may be used only for keys that have never been read.
 func Load(e engine.Engine, r base.RangeID, records []command.Record) (err error) {
 	var files []string
 	// Write one SSTable per key family, because keys of other ranges lie between the families.

@@ -30,10 +30,10 @@ type File struct {
 	Sum  uint32 // CRC32C of Data
 }
 
-// SnapshotReader produces a point-in-time snapshot of a range as a sequence of SSTables. Besides
-// the range's records, the files contain range deletions that cover the range's span in every key
-// family, without overlap. Ingesting them thus replaces all older data. A SnapshotReader is not
-// safe for concurrent use.
+// SnapshotReader produces a point-in-time snapshot of a range as a sequence of SSTables. The files
+// contain the range's records. They also contain range deletions that cover the range's span in
+// every key family, so ingesting the files replaces all older data. The files do not overlap. A
+// SnapshotReader is not safe for concurrent use.
 type SnapshotReader struct {
 	e     engine.Engine
 	snap  engine.Snapshot
@@ -42,8 +42,8 @@ type SnapshotReader struct {
 	limit int
 
 	seq      uint32
-	family   int    // index of the current family in keys.SpanFamilies
-	from     []byte // key at which the next file resumes; nil means the start of the family
+	family   int    // index of the current key family in keys.SpanFamilies
+	from     []byte // first key of the next file; nil means the start of the current key family
 	finished bool
 }
 
@@ -71,12 +71,12 @@ func (s *Store) ReadSnapshot(r base.RangeID) (*SnapshotReader, error) {
 // State returns the range's state record in the snapshot.
 func (r *SnapshotReader) State() []byte { return r.state }
 
-// Next returns the next file, which the caller owns. After the file with Last set, it fails with
-// Internal.
+// Next returns the next file of the snapshot, which the caller owns. Calling Next after the last
+// file is an Internal error.
 //
-// A file spans several key families only if no keys of other ranges lie between them. Otherwise the
-// receiving engine would have to flush those keys before it could ingest the file, which would
-// stall all writes.
+// Next ends a file between two key families if keys of other ranges lie between those families.
+// Otherwise the receiving engine would have to flush the other ranges' keys before ingesting the
+// file, which would stall all writes.
 func (r *SnapshotReader) Next() (File, error) {
 	if r.finished {
 		return File{}, fault.New(fault.Internal, "cannot read past the last file of a snapshot")
@@ -101,8 +101,9 @@ func (r *SnapshotReader) Next() (File, error) {
 	return r.finish(w)
 }
 
-// nextFamilyIsAdjacent reports whether no key lies between the range's span in the previous family
-// and its span in the current one.
+// nextFamilyIsAdjacent reports whether the current file can continue from the previous key family
+// into the current key family. It can if the store has no keys between this range's spans in the
+// two families.
 func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 	_, from := keys.FamilySpan(keys.SpanFamilies[r.family-1], r.span)
 	to, _ := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
@@ -114,9 +115,9 @@ func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 	return !it.First(), it.Error()
 }
 
-// fill adds the remaining records of the current family to the file, and returns true if the file
-// becomes full first. No iterator stays open between files, because it would pin the engine's
-// flushed memtables in memory for the duration of the transfer.
+// fill adds the remaining records of the current key family to the file. It stops early and returns
+// true if the file becomes full. It closes its iterator each time, because an open iterator would
+// pin flushed memtables in memory during the whole transfer.
 func (r *SnapshotReader) fill(w engine.SSTWriter) (full bool, err error) {
 	lower, upper := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
 	if r.from != nil {
@@ -162,8 +163,9 @@ func (r *SnapshotReader) Close() error {
 	return r.snap.Close()
 }
 
-// Installer receives the files of a snapshot in order and stages them. Install then atomically
-// replaces the range's data with them. An Installer is not safe for concurrent use.
+// Installer receives the files of a snapshot in order and stages them on disk. Its Install method
+// then atomically replaces the range's data with the snapshot. An Installer is not safe for
+// concurrent use.
 type Installer struct {
 	s      *Store
 	r      base.RangeID

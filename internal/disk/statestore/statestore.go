@@ -1,8 +1,9 @@
-// Package statestore gives access to a node's state store, the engine that holds the data of its
-// state machines and has no write-ahead log. The package reads the state record of each range, and
-// produces and installs range snapshots. It does not interpret the data. Commands do not write
-// through this package: their writes go directly to the engine, in the same batch as the range's
-// state record (S1).
+// Package statestore gives access to a node's state store. The state store is the storage engine
+// that holds the data of the replicated state machines. It has no write-ahead log.
+//
+// The package reads the state record of each range, and produces and installs range snapshots. It
+// does not interpret the data. Commands do not write through this package. Their writes go directly
+// to the engine, in the same batch as the range's state record (S1).
 package statestore
 
 import (
@@ -57,9 +58,9 @@ func (s *Store) Record(r base.RangeID) (state []byte, ok bool, err error) {
 	return s.e.Get(keys.RangeState(r))
 }
 
-// DurableApplied returns the last applied entry of a range whose effects would survive a crash. The
-// range's log may be truncated up to this mark, but no further (S1). ok is false if the range has
-// no durable state record.
+// DurableApplied returns the index and term of the range's last entry whose effects would survive a
+// crash. The range's log may be truncated up to that entry, but no further (S1). ok is false if the
+// range has no durable state record.
 func (s *Store) DurableApplied(r base.RangeID) (mark base.LogMark, ok bool, err error) {
 	b, ok, err := s.e.DurableGet(keys.RangeState(r))
 	if err != nil || !ok {

@@ -11,7 +11,8 @@ import (
 )
 
 // Abort discards the data of all unfinished restores, and returns the affected keyspaces and
-// topics. It deletes those that a restore created, and reopens the default keyspace.
+// topics. It deletes the keyspaces and topics that those restores created. The default keyspace
+// cannot be deleted, so Abort discards its partly restored data and makes it available again.
 func (b *Backups) Abort(ctx context.Context) (aborted []Owner, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
@@ -46,9 +47,10 @@ func (b *Backups) delete(ctx context.Context, o *Owner) error {
 	return err
 }
 
-// reopen empties and opens the ranges of a keyspace that are still loading, by running an empty
-// restore on each in a single command. The other ranges keep their keys, because clients may have
-// written them.
+// reopen aborts the restore of a keyspace that cannot be deleted. It empties each range that is
+// still being restored, and makes that range available again. A single Load command without records
+// does both. Ranges that are already available keep their keys, because clients may have written to
+// them.
 func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents) error {
 	name, err := b.opts.Router.FreshTimestamp(ctx)
 	if err != nil {
@@ -61,7 +63,9 @@ func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents
 		}
 	}
 	origin := catalogue.Origin{Keyspace: k.ID, Name: k.Name}
-	if c.lastWrite == 0 { // otherwise the keyspace has a history, which the next restore must report
+	// Record the opening time only if the keyspace has never been written. Otherwise the next
+	// restore must detect the earlier writes, and report that it erases their history.
+	if c.lastWrite == 0 {
 		origin.Opened = name
 	}
 	return b.record(ctx, origin)

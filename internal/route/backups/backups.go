@@ -1,7 +1,10 @@
-// Package backups coordinates backups and restores within the cluster. For a backup, it establishes
-// a consistent snapshot of all ranges at one timestamp (S7), and reads their records from the nodes
-// that hold the snapshot. For a restore, it creates the target keyspaces and topics and loads
-// records into their ranges (S9). Storing the backup is the job of package archive.
+// Package backups coordinates backups and restores within the cluster. For a backup, it takes a
+// consistent snapshot of all ranges at one timestamp (S7), and reads the records from the nodes
+// that keep the snapshot. For a restore, it creates the target keyspaces and topics and loads
+// records into their ranges (S9). Package archive stores the backup files.
+//
+// To take the snapshot, the leaders briefly pause all their ranges. The code calls this pause a
+// hold.
 package backups
 
 import (
@@ -42,11 +45,11 @@ type Backups struct {
 // New returns the backup coordinator of a node.
 func New(o Options) *Backups { return &Backups{opts: o, run: o.Router.Runtime()} }
 
-// Snapshot is a consistent snapshot of the whole cluster. The nodes keep it until End is called, or
-// until it has not been read for a minute.
+// Snapshot is a consistent snapshot of the whole cluster. The nodes release it when Backups.End is
+// called, or after a minute without reads.
 type Snapshot struct {
 	Number uint64
-	At     base.Timestamp // the backup timestamp: the snapshot has exactly the writes up to it
+	At     base.Timestamp // the backup timestamp; the snapshot contains all writes up to this time and no later writes
 	Pause  time.Duration  // the longest time for which any node blocked writes
 	Ranges []Range        // sorted by span
 }
@@ -68,32 +71,33 @@ func (m *Snapshot) Nodes() (list []base.NodeID) {
 }
 
 const (
-	// maxAttempts limits the attempts to take a snapshot. In each attempt, the leaders hold their
-	// ranges, which blocks new requests for a limited time. That time starts at firstHold, which
-	// suits clusters with low network latency, and doubles up to maxHold.
+	// maxAttempts limits the attempts to take a snapshot. In each attempt, the leaders pause (hold)
+	// their ranges, which blocks new requests. The first pause lasts at most firstHold, which suits
+	// clusters with low network latency. This limit doubles with each retry, up to maxHold.
 	maxAttempts = 10
 	firstHold   = 250 * time.Millisecond
 	maxHold     = 2 * time.Second
-	// noLeaderDelay is the delay after an attempt that failed before it held any range, because a
-	// range had no leader.
+	// noLeaderDelay is the delay before a retry if an attempt failed before pausing any range,
+	// typically because a range had no leader.
 	noLeaderDelay = time.Second
-	// pauseFactor is the delay after a failed attempt, as a multiple of its hold duration. The
-	// delay lets clients make progress between holds.
+	// pauseFactor determines the delay after a failed attempt. The delay is pauseFactor times as
+	// long as the attempt was allowed to block requests, so that clients make progress between
+	// attempts.
 	pauseFactor = 10
-	// takeTimeout limits the time for the nodes to take their engine snapshots. The expiry of the
-	// holds limits it too.
+	// takeTimeout is how long the coordinator waits for the nodes to take their engine snapshots. A
+	// node must also take its snapshot before the pause of its ranges expires.
 	takeTimeout = 5 * time.Second
 	readTimeout = 5 * time.Second
 )
 
-// Begin takes a consistent snapshot of all ranges outside the excluded spans (S7). It calls done
-// exactly once, and done must not block.
+// Begin takes a consistent snapshot of all ranges outside the excluded spans (S7). It passes the
+// result to the callback `done` exactly once. The callback must not block.
 func (b *Backups) Begin(ctx context.Context, excluded []base.Span, done func(*Snapshot, error)) {
 	b.startAttempt(ctx, 1, firstHold, excluded, done)
 }
 
-// ExcludedSpans returns the spans that a backup must exclude: those of the named keyspaces and
-// topics, and of any that are being restored.
+// ExcludedSpans returns the key spans that a backup must exclude. They cover the keyspaces and
+// topics listed in names, and every keyspace or topic that is being restored.
 func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []base.Span, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
@@ -113,8 +117,9 @@ func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []bas
 	return list, nil
 }
 
-// beingRestored reports whether o is, or may be about to become, the target of a restore. It is
-// false for a keyspace or topic that has an interim name but holds a user's data.
+// beingRestored reports whether a restore is filling the keyspace or topic o, or may be about to
+// start. Restores use temporary (interim) names, but a user can choose such a name too. The result
+// is therefore false if o contains data that clients wrote.
 func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 	if !o.hasInterimName() {
 		return false
@@ -160,8 +165,9 @@ func (o *Owner) kind() string {
 	return "keyspace"
 }
 
-// startAttempt starts attempt number n, which holds the ranges for at most hold. If the attempt
-// fails, it schedules a retry or reports the error to done.
+// startAttempt starts the nth attempt to take a snapshot. The attempt pauses the ranges for at most
+// the duration `hold`. If the attempt fails, startAttempt schedules a retry or passes the error to
+// the callback `done`.
 func (b *Backups) startAttempt(
 	ctx context.Context, n int, hold time.Duration, excluded []base.Span, done func(*Snapshot, error),
 ) {
@@ -205,14 +211,14 @@ func (b *Backups) startAttempt(
 type attempt struct {
 	*Backups
 	ctx          context.Context
-	holdDuration time.Duration // how long the leaders may hold their ranges
+	holdDuration time.Duration // how long the leaders may pause their ranges
 	excluded     []base.Span   // spans whose ranges are not backed up
 	snapshot     Snapshot
-	known        []base.RangeDescriptor // the ranges in the catalogue at asOf
-	asOf         base.Timestamp         // the timestamp at which known was read
+	known        []base.RangeDescriptor // all ranges to back up, as of the timestamp asOf
+	asOf         base.Timestamp         // the timestamp at which the range list was read from the catalogue
 	nodes        []base.NodeID          // the nodes that lead at least one range
-	held         []base.NodeID          // the subset of nodes that confirmed the hold
-	began        bool                   // the hold was requested, so writes may have been blocked
+	held         []base.NodeID          // the nodes that confirmed that they have paused their ranges
+	began        bool                   // the leaders were asked to pause their ranges, so writes may have been blocked
 	done         func(error)            // called once
 }
 
@@ -228,8 +234,9 @@ func (t *attempt) begin() {
 	})
 }
 
-// readRanges reads, at a fresh timestamp, the descriptors of the ranges that have changed since
-// asOf. While asOf is zero, that is all of them. It omits excluded ranges.
+// readRanges reads range descriptors from the catalogue at a fresh timestamp. It returns only
+// descriptors that have changed since t.asOf, or all descriptors if t.asOf is zero. It omits the
+// ranges that the backup excludes.
 func (t *attempt) readRanges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
 	request := wire.ReadRequest{
 		Reads: []wire.Read{{Span: catalogue.RangesSpan(), Options: mvcc.RangeOptions{MinMod: t.asOf}}},
@@ -245,9 +252,9 @@ func (t *attempt) readRanges(done func([]base.RangeDescriptor, base.Timestamp, e
 	})
 }
 
-// findLeaders determines which nodes lead the ranges. This step blocks no writes, so nodes that are
-// down or hung do not affect clients. Once every range has a known leader, it stops waiting for the
-// remaining nodes.
+// findLeaders determines which nodes lead the ranges. This step blocks no writes, so clients are
+// not affected if it has to wait for an unresponsive node. It stops waiting as soon as every range
+// has a known leader.
 func (t *attempt) findLeaders() {
 	var led []wire.HeldRange
 	t.broadcast(nodesOf(t.known), wire.MethodBackupHold,
@@ -284,8 +291,9 @@ func nodesOf(ranges []base.RangeDescriptor) (nodes []base.NodeID) {
 	return nodes
 }
 
-// hold requests the leaders to hold their ranges. A node responds when its ranges are still, that
-// is, when they have applied their whole logs and have no locks, or when the hold expires.
+// hold asks the leaders to pause their ranges. Each node responds once its ranges are idle, which
+// means that they have applied their whole logs and have no locks. A node also responds if the
+// pause expires first.
 func (t *attempt) hold() {
 	t.began = true
 	request := &wire.BackupHold{
@@ -297,10 +305,13 @@ func (t *attempt) hold() {
 		err := all.Decode(body)
 		t.held, held = append(t.held, from), append(held, all.Ranges...)
 		return err
-	}, func(error) { // ignore errors: other nodes may already lead the ranges of a failed node
-		// The system range is held too, so this read sees every change to the catalogue since
-		// begin. It fetches its timestamp while all ranges are still, so that timestamp can serve
-		// as the backup timestamp.
+	}, func(error) {
+		// Ignore failed calls, because other nodes may have taken over the failed node's ranges.
+		// checkCovered detects any range that is missing.
+		//
+		// Read the catalogue again. The system range is paused too, so this read sees every range
+		// that has changed since the attempt began. The read gets its timestamp while all ranges
+		// are idle, so that timestamp can serve as the backup timestamp.
 		t.readRanges(func(changed []base.RangeDescriptor, at base.Timestamp, err error) {
 			if err == nil {
 				err = checkCovered(append(t.known, changed...), held)
@@ -315,8 +326,8 @@ func (t *attempt) hold() {
 	})
 }
 
-// checkCovered returns an error unless every range in all is covered by the spans of the reported
-// ranges. A reported range does not count if it has a Reason, which explains why it is not ready.
+// checkCovered checks that the ranges which the leaders reported as ready cover the span of every
+// range in the list `all`. A reported range is not ready if its Reason field is set.
 func checkCovered(all []base.RangeDescriptor, reported []wire.HeldRange) error {
 	var spans []base.Span
 	for i := range reported {
@@ -345,7 +356,7 @@ func checkCovered(all []base.RangeDescriptor, reported []wire.HeldRange) error {
 	return nil
 }
 
-// take requests an engine snapshot from each node that confirmed the hold.
+// take requests an engine snapshot from each node that has confirmed the pause of its ranges.
 func (t *attempt) take() {
 	request := &wire.BackupTake{Backup: t.snapshot.Number, At: t.snapshot.At}
 	t.broadcast(t.held, wire.MethodBackupTake, request, takeTimeout, func(from base.NodeID, body []byte) error {
@@ -362,7 +373,8 @@ func (t *attempt) take() {
 	})
 }
 
-// errEnough is returned by the callback of broadcast to stop waiting for further responses.
+// errEnough is a sentinel error. The onResponse callback returns it to make the method broadcast
+// stop waiting for further responses.
 var errEnough = errors.New("no further responses are needed")
 
 // broadcast sends a request to all nodes, and passes each response to onResponse, one at a time.
@@ -403,7 +415,7 @@ func (b *Backups) broadcast(
 	}
 }
 
-// end releases the holds and snapshots of this attempt on all nodes.
+// end asks the nodes to resume their paused ranges and to release this attempt's snapshots.
 func (t *attempt) end() { t.drop(t.snapshot.Number, t.nodes) }
 
 func (b *Backups) drop(number uint64, nodes []base.NodeID) {
@@ -416,9 +428,9 @@ func (b *Backups) drop(number uint64, nodes []base.NodeID) {
 // End releases the snapshot with the given number. nodes must be the result of Snapshot.Nodes.
 func (b *Backups) End(number uint64, nodes []base.NodeID) { b.drop(number, nodes) }
 
-// Read returns one chunk of the records of range r from the snapshot on the given node. The records
-// are omitted if their checksum matches the one in the request, which means that the caller already
-// has them.
+// Read returns one chunk of the records of range r from the snapshot on the given node. The request
+// may carry the checksum of a chunk that the caller already has. If the checksum matches, the
+// response omits the records.
 func (b *Backups) Read(
 	ctx context.Context, node base.NodeID, r base.RangeID, request *wire.BackupRead,
 ) (wire.BackupRecords, error) {

@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// CreateTarget creates an empty keyspace or topic for a target, and sets t.ID. It keeps the data of
-// an interrupted restore only if resumes is set and that restore was loading the same data.
+// CreateTarget creates the empty keyspace or topic that a restore will fill, and sets t.ID.
+// Normally it discards any data left by an interrupted restore. It keeps that data if the parameter
+// `resumes` is true and the interrupted restore was loading the same data.
 func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (err error) {
 	if err = b.Check(ctx, t, resumes); err != nil || t.Complete {
 		return err
@@ -36,19 +37,23 @@ func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (er
 	}
 	origins := []catalogue.Origin{t.origin()}
 	if earlier != nil {
-		origins[0].Opened = earlier.Opened // some ranges may be open already
+		origins[0].Opened = earlier.Opened // the interrupted restore may already have made some ranges available
 	}
 	if k := t.Owner.Keyspace; k != nil && t.SameCluster && k.Name == t.Name && !isDefault(k, t.Name) {
-		// The keyspace in the backup has been deleted. Record that too, because an earlier release
-		// may have deleted it without leaving a record.
+		// The original keyspace has been deleted from this cluster. Store an origin record for its
+		// old ID too, because earlier releases deleted keyspaces without leaving a record.
 		origins = append(origins, catalogue.Origin{Keyspace: k.ID, Name: k.Name})
 	}
 	return b.record(ctx, origins...)
 }
 
-// prepare returns the origin of the interrupted restore that a target resumes, or nil if the target
-// starts from the beginning. If a restore of other data has left a keyspace or topic under the
-// interim name, prepare deletes it, because its policy and range boundaries differ too.
+// prepare handles the remains of an interrupted restore. If the target t resumes that restore,
+// prepare returns the restore's origin record from the catalogue. It returns nil if t starts from
+// the beginning.
+//
+// A restore of different data may have left a keyspace or topic under t's temporary (interim) name.
+// prepare deletes that keyspace or topic, because its policy and range boundaries would be wrong
+// for t.
 func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalogue.Origin, error) {
 	name := t.interimName()
 	if isDefault(t.Owner.Keyspace, t.Name) {
@@ -72,13 +77,13 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	case same && resumes:
 		return &c.origin, nil
 	case name == t.Name || same && c.origin.Opened == 0:
-		return nil, nil // the first Load empties the ranges
+		return nil, nil // the first Load command will empty the ranges
 	}
 	return nil, b.delete(ctx, o)
 }
 
-// choosePlacement sets the target's placement policy to the one in the backup. It falls back to the
-// default if this cluster does not have the nodes to satisfy that policy.
+// choosePlacement gives the target the placement policy that is recorded in the backup. If this
+// cluster lacks the nodes to satisfy that policy, the target gets the default policy.
 func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
 	if t.placement = t.Owner.placement(); t.placement == (wire.Place{}) {
 		return nil
@@ -90,8 +95,9 @@ func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
 	return err
 }
 
-// Note returns a message for the user if the target gets a different placement policy than it had
-// in the backup, and otherwise the empty string. It is valid after Check or Make.
+// Note returns a message for the user if the target cannot keep the placement policy from the
+// backup. Otherwise it returns the empty string. Call Note only after Backups.Check or
+// Backups.CreateTarget.
 func (t *Target) Note() string {
 	was := t.Owner.placement()
 	if t.placement == was {
@@ -122,8 +128,9 @@ func describePlacement(p wire.Place) string {
 	return text
 }
 
-// makeAt creates the keyspace or topic of a target with the given placement policy. It returns the
-// actual policy, which can differ if an interrupted restore has already created the target.
+// makeAt creates the target's keyspace or topic with the given placement policy, and returns the
+// policy in effect. The two policies can differ if an interrupted restore has already created the
+// keyspace or topic.
 func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Place, error) {
 	if t.Owner.Topic != nil {
 		topic, err := b.makeTopic(ctx, t, at)
@@ -143,7 +150,9 @@ func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Pl
 
 func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*catalogue.Keyspace, error) {
 	k := t.Owner.Keyspace
-	if isDefault(k, t.Name) { // it always exists; the first Load checks again that it is empty
+	// The default keyspace always exists, so only update its policy. The first Load command checks
+	// again that the keyspace is empty.
+	if isDefault(k, t.Name) {
 		policy := &wire.AlterKeyspace{
 			Name: k.Name, Protocol: k.Protocol, Replicas: &at.Replicas, SplitBytes: &k.SplitBytes,
 			DomainChange: wire.DomainChange{In: &at.In, LeadersIn: &at.LeadersIn}, History: &k.History,
@@ -163,8 +172,8 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 		Domains:     at.Domains,
 		History:     &k.History,
 	}
-	// If there are too many split keys for one request, send an evenly spaced subset. Make splits
-	// at the others afterwards.
+	// If there are too many split keys for one request, send an evenly spaced subset. CreateTarget
+	// performs the remaining splits afterwards.
 	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1)
 	for i := every; i < len(t.Parts); i += every {
 		request.Cuts = append(request.Cuts, t.Parts[i].Start)

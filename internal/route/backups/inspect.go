@@ -14,23 +14,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// contents describes the state of an existing keyspace or topic, as far as it matters to a restore.
+// contents describes what an existing keyspace or topic contains. A restore uses it to decide
+// whether it may proceed or resume.
 type contents struct {
-	origin    catalogue.Origin // zero if no restore is recorded for it
-	loading   []base.Span      // the ranges that are part of an unfinished restore
-	hasKeys   bool             // whether any range that is not loading has keys
-	lastWrite base.Timestamp   // latest write to any range that is not loading; 0 if there is none
+	origin    catalogue.Origin // the catalogue's record of the last restore; zero if there is none
+	loading   []base.Span      // spans of the ranges that are still being restored
+	hasKeys   bool             // whether any of the available ranges has keys
+	lastWrite base.Timestamp   // time of the latest write to an available range; 0 if there is none
 }
 
-// modified reports whether clients have written since the last restore opened the ranges.
+// modified reports whether clients have written to the keyspace or topic since its last restore.
 func (c *contents) modified() bool { return c.lastWrite > c.origin.Opened }
 
-// partial reports whether a restore began to fill the keyspace or topic o and has not renamed it.
+// partial reports whether the keyspace or topic o has an unfinished restore. That is the case if a
+// range is still being restored, or if o does not have its final name yet.
 func (c *contents) partial(o *Owner) bool {
 	return len(c.loading) > 0 || c.origin.Name != "" && c.origin.Name != o.Name()
 }
 
-// ids returns the ID of the keyspace or of the topic. The other result is 0.
+// ids returns (keyspace ID, 0) for a keyspace, and (0, topic ID) for a topic.
 func (o *Owner) ids() (base.KeyspaceID, base.TopicID) {
 	if o.Topic != nil {
 		return 0, o.Topic.ID
@@ -42,8 +44,8 @@ func (o *Owner) ids() (base.KeyspaceID, base.TopicID) {
 // have chosen such a name too, so the name alone is not conclusive.
 func (o *Owner) hasInterimName() bool { return strings.HasSuffix(o.Name(), catalogue.InterimSuffix) }
 
-// find returns the existing keyspace or topic with the given name, or nil. It searches topics if
-// like is a topic, and keyspaces otherwise.
+// find returns the existing keyspace or topic with the given name, or nil. The parameter `like`
+// selects the kind: if it is a topic, find looks for a topic, and otherwise for a keyspace.
 func (b *Backups) find(ctx context.Context, like *Owner, name string) (*Owner, error) {
 	if like.Topic != nil {
 		t, ok, err := router.Record(ctx, b.opts.Router, &catalogue.TopicTable, catalogue.TopicKey(name))
@@ -71,12 +73,14 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 	}
 	c := &contents{origin: origin}
 	for _, r := range ranges {
-		if r.Reason != "" { // no hold was requested, so a Reason can only mean that the range is loading
+		// The request did not pause any range, so Reason is set only if the range is being
+		// restored.
+		if r.Reason != "" {
 			c.loading = append(c.loading, r.Span)
 			continue
 		}
-		// A read of the newest versions in a single range returns the timestamp of the range's last
-		// write.
+		// Find the time of the range's last write. A read with Newest set returns that time in
+		// reply.At, provided that the read covers only one range.
 		read := wire.Read{Span: r.Span, Options: mvcc.RangeOptions{Limit: 1, KeysOnly: true}}
 		reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
 		if err != nil {
@@ -87,11 +91,12 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 	return c, nil
 }
 
-// leaderPollInterval is the delay before ledRanges checks again for a range that had no leader.
+// leaderPollInterval is how long ledRanges waits before it retries when a range has no leader.
 const leaderPollInterval = 100 * time.Millisecond
 
-// ledRanges returns the ranges in a span, as their leaders report them. An ordinary read cannot
-// detect that a range is loading: it would just block, as it does for a range without a quorum.
+// ledRanges asks the leaders for the status of all ranges in a span. This reveals which ranges are
+// being restored. An ordinary read of such a range would just block, as it does for a range without
+// a quorum.
 func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRange, error) {
 	ctx, cancel := b.opts.Router.WithTimeout(ctx)
 	defer cancel()
@@ -139,7 +144,8 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 	}
 }
 
-// record stores the origins of restored keyspaces and topics in the catalogue.
+// record stores origin records in the catalogue. An origin record states which backup a keyspace or
+// topic was restored from.
 func (b *Backups) record(ctx context.Context, origins ...catalogue.Origin) error {
 	txn := &mvcc.Txn{}
 	for i := range origins {

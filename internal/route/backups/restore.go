@@ -30,7 +30,9 @@ type Owner struct {
 	Topic    *catalogue.Topic
 	Groups   []catalogue.Group // the consumer groups of the topic
 	Made     base.Timestamp    // when the keyspace's catalogue record was created
-	Former   []base.KeyspaceID // deleted keyspaces that this one replaces in event guards
+	// Former lists the IDs of deleted keyspaces that this keyspace has replaced. Event guards that
+	// use one of these IDs refer to this keyspace.
+	Former []base.KeyspaceID
 }
 
 // Span returns the span of the keyspace or topic.
@@ -106,30 +108,30 @@ func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owne
 	return list, nil
 }
 
-// Target is the keyspace or topic into which an Owner from a backup is restored. It has an interim
-// name until Open gives it its final name.
+// Target is the new keyspace or topic that a restore creates and fills. It has a temporary
+// (interim) name until Backups.Open gives it its final name.
 type Target struct {
 	Owner   Owner // the keyspace or topic as recorded in the backup
 	Name    string
 	ID      uint64 // ID of the new keyspace or topic
 	Restore command.Restore
-	Parts   []Part // the ranges in the backup, in key order; empty in calls of Load
-	// Keyspaces maps the keyspace IDs in the event guards of a topic from their values in the
-	// backup to their values in this cluster.
+	Parts   []Part // the ranges in the backup, in key order; not set in calls of Backups.Load
+	// Keyspaces maps keyspace IDs in the backup to keyspace IDs in this cluster. A topic's restore
+	// uses it to rewrite event guards, which refer to keyspaces by ID.
 	Keyspaces map[uint64]uint64
-	// HasGroups is set if Owner.Groups is complete. Older clients omit the groups when they load
-	// records.
+	// HasGroups is set if Owner.Groups lists all consumer groups of the topic. Older clients do not
+	// send the groups when they load records.
 	HasGroups bool
 	// SameCluster is set if the backup was taken from this cluster, so its IDs are valid here.
 	SameCluster bool
 
-	// Complete is set by Check if an earlier run has already restored the target completely.
+	// Complete is set by Backups.Check if an earlier restore has already finished this target.
 	Complete bool
-	// ErasesUntil is set by Check if the restore erases existing history. It is the timestamp of
-	// the last write in that history.
+	// ErasesUntil is nonzero if the restore will erase the history of an existing keyspace.
+	// Backups.Check sets it to the timestamp of the keyspace's last write.
 	ErasesUntil base.Timestamp
-	// GuardsCanWait is set by Check if all nodes support event guards that refer to a keyspace by
-	// name.
+	// GuardsCanWait reports whether all nodes support event guards that refer to a keyspace by name
+	// instead of by ID. Backups.Check sets it.
 	GuardsCanWait bool
 
 	placement wire.Place // the placement policy that the target is created with
@@ -149,8 +151,8 @@ func (t *Target) origin() catalogue.Origin {
 	return catalogue.Origin{Topic: base.TopicID(t.ID), Name: t.Name, Source: source, Guards: xxhash.Sum64(ids)}
 }
 
-// Part describes one range of the keyspace or topic in the backup: where it starts, and which
-// history it lacks.
+// Part describes one range in the backup. It holds the range's start, and the periods for which the
+// range has no MVCC history.
 type Part struct {
 	Start       []byte         // the first key, if the owner is a keyspace
 	From        base.Partition // the first partition, if the owner is a topic
@@ -158,9 +160,9 @@ type Part struct {
 	Gaps        command.Gaps
 }
 
-// missingHistory returns the history that at least one range in the backup lacks, and that no
-// restored range may therefore serve: the versions below gcThreshold, and the writes during the
-// gaps.
+// missingHistory returns the periods for which at least one range in the backup has no MVCC
+// history. No restored range may serve reads in those periods. gcThreshold is the highest GC
+// threshold of the ranges. gaps lists the intervals that earlier restores left without history.
 func (t *Target) missingHistory() (gcThreshold base.Timestamp, gaps command.Gaps) {
 	for i := range t.Parts {
 		gcThreshold = max(gcThreshold, t.Parts[i].GCThreshold)
@@ -188,7 +190,8 @@ func (t *Target) checkTime() error {
 		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which was taken at revision %d",
 			until, t.Restore.Backup).
 			WithRemedy("use a later backup, or an earlier time")
-	// A keyspace with gaps was itself restored, so its history can predate its catalogue record.
+	// An earlier restore leaves gaps in a keyspace's history. Skip this check for a keyspace with
+	// gaps, because its restored history can be older than its catalogue record.
 	case until < t.Owner.Made && len(gaps) == 0:
 		return fault.New(fault.NotFound, "keyspace %q did not exist at revision %d: it was created at revision %d",
 			t.Owner.Keyspace.Name, until, t.Owner.Made).
@@ -207,8 +210,9 @@ func (t *Target) checkTime() error {
 	return nil
 }
 
-// interimName returns the name that a target has until it is opened. If the name would be too long,
-// its end is replaced by a hash.
+// interimName returns the temporary name that the target has during the restore. It is the final
+// name plus catalogue.InterimSuffix. If the result would be too long, a hash replaces the end of
+// the final name.
 func (t *Target) interimName() string {
 	name := t.Name
 	if room := catalogue.MaxNameLength - len(catalogue.InterimSuffix); len(name) > room {
@@ -218,15 +222,16 @@ func (t *Target) interimName() string {
 	return name + catalogue.InterimSuffix
 }
 
-// Check returns an error if the target cannot be restored. If resumes is set and an earlier run has
-// already completed the target, Check sets t.Complete and t.ID.
+// Check returns an error if the target cannot be restored. With the parameter `resumes` set, a
+// target that an earlier restore has already finished is not an error. Check then sets t.Complete
+// and t.ID.
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	if err := t.checkTime(); err != nil {
 		return err
 	}
 	now, err := b.opts.Router.FreshTimestamp(ctx)
-	// If the backup was taken only moments ago, wait until the oracle has passed all range clocks
-	// in it.
+	// The range clocks in a backup can be slightly ahead of the backup timestamp. If the backup was
+	// taken only moments ago, wait until the timestamp oracle has passed those clocks.
 	if early := t.Restore.Backup.Millis() + maxClockLeadMS - now.Millis(); err == nil && early >= 0 &&
 		early <= maxClockLeadMS {
 		select {
@@ -256,8 +261,9 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	return b.checkName(ctx, t, resumes)
 }
 
-// checkName returns an error if the target's name is taken by data that the restore must neither
-// replace nor report as already restored.
+// checkName returns an error if an existing keyspace or topic already has the target's name. There
+// are two exceptions. The default keyspace may be overwritten if it is empty. A resumed restore may
+// also continue with the unmodified data that it restored earlier.
 func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error {
 	o, err := b.find(ctx, &t.Owner, t.Name)
 	if o == nil {
@@ -316,8 +322,9 @@ func (t *Target) span() base.Span {
 	return keys.KeyspaceSpan(base.KeyspaceID(t.ID))
 }
 
-// load proposes the Load command l to each range in span, restricted to that range's part of the
-// span. If l opens the ranges, they open at the timestamp at.
+// load proposes the Load command l to each range that overlaps span. Each range receives only its
+// own part of the span. If l.Opens is set, the parameter `at` is the timestamp at which the ranges
+// become available.
 func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.Timestamp, l *command.Load) error {
 	h := command.Header{Kind: command.KindLoad, Time: at}
 	return b.opts.Router.ProposeEach(ctx, span, h, true, func(part base.Span) any {
@@ -327,8 +334,9 @@ func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.T
 	})
 }
 
-// Load writes one chunk of backup records to a target. The records must belong to t.Owner. If
-// resumes is set, Load first checks whether an interrupted restore has already written them.
+// Load writes one chunk of backup records to a target. The records must belong to t.Owner. If the
+// parameter `resumes` is true, Load skips the chunk if an interrupted restore has already written
+// it.
 func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bool) error {
 	all, err := command.Records(packed)
 	if err != nil {
@@ -363,7 +371,9 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 				for i := range records {
 					switch r := &records[i]; {
 					case !part.ContainsKey(r.Logical):
-					case probe: // records load in order, so if the last key exists, so do the others
+					// To check whether the chunk was already loaded, send only its last key.
+					// Records are loaded in order, so the other keys exist if the last key does.
+					case probe:
 						some = command.AppendRecord(some[:0], r.Key, nil)
 					default:
 						some = command.AppendRecord(some, r.Key, r.Value)
@@ -380,9 +390,9 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	return load(false)
 }
 
-// translate converts a backup record to a record of the target, by rewriting the IDs in it. wanted
-// is false if the record must not be restored: it is newer than the requested time, or belongs to a
-// deleted consumer group.
+// translate converts a backup record to a record of the target, by rewriting the IDs in the record.
+// The result `wanted` is false if the record must be skipped. This applies to versions newer than
+// the requested restore time, and to records of deleted consumer groups.
 func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err error) {
 	f, logical, suffix, err := keys.Decode(r.Key)
 	if err != nil || !t.Owner.Span().ContainsKey(logical) {
@@ -410,17 +420,18 @@ func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err
 	return r, wanted, err
 }
 
-// keepsGroup reports whether the records of a consumer group are restored. An ID of 0 means that
-// the record belongs to no group. The records of deleted groups are dropped: this cluster may
-// assign their IDs to new groups, and the cursor of a half-deleted group would block retention
-// permanently.
+// keepsGroup reports whether to restore a record of the given consumer group. An ID of 0 means that
+// the record belongs to no group, so it is always restored.
+//
+// Records of deleted groups are dropped, for two reasons. This cluster may assign a deleted group's
+// ID to a new group. Also, the cursor of a partly deleted group would block retention permanently.
 func (t *Target) keepsGroup(id base.GroupID, tombstone bool) bool {
 	listed := func(g catalogue.Group) bool { return g.ID == id }
 	return id == 0 || !tombstone && (!t.HasGroups || slices.ContainsFunc(t.Owner.Groups, listed))
 }
 
-// keyspaceFor translates a keyspace ID in an event guard from the backup to the ID in this cluster.
-// It returns 0 for a deleted keyspace.
+// keyspaceFor translates a keyspace ID in an event guard. Given the keyspace's ID in the backup, it
+// returns the ID in this cluster, or 0 if the keyspace was deleted.
 func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 	id, mapped := t.Keyspaces[uint64(old)]
 	if !mapped && (t.SameCluster || catalogue.IsNameRef(old)) {
@@ -429,8 +440,8 @@ func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 	return base.KeyspaceID(id)
 }
 
-// Open completes the restore: it opens the ranges of the targets and gives the targets their final
-// names, which makes them available to clients.
+// Open completes the restore and makes the targets available to clients. It lets their ranges serve
+// requests, and then gives the targets their final names.
 func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	open := &wire.OpenRestored{}
 	for i := range targets {
@@ -444,11 +455,11 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	return err
 }
 
-// openRanges opens the ranges of a target. It records the opening timestamp first, so that a later
-// run can distinguish client writes from restored data, even if this run is interrupted between two
-// ranges.
+// openRanges lets the ranges of a target serve requests. It first stores the current timestamp in
+// the catalogue. If openRanges is interrupted, a later restore uses that timestamp to distinguish
+// client writes from restored data.
 func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
-	if t.Restore.Name == 0 { // Make found that an earlier run had completed the target
+	if t.Restore.Name == 0 { // CreateTarget found that an earlier restore had finished this target
 		return nil
 	}
 	origin := t.origin()
@@ -462,9 +473,9 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, GCThreshold: gcThreshold, Gaps: gaps})
 }
 
-// restored returns the request that makes placement give the target its final name. Consumer groups
-// are restored paused, because they would otherwise receive the events again that they acked after
-// the backup was taken.
+// restored returns the request that asks the placement service to give the target its final name.
+// Consumer groups are restored in the paused state. Otherwise they would immediately receive events
+// that they had already acked after the backup was taken.
 func (t *Target) restored() wire.Restored {
 	r := wire.Restored{Name: t.Name}
 	if t.Owner.Topic == nil {
@@ -474,7 +485,8 @@ func (t *Target) restored() wire.Restored {
 	}
 	for _, g := range t.Owner.Groups {
 		g.Policy.Paused = true
-		// With a new version, the next request for the group sends its policy to all partitions.
+		// Increment the policy version, so that the next request for the group sends the policy to
+		// all partitions.
 		g.Policy.Version++
 		g.Ready = false
 		r.Groups = append(r.Groups, g)

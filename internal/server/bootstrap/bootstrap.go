@@ -36,15 +36,15 @@ type Bootstrapper struct {
 // Member holds the components that a running cluster member needs to admit other nodes.
 type Member struct {
 	Directory *Directory
-	// Register requests an ID for a node from placement, and returns it with the list of the
-	// cluster's nodes.
+	// Register asks the placement service for the ID of a joining node. It returns that ID and the
+	// list of the cluster's nodes.
 	Register func(context.Context, *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error)
 	// Level returns the cluster's feature level, as last seen by this node.
 	Level func() uint32
 }
 
-// New returns a Bootstrapper that forms or joins a cluster with the nodes at the peer addresses in
-// joins.
+// New returns a Bootstrapper. The parameter `joins` lists the peer addresses of the nodes with
+// which to form or join a cluster.
 func New(self *Self, joins []string, dial Dial, logger *slog.Logger) *Bootstrapper {
 	return &Bootstrapper{self: self, joins: joins, dial: dial, logger: logger}
 }
@@ -55,8 +55,9 @@ func (f *Bootstrapper) SetMember(m *Member) { f.member.Store(m) }
 // address returns the peer address that this node advertises.
 func (f *Bootstrapper) address() string { return f.self.advertised.Peer }
 
-// founders returns the sorted peer addresses of the nodes that form the cluster: those in --join
-// and this node's own. The first one coordinates the bootstrap.
+// founders returns the sorted peer addresses of the nodes that form the cluster. The list consists
+// of the addresses in --join and this node's address. The first node in the list coordinates the
+// bootstrap.
 func (f *Bootstrapper) founders() []string {
 	list := append(slices.Clone(f.joins), f.address())
 	slices.Sort(list)
@@ -82,9 +83,9 @@ func (f *Bootstrapper) joined(ctx context.Context) (base.ClusterID, base.NodeID,
 	}
 }
 
-// init forms the cluster unless it already exists, and returns its ID. It is idempotent: it may run
-// on several nodes concurrently and may be retried, because all founders forward it to the first
-// one, which decides only once.
+// init forms the cluster if it does not exist yet, and returns the cluster ID. It is safe to retry
+// init, or to call it on several nodes concurrently. Every founding node forwards the call to the
+// same coordinator, which chooses the cluster ID only once.
 func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, error) {
 	founders := f.founders()
 	decides := founders[0] == f.address()
@@ -101,16 +102,16 @@ func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, 
 	if err != nil {
 		return nil, err
 	}
-	// Send the offers even if the decision was made earlier, to ensure that a majority has accepted
-	// it.
+	// Offer membership to the other founders even if an earlier call chose the cluster ID. A
+	// majority may not have accepted the earlier offers.
 	return f.offerAll(ctx, id)
 }
 
-// decide chooses the identity of the cluster and of this node, and persists both before any other
-// node receives an offer. If this node already has an identity, decide returns it.
+// decide chooses the cluster ID and the node IDs, and persists them before any other node is
+// offered membership. If this node already has an identity, decide returns that identity.
 //
-// A founder that does not respond is recorded without an instance ID. The replicas assigned to it
-// are never created. When it registers later, it gets new replicas in their place.
+// A founding node that does not respond is recorded without an instance ID, and never creates its
+// initial replicas. When that node registers later, it gets new replicas instead.
 func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
@@ -202,7 +203,8 @@ func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.Cluste
 	return &id.Bootstrap.Cluster, nil
 }
 
-// describe returns this node's descriptor and, if it has joined one, its cluster.
+// describe returns this node's descriptor. If the node has joined a cluster, the response also has
+// the cluster ID and the descriptor of the system range.
 func (f *Bootstrapper) describe(context.Context, *struct{}) (*describeReply, error) {
 	d := &describeReply{Node: f.self.Descriptor()}
 	if id := f.self.Identity(); id != nil {
@@ -248,9 +250,10 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 	return &struct{}{}, f.self.join(req)
 }
 
-// register assigns an ID to a joining node. Normally placement assigns it. A founder that missed
-// its offer gets its original ID without placement, because the system range, on which placement
-// runs, may need that founder for its quorum.
+// register assigns an ID to a joining node, normally by calling the placement service. A founding
+// node that missed its membership offer is a special case, and gets its original ID directly. The
+// placement service may be unavailable without that node, because the system range may need the
+// node for a quorum.
 func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membership, error) {
 	id := f.self.Identity()
 	if id == nil {

@@ -32,8 +32,8 @@ type joinRequest struct {
 	Level uint32 `json:"level"` // highest supported feature level; 0 means defaultLevel
 }
 
-// defaultLevel is the feature level assumed for a node that reports none. It is the level of the
-// last version that did not send its level when registering.
+// defaultLevel is the feature level assumed for a node that registers without reporting a level. It
+// is the level of the last release that did not report its level.
 const defaultLevel = 2
 
 // membership assigns a node its ID in a cluster. It is the body of an offer to a founder, and the
@@ -42,7 +42,7 @@ type membership struct {
 	Node      base.NodeID           `json:"node"`
 	Bootstrap catalogue.Bootstrap   `json:"bootstrap"`
 	Known     []base.NodeDescriptor `json:"known"`
-	Closed    bool                  `json:"closed,omitempty"` // formed with access control enabled
+	Closed    bool                  `json:"closed,omitempty"` // the cluster was formed with access control enabled
 }
 
 // envelope wraps either a response or an error, so that an error's kind and remedy survive the gRPC
@@ -122,8 +122,9 @@ func decodeEnvelope[Rep any](addr string, body []byte) (*Rep, error) {
 // Dial connects to the peer port of another node.
 type Dial func(ctx context.Context, addr string) (net.Conn, error)
 
-// call invokes a method of a peer's bootstrap service. A node resets recently opened connections at
-// the moment when it becomes a member, so call retries up to twice. All methods are idempotent.
+// call invokes a method of a peer's bootstrap service. It retries up to twice, because a peer
+// resets its new connections when it becomes a cluster member. Retrying is safe, because all
+// methods are idempotent.
 func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (*Rep, error) {
 	out := &wrapperspb.BytesValue{}
 	err := invoke(ctx, dial, addr, name, wrapperspb.Bytes(encode(req)), out)
@@ -148,9 +149,9 @@ func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (
 	return decodeEnvelope[Rep](addr, out.Value)
 }
 
-// invoke makes one attempt, on a new connection. It uses the passthrough resolver because gRPC's
-// default resolver queries DNS for a service config, even for names that the machine can resolve
-// without a DNS server.
+// invoke sends one gRPC call over a new connection. It uses gRPC's passthrough resolver to avoid
+// depending on DNS. The default resolver queries DNS for a service config, even for a host name
+// that the machine can resolve locally.
 func invoke(ctx context.Context, dial Dial, addr, name string, in, out *wrapperspb.BytesValue) error {
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(dial))
@@ -168,9 +169,9 @@ func describe(ctx context.Context, dial Dial, addr string) (*describeReply, erro
 	return call[describeReply](ctx, dial, addr, "Describe", struct{}{})
 }
 
-// describeFounder is like describe for a node listed in --join. It rejects a node that advertises a
-// different address, because a node that is listed under two addresses would count twice toward a
-// majority.
+// describeFounder is like the function describe, but for a node listed in --join. It fails if the
+// node advertises an address other than addr. Otherwise a node that is listed under two addresses
+// would count twice toward a majority.
 func describeFounder(ctx context.Context, dial Dial, addr string) (*describeReply, error) {
 	rep, err := describe(ctx, dial, addr)
 	if err == nil && rep.Node.Peer != addr {

@@ -26,8 +26,9 @@ func NewDirectory(lists ...[]base.NodeDescriptor) *Directory {
 	return d
 }
 
-// Learn merges descriptors into the directory, ignoring those from an older incarnation than the
-// known one. It returns the nodes whose peer address has changed.
+// Learn merges node descriptors into the directory. It ignores a descriptor if the directory has
+// one from a later process start of the same node. It returns the nodes whose peer address has
+// changed.
 func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -44,10 +45,13 @@ func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 	return moved
 }
 
-// Meet records the descriptor that a peer presented when it connected. It rejects the peer if
-// another process has run under the same node ID more recently, or is still running under it, which
-// the caller indicates with elsewhere. It accepts an unknown node, because placement has assigned
-// that node's ID and will report it soon.
+// Meet records the descriptor that a peer presented when it connected. It rejects the peer if a
+// more recent process has used the same node ID. It also rejects a new process while another
+// process is still running with that ID, which the caller indicates by setting the parameter
+// `elsewhere`.
+//
+// Meet accepts an unknown node, because the placement service has assigned that node's ID and will
+// report the node soon.
 func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -12,14 +12,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Identity records durably which cluster a node belongs to, and under which ID. It is stored in the
-// log store, with a copy in the data directory in case the stores are lost. A node joins only one
-// cluster in its lifetime (R7). An Identity is immutable once it is shared.
+// Identity is the durable record of a node's ID and of the cluster that the node belongs to. It is
+// stored in the log store. The data directory has a copy, in case the stores are lost. A node joins
+// only one cluster in its lifetime (R7). An Identity is immutable once it is shared.
 type Identity struct {
 	Node      base.NodeID
 	Instance  base.InstanceID
-	Directory uint64 // see base.Incarnation
-	Starts    uint64 // process starts of this instance; 0 until it has stores
+	Directory uint64 // counts the instances that the node has had; see base.Incarnation
+	Starts    uint64 // number of process starts of this instance; 0 until its stores are created
 	Bootstrap catalogue.Bootstrap
 	// Founded is set once the node has created its initial replicas. From then on, only the
 	// catalogue determines which ranges it holds.
@@ -28,9 +28,9 @@ type Identity struct {
 	Known []base.NodeDescriptor
 	// System is the last known descriptor of the system range, used to reach it after a restart.
 	System base.RangeDescriptor
-	// AccessControl is set if access control was enabled when this node last checked, or if the
-	// node has never learned the setting. After a restart, such a node serves no clients until it
-	// has received the current access control state.
+	// AccessControl is set if access control was enabled when this node last checked. It is also
+	// set if the node has never learned the setting. If it is set at startup, the node serves no
+	// clients until it has received the current users and permissions.
 	AccessControl bool
 	// FormedWithAccessControl is set if the cluster was formed with access control enabled.
 	FormedWithAccessControl bool
@@ -41,8 +41,8 @@ func (id *Identity) incarnation() base.Incarnation {
 	return base.Incarnation{Directory: id.Directory, Starts: id.Starts}
 }
 
-// newIdentity returns the identity of a node that joins a cluster for the first time. known is the
-// list of the cluster's nodes that another member supplied.
+// newIdentity returns the identity of a node that joins a cluster for the first time. The parameter
+// `known` lists the cluster's nodes, as reported by another member.
 func newIdentity(
 	node base.NodeID, instance base.InstanceID, b catalogue.Bootstrap, known []base.NodeDescriptor,
 ) *Identity {
@@ -107,8 +107,8 @@ func (id *Identity) Encode() []byte {
 	b = binary.AppendUvarint(binary.AppendUvarint(b, id.Directory), id.Starts)
 	b = codec.AppendBool(catalogue.AppendBootstrap(b, &id.Bootstrap), id.Founded)
 	b = codec.AppendRange(codec.AppendList(b, id.Known, codec.AppendNode), &id.System)
-	// These trailing fields are written only if set, because versions below feature level
-	// command.AccessLevel cannot read them.
+	// Write the access control flags only if they are set. Releases below feature level
+	// command.AccessLevel cannot read a record that contains these flags.
 	if id.AccessControl || id.FormedWithAccessControl {
 		b = codec.AppendBool(b, id.AccessControl)
 	}
@@ -144,8 +144,9 @@ func decodeIdentity(record []byte) (*Identity, error) {
 	return id, nil
 }
 
-// save writes the identity to the log store first, and then to its copy outside the stores. Because
-// of that order, a copy without a record in the log store means that the log store was lost.
+// save writes the identity to the log store first, and then to the IDENTITY file in the data
+// directory. Because of this order, finding the file but no record in the log store means that the
+// log store was lost.
 func (id *Identity) save(s *logstore.Store, d *datadir.Dir) error {
 	record := id.Encode()
 	b := s.NewBatch()

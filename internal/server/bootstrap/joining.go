@@ -11,9 +11,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Join makes this node join the cluster of the first peer that responds as a member, and returns
-// the cluster ID and this node's ID. It succeeds if the node is already in that cluster. If the
-// node is in a different cluster, it stays there and Join fails.
+// Join adds this node to an existing cluster, and returns the cluster ID and this node's ID. It
+// uses the first of the given peers that responds as a cluster member. Join also succeeds if this
+// node is already in that peer's cluster. If this node is in a different cluster, Join fails and
+// changes nothing.
 func (f *Bootstrapper) Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error) {
 	err := error(fault.New(fault.Invalid, "no peer address was given").
 		WithRemedy("pass the peer address of a node in the cluster"))
@@ -47,10 +48,10 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 	return nil
 }
 
-// Wait blocks until the node has an identity or ctx is done. The identity comes either from the
-// coordinating founder's offer or, if a node in --join already belongs to a cluster, from
-// registering with that node. Wait returns an error if the cluster requires a newer version of
-// Almanac.
+// Wait blocks until the node has joined a cluster or ctx is done. The node joins in one of two
+// ways. In a new cluster, it accepts the coordinating founder's offer. If a node in --join already
+// belongs to a cluster, Wait registers with that node. Wait returns an error if the cluster
+// requires a newer version of Almanac.
 func (f *Bootstrapper) Wait(ctx context.Context) error {
 	t := time.NewTicker(300 * time.Millisecond)
 	defer t.Stop()
@@ -119,10 +120,10 @@ func (f *Bootstrapper) registerAt(ctx context.Context, addr string) error {
 	return f.self.joinLater(rep)
 }
 
-// FindMoved rediscovers the cluster after a restart. Addresses may have changed while this node was
-// down, in which case an operator lists the new ones in --join. FindMoved polls each node in --join
-// until it responds, passes its descriptor to learn, and records the current location of the system
-// range.
+// FindMoved rediscovers the cluster after a restart. If node addresses changed while this node was
+// down, an operator lists the new addresses in --join. FindMoved polls each node in --join until
+// that node responds. It passes the node's descriptor to the callback `learn`, and saves the
+// current location of the system range.
 //
 // A node that has data always stays in its own cluster. If a node in --join belongs to a different
 // cluster, FindMoved only logs an error.

@@ -9,12 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// rootFormat is the format version of root's saved records. It is stored on disk and must never
-// decrease.
+// rootFormat is the format version of the saved credentials of the user root. It is stored on disk
+// and must never decrease.
 const rootFormat = 1
 
-// SaveRoot persists the records that authenticate root, so that root can use the node after a
-// restart even without a quorum. It writes only if they have changed.
+// SaveRoot persists the credentials of the user root, so that a restarted node can authenticate
+// root without a quorum. It skips the write if the credentials are unchanged.
 func (s *Self) SaveRoot(b *rbac.Snapshot) error {
 	record := encodeRoot(b.RootOnly())
 	if saved, _, _ := s.dir.Root(); bytes.Equal(saved, record) {
@@ -34,8 +34,9 @@ func (s *Self) SavedRoot() (*rbac.Snapshot, error) {
 
 func encodeRoot(b *rbac.Snapshot) []byte {
 	root := b.Users[rbac.Root]
-	// A login is valid if its change number is at least root.Since. Saving that number instead of
-	// the latest one keeps the record the same when only other users change.
+	// Access control changes are numbered, and a login of root is valid if its number is at least
+	// root.Since. Save root.Since rather than the latest change number, so that changes to other
+	// users do not alter this record.
 	rules := rbac.Rules{On: true, Changes: root.Since, Secrets: b.Rules.Secrets}
 	record := rbac.AppendRules([]byte{rootFormat}, &rules)
 	record = codec.AppendList(record, slices.Sorted(maps.Keys(b.Tokens)), func(record []byte, name *string) []byte {

@@ -28,15 +28,17 @@ type Self struct {
 	id *Identity
 }
 
-// NewSelf returns the Self of a process that has not read its data directory yet. advertised
-// contains the node's addresses, its version and the random ID of the process.
+// NewSelf returns the Self of a process that has not read its data directory yet. The parameter
+// `advertised` contains the node's addresses, its version and the random ID of the process.
 func NewSelf(advertised base.NodeDescriptor, logger *slog.Logger) *Self {
 	return &Self{advertised: advertised, logger: logger, joined: make(chan struct{})}
 }
 
-// Load reads the node's identity from the log store, or from the copy outside the stores if the
-// stores are new, and brings both up to date. A node that has not joined a cluster has no identity.
-// If Load finds a store corrupt, the caller may quarantine the stores, call Renew, and call Load
+// Load reads the node's identity from the log store. If the stores are new, it reads the copy in
+// the data directory instead. It then counts this process start and saves the identity in both
+// places. A node that has not joined a cluster has no identity.
+//
+// If Load reports a corrupt store, the caller may quarantine the stores, call Renew, and call Load
 // again.
 func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 	s.log, s.dir = log, dir
@@ -58,7 +60,8 @@ func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 	case id == nil:
 		id = saved
 	case saved != nil && saved.incarnation().After(id.incarnation()):
-		// The log store is always written before the copy. If its record is older, it has lost
+		// The identity is always written to the log store before it is copied to the data
+		// directory. If the log store's identity is the older of the two, the log store has lost
 		// writes.
 		return fault.New(fault.Corrupt,
 			"the log store has lost its latest writes: it dates from start %d of instance %d, but this node has "+
@@ -110,8 +113,9 @@ func (s *Self) join(m *membership) error {
 	return s.adopt(id)
 }
 
-// joinLater is like join for a node that joins an existing cluster. Access control may have been
-// enabled since the cluster was formed, so the node assumes that it is until it learns otherwise.
+// joinLater makes the node a member of an existing cluster. Access control may have been enabled
+// since the cluster was formed. The node therefore assumes that access control is enabled until it
+// learns the actual setting.
 func (s *Self) joinLater(m *membership) error {
 	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
 	id.AccessControl, id.FormedWithAccessControl = true, m.Closed
@@ -125,8 +129,8 @@ func (s *Self) SetFounded() error {
 	return s.adopt(&next)
 }
 
-// Remember persists the list of nodes and the system range descriptor, so that this node can reach
-// them after a restart. It keeps the stored descriptor unless the given one is newer.
+// Remember persists the list of nodes and the system range's descriptor, so that this node can find
+// the cluster after a restart. It replaces the stored descriptor only with a newer descriptor.
 func (s *Self) Remember(nodes []base.NodeDescriptor, system *base.RangeDescriptor) error {
 	next := *s.Identity()
 	later := system.ConfigEpoch > next.System.ConfigEpoch

@@ -11,9 +11,12 @@ import (
 	"github.com/almanacdb/almanac/internal/server/node"
 )
 
-// fitMemory adapts the default memory budget to the cgroup's limit, which is 0 if there is none. It
-// leaves a quarter of the limit for the program itself and for the kernel's buffers. It never
-// changes an explicit budget, and it warns about a budget that does not fit.
+// fitMemory lowers the default memory budget to three quarters of the cgroup's memory limit. The
+// rest is left for the executable and the kernel's buffers. A limit of 0 means that there is no
+// limit.
+//
+// If the user has set the budget explicitly, fitMemory does not change it. If the budget does not
+// fit, fitMemory adds a warning.
 func (c *Config) fitMemory(limit int64, explicit bool) {
 	if limit == 0 {
 		return
@@ -36,7 +39,8 @@ func (c *Config) fitMemory(limit int64, explicit bool) {
 }
 
 // cgroupMemoryLimit returns the lowest memory limit of this process's cgroup and its ancestors, in
-// bytes, or 0 if there is none. It supports cgroup v1 and v2. root is the root of the file system.
+// bytes. It returns 0 if there is no limit. It supports cgroup v1 and v2. The parameter `root` is
+// the file system that contains /proc and /sys.
 func cgroupMemoryLimit(root fs.FS) (lowest int64) {
 	membership, _ := fs.ReadFile(root, "proc/self/cgroup") // Only Linux has this file.
 	for line := range strings.Lines(string(membership)) {
@@ -50,8 +54,9 @@ func cgroupMemoryLimit(root fs.FS) (lowest int64) {
 		} else if fields[1] != "" {
 			continue
 		}
-		// A container without a cgroup namespace sees the host's path, but has its own cgroup
-		// mounted as the root. The walk to the root finds that limit too.
+		// Check every directory up to the cgroup root. This also handles a container without a
+		// cgroup namespace. There, /proc shows the host's cgroup path, but the container's cgroup
+		// is mounted at the root.
 		for dir := path.Clean("/" + fields[2]); ; dir = path.Dir(dir) {
 			text, _ := fs.ReadFile(root, path.Join(mount, dir, file))
 			// Without a limit, v2 reports "max", and v1 reports a number just below 2^63.

@@ -98,7 +98,8 @@ func span(f *pflag.FlagSet, name string, value time.Duration, usage string) {
 // Load reads and validates the settings. f must have been set up by Flags and parsed.
 func Load(f *pflag.FlagSet) (*Config, error) { return loadOn(os.DirFS("/"), f) }
 
-// loadOn is Load with /proc and /sys read from root, which tests replace.
+// loadOn implements Load. It reads /proc and /sys from the given file system, so that tests can
+// substitute their own files.
 func loadOn(root fs.FS, f *pflag.FlagSet) (*Config, error) {
 	k := koanf.New(".")
 	path, _ := f.GetString("config")
@@ -128,8 +129,8 @@ func loadOn(root fs.FS, f *pflag.FlagSet) (*Config, error) {
 	return c, nil
 }
 
-// prefixed prefixes an error with the setting or file that caused it, and keeps its kind and
-// remedy.
+// prefixed prepends the name of a setting or file to an error's message. It preserves the error's
+// kind and remedy.
 func prefixed(err error, source string) error {
 	f := fault.As(err)
 	return fault.Wrap(f.Kind, err, "%s", source).WithRemedy("%s", f.Remedy)

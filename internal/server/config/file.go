@@ -67,8 +67,9 @@ func readFile(path string, flags *pflag.FlagSet) (map[string]any, error) {
 	return values, nil
 }
 
-// parseDocument returns the top-level entries of the only YAML document in text that is not empty.
-// It does not merge several documents, because they may be alternatives, such as one for each node.
+// parseDocument parses a YAML file and returns its top-level entries. It ignores empty documents,
+// and fails if more than one document has content. Merging documents would be unsafe, because they
+// may be alternatives, such as one document per node.
 func parseDocument(text []byte) (map[string]yaml.Node, error) {
 	var nodes map[string]yaml.Node
 	for decoder := yaml.NewDecoder(bytes.NewReader(text)); ; {
@@ -122,12 +123,15 @@ func settingValue(name string, n *yaml.Node) (any, error) {
 	case leadingZero.MatchString(n.Value):
 		return n.Value, nil
 	}
-	return fmt.Sprint(typed), nil // YAML has more notations for numbers than the flags, such as 10_000.
+	// Use the parsed value, because YAML accepts number notations that the flags do not, such as
+	// 10_000.
+	return fmt.Sprint(typed), nil
 }
 
-// checkTypedPath validates a path that YAML parses as a number or boolean, such as 007 or true.
-// Earlier releases used the converted value (7 for 007). If a node's data is in that directory, the
-// node must not start on a new, empty one.
+// checkTypedPath validates a path setting that YAML parses as a number or a boolean, such as 007 or
+// true. Earlier releases used the parsed value, so 007 meant the directory 7. If only that
+// directory exists, checkTypedPath fails, so that the node does not start with a new, empty
+// directory.
 func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	converted := fmt.Sprint(typed)
 	if _, err := os.Lstat(n.Value); err == nil {
@@ -147,8 +151,8 @@ func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	return nil
 }
 
-// syntaxError adds a remedy to the error for an unreadable file. It looks for characters that YAML
-// rejects and that editors do not show.
+// syntaxError adds a remedy to the error for a configuration file that cannot be read or parsed.
+// The remedy points out invisible characters that YAML rejects, such as tabs and no-break spaces.
 func syntaxError(text []byte, err error) error {
 	f := fault.New(fault.Invalid, "%v", err)
 	for i, line := range strings.Split(string(text), "\n") {
@@ -157,7 +161,8 @@ func syntaxError(text []byte, err error) error {
 			return f.WithRemedy("line %d is indented with a tab: use spaces", i+1)
 		case strings.Contains(line, "\u00a0"):
 			return f.WithRemedy("line %d contains a no-break space: replace it with a normal space", i+1)
-		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"): // UTF-16 has NUL bytes and is accepted.
+		// Skip lines with NUL bytes. They indicate UTF-16, which the YAML parser accepts.
+		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"):
 			return f.WithRemedy("save the file as UTF-8")
 		}
 	}

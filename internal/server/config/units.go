@@ -11,12 +11,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// sizeUnit matches the unit at the end of a size: the prefix, and the i that makes it binary.
+// sizeUnit matches the unit at the end of a size, such as MiB. It captures the prefix letter (K, M,
+// G or T) and the optional "i" of binary units.
 var sizeUnit = regexp.MustCompile(`(?:([KMGTkmgt])([Ii])?[Bb]?|[Bb])$`)
 
 // ParseBytes parses a size such as 512MiB, 1GB or 1000000. It also accepts the notations of
-// Kubernetes (256Mi, 1G) and Docker (512m, 2gb). A unit is a power of 1024 if it has an i or, as in
-// Docker, is all lowercase. Any other unit is a power of 1000.
+// Kubernetes (256Mi, 1G) and Docker (512m, 2gb). Units with an "i" (MiB, Mi) and all-lowercase
+// units (m, gb) are powers of 1024. Other units (GB, G) are powers of 1000.
 func ParseBytes(s string) (int64, error) {
 	number, size := strings.TrimSpace(s), int64(1)
 	if unit := sizeUnit.FindStringSubmatch(number); unit != nil {

@@ -1,15 +1,16 @@
 // Package format1 converts data directories from format 1, which the release of 2026-11-28 wrote,
-// to the current format. It reads a node's log store and state store and writes new ones. Package
-// datadir takes care of replacing the old files.
+// to the current format. It reads a node's log store and state store, and writes new stores.
+// Package datadir takes care of replacing the old files.
 //
-// Each node converts its own directory independently, and the results must be consistent with each
-// other. Fields that the old records lack are therefore derived only from data that all nodes
-// share.
+// Each node converts its own directory independently, but all nodes must reach consistent results.
+// New fields are therefore derived only from data that all nodes share.
 //
 // Replicas may have applied different numbers of entries. After the conversion, Raft sends
-// snapshots to those that are behind. The conversion discards the logs, so it requires each replica
-// to have applied every write in its log. Otherwise a replica that has forgotten entries that it
-// acknowledged could be elected, and writes would be lost.
+// snapshots to the replicas that are behind.
+//
+// The conversion discards the logs, so each replica must have applied every write in its log.
+// Otherwise a replica could lose entries that it had acknowledged. If that replica then became the
+// leader, committed writes would be lost.
 package format1
 
 import (
@@ -58,8 +59,8 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	return nil
 }
 
-// needsOldRelease returns the error for a directory that cannot be converted until the release that
-// wrote it has brought it into a clean state.
+// needsOldRelease returns the error for a data directory that is not in a clean state and so cannot
+// be converted. The operator must first run the old release again and shut it down cleanly.
 func needsOldRelease(format string, args ...any) *fault.Error {
 	return fault.New(fault.Invalid, format, args...).
 		WithRemedy("if the other nodes already run this version, give this node an empty --data-dir; otherwise start " +
@@ -208,8 +209,8 @@ func (c *converter) replicas() (list []replica, err error) {
 	return list, err
 }
 
-// stateOf returns the state record of a range. A replica that has never applied an entry has only
-// its initial state record, which is in the log store.
+// stateOf returns the state record of a range. If the replica has never applied an entry, the state
+// store has no such record. stateOf then returns the initial state record from the log store.
 func (c *converter) stateOf(r base.RangeID) (*command.State, error) {
 	value, ok, err := c.old.state.Get(keys.RangeState(r))
 	if err == nil && !ok {
@@ -233,8 +234,8 @@ func (c *converter) replica(r replica) error {
 	b := c.log.NewBatch()
 	l := c.log.Log(st.Descriptor.Range)
 	b.Reset(l, st.Applied)
-	// A vote is valid only in its own term. Advancing the term therefore makes it safe to drop the
-	// old vote.
+	// The old Raft vote is not converted. Dropping the vote is safe if the term is incremented,
+	// because a vote is valid only in the term in which it was cast.
 	b.SetHardState(l, replication.HardState{Term: r.term + 1, Commit: st.Applied.Index})
 	if err := b.Commit(true); err != nil {
 		return err
@@ -248,8 +249,8 @@ func (c *converter) replica(r replica) error {
 	return c.set(keys.RangeState(st.Descriptor.Range), command.EncodeState(nil, st))
 }
 
-// versions copies the MVCC versions of keys. Values in the system keyspace are catalogue records,
-// which it re-encodes in the current format.
+// versions copies the MVCC versions in a span to the new state store. It re-encodes the values of
+// the system keyspace, which are catalogue records, in the current format.
 func (c *converter) versions(span base.Span) error {
 	return c.family(keys.FamilyVersion, span, func(key, logical, _, value []byte) (err error) {
 		if keys.KeyspaceSpan(base.SystemKeyspace).ContainsKey(logical) {
@@ -287,8 +288,9 @@ func (c *converter) partitions(st *command.State) error {
 	if err != nil {
 		return err
 	}
-	// Convert the groups in a separate pass. A partition gets its own record only with its first
-	// event, but it can hold group cursors before that.
+	// Convert the consumer groups in a separate pass. The pass above skips partitions that have
+	// never had an event, because they have no partition record. Such partitions can still have
+	// group cursors.
 	err = c.family(keys.FamilyGroup, span, func(key, _, suffix, value []byte) error {
 		g, err := decodeGroup(suffix, value)
 		if err != nil {

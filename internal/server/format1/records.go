@@ -37,7 +37,8 @@ func initialKey(r base.RangeID) []byte {
 	return append(binary.BigEndian.AppendUint64([]byte{keyRange}, uint64(r)), recordInitial)
 }
 
-// verifyChecksum checks a log store value against its checksum, and returns the value without it.
+// verifyChecksum verifies the checksum at the start of a log store value, and returns the rest of
+// the value.
 func verifyChecksum(key, value []byte) ([]byte, error) {
 	castagnoli := crc32.MakeTable(crc32.Castagnoli)
 	if len(value) < checksumSize || binary.BigEndian.Uint32(value) != crc32.Update(crc32.Checksum(key, castagnoli),
@@ -57,8 +58,9 @@ type logRecord struct {
 	writes bool   // the entry may be a client's write
 }
 
-// internalKinds are the command kinds whose loss no client can observe: no-op, advancing the range
-// clock, setting the oracle's bound, and setting the feature level.
+// internalKinds lists the kinds of commands that the conversion may discard without any effect on
+// clients. They are the no-op and the commands that advance the range clock, set the timestamp
+// oracle's upper bound, and set the feature level.
 var internalKinds = []byte{1, 4, 8, 9}
 
 const entryCommand = 1
@@ -105,8 +107,9 @@ func completeNode(cluster base.ClusterID, n *base.NodeDescriptor) {
 	n.Incarnation = base.Incarnation{Directory: 1, Starts: 1}
 }
 
-// completeRange fills in the descriptor fields that format 1 lacks. It can derive them because
-// ranges never changed their replicas in that release.
+// completeRange fills in the fields of a range descriptor that format 1 lacks. The values can be
+// derived from the replica list, because the release with format 1 never changed a range's
+// replicas.
 func completeRange(cluster base.ClusterID, d *base.RangeDescriptor) {
 	d.NextReplica = 1
 	for i := range d.Replicas {
@@ -228,8 +231,8 @@ func decodeRecord(key, version []byte, cluster base.ClusterID) ([]byte, error) {
 	return slices.Concat(head, record), err
 }
 
-// recode decodes a JSON record into its current type, calls complete to fill in the fields that
-// format 1 lacks, and returns the current encoding.
+// recode converts a JSON catalogue record of format 1 to the current encoding. Before encoding, it
+// calls the function `complete` to fill in the fields that format 1 lacks.
 func recode[T any](value []byte, table *catalogue.Table[T], complete func(*T)) ([]byte, error) {
 	record, err := decodeJSON[T](value)
 	complete(&record)

@@ -100,8 +100,8 @@ func oracleFields(e observe.OracleEvent) (fields []any) {
 	return fields
 }
 
-// rateLimited returns a function that calls f at most once per interval for each key. The initial
-// calls for a key, up to the number given by first, are exempt from the limit.
+// rateLimited returns a function that calls its argument f at most once per interval for each key.
+// The parameter `first` is the number of initial calls per key that are exempt from the limit.
 func rateLimited(first int, interval time.Duration) func(key string, f func()) {
 	var mu sync.Mutex
 	limits := make(map[string]*rate.Sometimes)

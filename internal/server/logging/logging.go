@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// maxBufferedBytes limits the total size of the lines that are waiting to be written. The batch
-// that is currently being written can take the same amount again.
+// maxBufferedBytes limits the total size of the lines that are waiting to be written. Lines that
+// are currently being written do not count, so the total memory use can be twice this limit.
 const maxBufferedBytes = 1 << 20
 
 // Writer is an asynchronous, non-blocking log writer. It buffers lines, and a background goroutine
@@ -37,8 +37,8 @@ func New(out io.Writer) *Writer {
 	return w
 }
 
-// OnDropped sets a callback that reports dropped lines. The Writer's goroutine calls f with their
-// number once it can write again. f may log.
+// OnDropped sets a callback that reports dropped lines. When the output accepts writes again, the
+// Writer's goroutine calls f with the number of lines dropped. f may write to the log.
 func (w *Writer) OnDropped(f func(lost uint64)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -11,8 +11,9 @@ import (
 // machine is suspended, unlike CLOCK_MONOTONIC, which Go uses. sinceBoot returns nil if the clock
 // is unavailable, for example because a system call filter blocks it.
 //
-// The call never blocks, so it uses a raw syscall. An ordinary syscall notifies the Go scheduler,
-// which would cost a loaded node 10% of its read throughput.
+// The returned function uses a raw system call, which is safe because clock_gettime never blocks.
+// An ordinary system call notifies the Go scheduler, which would cost a busy node 10% of its read
+// throughput.
 func sinceBoot() func() time.Duration {
 	read := func(now *unix.Timespec) unix.Errno {
 		_, _, errno := unix.RawSyscall(unix.SYS_CLOCK_GETTIME, unix.CLOCK_BOOTTIME, uintptr(unsafe.Pointer(now)), 0)

@@ -4,6 +4,6 @@ package node
 
 import "time"
 
-// sinceBoot returns nil, because Almanac supports no clock on this platform that keeps running
+// sinceBoot returns nil. On this platform, Almanac has no access to a clock that keeps running
 // while the machine is suspended.
 func sinceBoot() func() time.Duration { return nil }

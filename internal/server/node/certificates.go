@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// encrypts reports whether the node uses TLS. It does if Certs is set, or if it listens on an
-// address that other machines can reach and Insecure is not set.
+// encrypts reports whether the node uses TLS. Setting Certs always enables TLS. Listening on an
+// address that other machines can reach also enables TLS, unless Insecure is set.
 func (o *Options) encrypts() bool {
 	return o.Certs != "" || !o.Insecure && !(ports.Local(o.Listen) && ports.Local(o.Peer) && ports.Local(o.HTTP))
 }
@@ -36,8 +36,9 @@ func (n *Node) certs() certs.Dir {
 	return dir
 }
 
-// now returns oracle time once the node knows it, because the local clock may be wrong. Until then,
-// it returns local time.
+// now returns the current time for certificate checks. It prefers the time of the cluster's
+// timestamp oracle, because the local clock may be wrong. Until the node has learned the oracle's
+// time, it uses the local clock.
 func (n *Node) now() time.Time {
 	n.mu.Lock()
 	m := n.member
@@ -65,9 +66,10 @@ func noCerts(dir certs.Dir) error {
 			"--insecure if the whole network is trusted")
 }
 
-// encrypt enables TLS if the options require it. A single node without certificates creates a CA
-// for its cluster and a client certificate for root. A node that has the CA's key issues its own
-// certificate, and reissues it before it expires and when the node's addresses change.
+// encrypt enables TLS if the options require it. A single node without certificates first creates a
+// CA and a client certificate for the user root. A node that has the CA's key issues its own
+// certificate. It reissues that certificate shortly before expiry, and whenever the node's
+// addresses change.
 func (n *Node) encrypt() error {
 	n.dial = transport.Dial
 	if !n.opts.encrypts() {
@@ -111,9 +113,9 @@ func (n *Node) renew(dir certs.Dir) error {
 	return dir.EnsureNode(n.hosts()...)
 }
 
-// hosts returns the host names and IP addresses for the node's certificate: the advertised
-// addresses, the loopback addresses and, if the node listens on all interfaces, every address of
-// the machine.
+// hosts returns the host names and IP addresses to put in the node's certificate. The list always
+// has the advertised addresses and the loopback addresses. If the node listens on all interfaces,
+// the list also has every address of the machine.
 func (n *Node) hosts() []string {
 	hosts := []string{"localhost", "127.0.0.1", "::1"}
 	for _, addr := range []string{n.Address(), n.PeerAddress(), n.HTTPAddress()} {
@@ -160,8 +162,8 @@ func (n *Node) reloadCerts() {
 	n.reportCerts(renewErr, n.tls.Reload())
 }
 
-// reportCerts replaces the list of certificate file problems that the log and `cluster status`
-// show.
+// reportCerts stores the given errors as the current problems with the certificate files, replacing
+// the earlier problems. The problems appear in the log and in `almanac cluster status`.
 func (n *Node) reportCerts(errs ...error) {
 	var problems []string
 	for _, err := range errs {
@@ -174,7 +176,7 @@ func (n *Node) reportCerts(errs ...error) {
 		}
 		problems = append(problems, text)
 	}
-	problems = slices.Compact(problems) // an unreadable ca.crt fails both steps
+	problems = slices.Compact(problems) // renewal and reload report the same error if ca.crt is unreadable
 	n.certProblems.Store(&problems)
 }
 

@@ -33,27 +33,27 @@ func every(ctx context.Context, interval time.Duration, f func()) {
 }
 
 // suspendAwareClock is a clock whose monotonic time keeps running while the machine is suspended.
-// Go's monotonic clock stops during a suspend, so a leader that resumes would trust a lease that
-// has already expired for the other nodes.
+// Go's monotonic clock stops during a suspend. With that clock, a resumed leader would trust a
+// lease that the other nodes already consider expired.
 //
-// Only the kernel knows how long the machine was suspended, and querying it is twenty times slower
-// than reading Go's clocks. However, wall time also keeps running during a suspend. So Mono queries
-// the kernel only every 10 ms, and immediately when wall time and Go's monotonic time have
-// diverged.
+// Only the kernel knows how long the machine was suspended, and querying the kernel is twenty times
+// slower than reading Go's clocks. The method Mono therefore normally queries the kernel only every
+// 10 ms. It also queries immediately if wall time jumps relative to Go's monotonic time, as happens
+// after a suspend.
 type suspendAwareClock struct {
 	*clock.System
-	// both returns Go's monotonic time and how far wall time is ahead of it. Outside tests, it is
-	// System.Both.
+	// The function `both` returns Go's monotonic time, and the offset of wall time from that
+	// monotonic time. It is System.Both, except in tests.
 	both  func() (now clock.Mono, ahead time.Duration)
 	boot  func() time.Duration // reads the kernel's clock, which includes suspends
-	start time.Duration        // the value of boot at monotonic time 0
+	start time.Duration        // the kernel clock's reading when Go's monotonic time was 0
 	last  atomic.Pointer[clockSample]
 }
 
 // clockSample holds the clock readings from the most recent query of the kernel.
 type clockSample struct {
 	at    clock.Mono    // Go's monotonic time
-	ahead time.Duration // how far wall time was ahead of at
+	ahead time.Duration // wall time minus Go's monotonic time
 	slept time.Duration // total time suspended since the clock was created
 }
 
@@ -85,14 +85,15 @@ func (c *suspendAwareClock) Mono() clock.Mono {
 	return now.Add(l.slept)
 }
 
-// resample queries the kernel for the total time that the machine has been suspended. If there was
-// no suspend since the last sample, the result stays exactly the same.
+// resample queries the kernel for the total time that the machine has been suspended. If there has
+// been no new suspend, it keeps the previous total, so that measurement noise does not move the
+// clock.
 func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
-	// Read Go's clocks before the kernel's, so that the next call detects a suspend between the
-	// two.
+	// Read Go's clocks before the kernel's clock. If the machine is suspended between the two
+	// readings, the next call of Mono then detects the suspend.
 	_, aheadNow := c.both()
-	// Use the larger of two readings, because the thread may have been preempted between reading
-	// wall time and monotonic time.
+	// Use the larger of the two measured wall time offsets. A measurement is too small if the
+	// thread was preempted between reading wall time and reading monotonic time.
 	l := &clockSample{ahead: max(ahead, aheadNow), slept: slept}
 	for {
 		l.at = c.System.Coarse()
@@ -101,7 +102,9 @@ func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
 		if lower <= slept && slept <= upper {
 			break
 		}
-		if upper-lower < suspendPrecision { // otherwise the thread was preempted; measure again
+		// Accept only a precise measurement. A wide interval means that the thread was preempted,
+		// so the loop measures again.
+		if upper-lower < suspendPrecision {
 			l.slept = upper
 			break
 		}

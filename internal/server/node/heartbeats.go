@@ -14,17 +14,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// heartbeatInterval is the minimum time between regular heartbeats. In a large cluster, the
-// interval grows to one millisecond per node, so that placement receives at most 1,000 heartbeats
-// per second.
+// heartbeatInterval is the minimum time between a node's regular heartbeats. In a large cluster,
+// the interval is one millisecond times the number of nodes. The placement service thus receives at
+// most 1,000 heartbeats per second.
 const heartbeatInterval = 300 * time.Millisecond
 
-// savedRootDelay is how long a restarted node waits for the current access records before it
-// authenticates root by the saved ones, which lack the revocations made while the node was down.
+// savedRootDelay is how long a restarted node waits for the cluster's current access control
+// records. After this delay, the node authenticates the user root with the credentials saved on
+// disk. Those are a last resort, because they may have been revoked while the node was down.
 const savedRootDelay = 4 * time.Second
 
-// heartbeats reports this node's state to placement periodically, and executes the instructions in
-// placement's responses.
+// heartbeats periodically reports this node's state to the placement service, and executes the
+// instructions in the responses.
 type heartbeats struct {
 	*member
 	reporter liveness.Reporter
@@ -97,9 +98,9 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	return nil
 }
 
-// syncPermissions brings the authorizer up to date with change, the number of the latest access
-// control change. Placement returned that number in response to the heartbeat sent at sentAt. It is
-// 0 if placement knows of no change or could not be sure.
+// syncPermissions updates the node's users and permissions if they are out of date. The parameter
+// `change` is the number of the latest access control change, from a heartbeat response. It is 0 if
+// the placement service knows of no change or is unsure. sentAt is when that heartbeat was sent.
 func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt clock.Mono) error {
 	now, known := h.authorizer.Known()
 	if known && change <= now {
@@ -110,8 +111,8 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	if err != nil {
 		return err
 	}
-	// Persist that access control is enabled before enforcing it, so that a restart cannot forget
-	// it.
+	// If access control is enabled, save that fact to disk before enforcing it. A restart then
+	// cannot leave the node unprotected.
 	if snapshot.Rules.On {
 		// Only log a failure here, because a full disk must not delay a revocation.
 		if err := h.node.self.SaveRoot(snapshot); err != nil {
@@ -130,8 +131,9 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	return err
 }
 
-// fallBackToRoot lets root use a restarted node that cannot reach placement, just as root can use a
-// node that lost contact while running.
+// fallBackToRoot loads the saved credentials of the user root if a restarted node cannot reach the
+// placement service. Root can then use this node, as it could if the node had lost contact without
+// restarting.
 func (h *heartbeats) fallBackToRoot() {
 	if _, known := h.authorizer.Known(); known || h.fellBack || h.clock.Mono().Sub(h.started) < savedRootDelay {
 		return
@@ -147,8 +149,9 @@ func (h *heartbeats) fallBackToRoot() {
 	}
 }
 
-// expelled makes the process exit because the node was removed from its cluster. If the node has no
-// replicas left, it was drained first, and the exit is clean. Otherwise it exits with an error.
+// expelled makes the process exit after the node was removed from its cluster. A node without
+// replicas was decommissioned properly, and exits cleanly. A node that still has replicas exits
+// with an error.
 func (h *heartbeats) expelled() {
 	reason := fmt.Sprintf("node %d was removed from the cluster", h.store.Node())
 	if len(h.store.Replicas()) > 0 {
@@ -174,8 +177,8 @@ func (h *heartbeats) capacity() allocator.Capacity {
 	return c
 }
 
-// watchDisk reports the free disk space to the store until ctx is done. It polls often enough that
-// writes cannot exhaust the reserve between two polls.
+// watchDisk reports the free disk space to the store until ctx is done. It polls frequently, so
+// that writes cannot use up the reserved disk space between two polls.
 func (h *heartbeats) watchDisk(ctx context.Context) {
 	every(ctx, 100*time.Millisecond, func() { h.store.Disk().Set(h.capacity()) })
 }

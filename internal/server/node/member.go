@@ -37,21 +37,23 @@ import (
 
 // member holds the components that run only while the node belongs to a cluster.
 type member struct {
-	node           *Node
-	clock          *suspendAwareClock
-	directory      *bootstrap.Directory
-	transport      *transport.Links
-	peers          *rpc.Peers
-	store          *store.Store
-	placement      *placement.Placement
-	router         *router.Router
-	txns           *txn.Transactions
-	events         *events.Gateway
-	backups        *backups.Backups
-	authorizer     *auth.Authorizer
-	stats          *statsServer
-	servers        *servers
-	stopping       atomic.Bool // asks placement, in heartbeats, to remove this node from its chains
+	node       *Node
+	clock      *suspendAwareClock
+	directory  *bootstrap.Directory
+	transport  *transport.Links
+	peers      *rpc.Peers
+	store      *store.Store
+	placement  *placement.Placement
+	router     *router.Router
+	txns       *txn.Transactions
+	events     *events.Gateway
+	backups    *backups.Backups
+	authorizer *auth.Authorizer
+	stats      *statsServer
+	servers    *servers
+	// stopping is set during shutdown. Heartbeats then ask the placement service to remove this
+	// node from the chains of chain-replicated ranges.
+	stopping       atomic.Bool
 	stopHeartbeats func()
 }
 
@@ -61,7 +63,7 @@ func newMember(n *Node) (m *member, err error) {
 	id := n.self.Identity()
 	m = &member{node: n, clock: newClock(), stopHeartbeats: func() {}}
 	m.directory = bootstrap.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
-	// The transport comes first, because the peers and the store send through it.
+	// Create the transport first, because the RPC layer and the store send messages through it.
 	m.transport, err = transport.NewLinks(transport.Options{
 		Self:     n.self.Descriptor(),
 		Cluster:  id.Bootstrap.Cluster,
@@ -94,10 +96,10 @@ func newMember(n *Node) (m *member, err error) {
 	})
 	m.router = router.New(router.Options{
 		Store: m.store, Peers: m.peers,
-		// Limit the number of this node's client requests that are in flight in each range.
-		// Almanac's own clients all send a range's requests through its leader's node, so the limit
-		// must be high enough to fill a group commit many times over, or to sustain 7,500 requests
-		// per second over a 100 ms link. It must also be low enough to keep queueing delay short.
+		// Limit how many client requests this node has in flight for each range. Almanac's clients
+		// send all requests for a range to the leader's node, so the limit must allow the range's
+		// full load. That means several full group commits, or 7,500 requests per second over a 100
+		// ms link. A much higher limit would only add queueing delay.
 		RangeLimiter: &admission.RangeLimiter{
 			MaxInFlight: 768, MaxWaiting: 12288, MaxWait: 250 * time.Millisecond, StallGrace: time.Second,
 			OnReject: func() { n.listener.Busy(observe.Range) },
@@ -130,9 +132,9 @@ func newMember(n *Node) (m *member, err error) {
 func (m *member) start(ctx context.Context) error {
 	n := m.node
 	n.bootstrapper.SetMember(&bootstrap.Member{Directory: m.directory, Register: m.register, Level: m.store.Level})
-	// Accept peer connections before starting the store. Early messages simply wait in the workers'
-	// mailboxes. In the opposite order, replicas would request votes whose responses could not
-	// arrive.
+	// Accept peer connections before starting the store. Messages that arrive early simply wait in
+	// the workers' mailboxes. If the store started first, its replicas would request votes but
+	// could not receive the responses.
 	n.serveOn(m.servers.peer, n.ports.Peer.PeerListener(m.transport.Serve))
 	m.peers.Start()
 	m.store.Start()
@@ -148,7 +150,8 @@ func (m *member) start(ctx context.Context) error {
 		*events.Surveys
 	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events)})
 	h := newHeartbeats(m)
-	// Heartbeats outlive ctx, because placement must keep receiving them while the node shuts down.
+	// Do not cancel heartbeats together with ctx. The placement service must keep receiving them
+	// while the node shuts down.
 	beating, stopHeartbeats := context.WithCancel(context.WithoutCancel(ctx))
 	m.stopHeartbeats = stopHeartbeats
 	n.work.Go(func() { h.run(beating) })
@@ -165,9 +168,10 @@ func (m *member) start(ctx context.Context) error {
 	return nil
 }
 
-// stop shuts the member down in the reverse order of start: the client servers, the store, and then
-// the transport and the peer server. First it transfers leadership to other nodes. The node keeps
-// serving clients during the transfer, so that their requests are routed to the new leaders.
+// stop shuts the member down. It first transfers range leadership to other nodes. The node keeps
+// serving clients during the transfer, and routes their requests to the new leaders. It then stops
+// the components in the reverse of their start order: the client servers, the store, the transport
+// and the peer server.
 func (m *member) stop(ctx context.Context) {
 	m.servers.health.Shutdown()
 	lingered := m.transferLeaderships(ctx)
@@ -181,7 +185,9 @@ func (m *member) stop(ctx context.Context) {
 	}
 	m.stopHeartbeats()
 	m.placement.Close()
-	m.peers.Close() // before the store, because a snapshot in flight keeps the state store open
+	// Close the RPC layer before the store, because a snapshot transfer in progress keeps the state
+	// store open.
+	m.peers.Close()
 	if err := m.store.Close(); err != nil {
 		m.node.opts.Logger.Warn("cannot flush the state store", "err", err)
 	}
@@ -199,13 +205,14 @@ const (
 	// transferTimeout is how long a stopping node tries to transfer leadership. The transfer cannot
 	// succeed if all nodes are stopping.
 	transferTimeout = 2 * time.Second
-	// requestGrace is how much longer than transferTimeout requests in flight may still take.
+	// requestGrace is the extra time, after transferTimeout, that a stopping node gives requests in
+	// flight to finish.
 	requestGrace = 500 * time.Millisecond
 )
 
-// transferLeaderships transfers the leadership of this node's ranges to other nodes and removes its
-// replicas from their chains, as far as possible within transferTimeout. The returned channel fires
-// once the peers have had time to learn the new leaders.
+// transferLeaderships moves the leadership of this node's ranges to other nodes. It also removes
+// this node from the chains of chain-replicated ranges. It stops trying after transferTimeout. The
+// returned channel fires once the peers have had time to learn the new leaders.
 func (m *member) transferLeaderships(ctx context.Context) (lingered <-chan time.Time) {
 	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
@@ -258,9 +265,9 @@ func (m *member) transportListener() transport.Listener {
 	return l
 }
 
-// duplicateDetector decides when peers have reported for too long that another process is running
-// under this node's ID. Brief reports are normal: after a restart, the peers may not have noticed
-// yet that the previous process has exited.
+// duplicateDetector detects that a second process is running with this node's ID. It requires peers
+// to report the duplicate continuously for some time. Brief reports are normal after a restart,
+// until the peers notice that the previous process has exited.
 type duplicateDetector struct {
 	mu          sync.Mutex
 	first, last time.Time // first and latest report in the current unbroken series
@@ -356,7 +363,9 @@ func (m *member) createInitialReplicas() error {
 	}
 	for _, d := range id.Bootstrap.Ranges() {
 		if own, ok := d.ReplicaOn(id.Node); !ok || own.Instance != id.Instance {
-			continue // a founder that was down during bootstrap gets its replicas from placement
+			// Skip ranges without a replica for this instance. A founding node that was down during
+			// bootstrap gets its replicas from the placement service later.
+			continue
 		}
 		if err := m.store.CreateReplica(d, base.MaxTimestamp); err != nil {
 			return err
@@ -365,7 +374,7 @@ func (m *member) createInitialReplicas() error {
 	return m.node.self.SetFounded()
 }
 
-// register requests an ID for a joining node from placement.
+// register asks the placement service for the ID of a joining node.
 func (m *member) register(ctx context.Context, n *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error) {
 	reply, err := m.router.CallPlacement(ctx, &wire.PlacementRequest{Register: n})
 	if err != nil {

@@ -57,7 +57,7 @@ type memory struct {
 	unsaved       *admission.Pool
 	entryCache    *admission.Pool
 	dispatch      *admission.Pool
-	inflight      int64 // bytes in flight from one range to one follower; part of its send queue
+	inflight      int64 // limit on a range's unacknowledged bytes to one follower; counted in the send queue
 	versionCache  int64
 	scans         int // maximum number of concurrent scans
 }
@@ -69,8 +69,8 @@ type memtables struct {
 	count int
 }
 
-// scanBudget is the amount of memory budget per concurrent scan. A scan over 512 KiB values holds a
-// few MiB while it runs.
+// scanBudget determines how many scans may run concurrently: one scan for every scanBudget bytes of
+// --memory. A running scan over 512 KiB values uses a few MiB.
 const scanBudget = 64 << 20
 
 func divideBudget(m int64) *memory {
@@ -131,17 +131,19 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 
 const (
 	heapCheckInterval = time.Second
-	// quietChecks is the number of consecutive quiet intervals after which memory is returned to
-	// the OS. A burst of load that recurs sooner can reuse its memory, and by then the memtables
-	// have been flushed.
+	// quietChecks is how many consecutive heap checks must find little allocation before the node
+	// returns memory to the OS. The delay lets a recurring burst of load reuse its memory, and
+	// gives the memtables time to be flushed.
 	quietChecks     = 20
-	quietBytes      = 4 << 20  // an interval is quiet if less than this is allocated in it
+	quietBytes      = 4 << 20  // allocating less than this between two heap checks counts as quiet
 	minReleaseBytes = 16 << 20 // a smaller amount is not worth returning to the OS
 )
 
-// manageHeap runs until ctx is done. It tunes the GC percentage, unless GOGC is set, and returns
-// memory to the OS after a period of load. On its own, the runtime would wait for the next garbage
-// collection, which comes late when little is allocated, and would then retain memory for reuse.
+// manageHeap tunes the Go garbage collector until ctx is done. It adjusts the GC percentage, unless
+// GOGC is set.
+//
+// It also returns memory to the OS when a period of load has ended. The Go runtime would be slow to
+// do so: an idle process rarely collects garbage, and the runtime keeps freed memory for reuse.
 func (m *memory) manageHeap(ctx context.Context) {
 	before, quiet, percent := heap{}, 0, 0
 	gogcSet := os.Getenv("GOGC") != ""
@@ -163,13 +165,13 @@ func (m *memory) manageHeap(ctx context.Context) {
 	})
 }
 
-// gcPercent returns a GC percentage that lets garbage grow to the size of the live heap or to
-// headroom, whichever is larger, but to at most eight times the live heap.
+// gcPercent returns the GOGC value for a live heap of the given size. The value lets about
+// `headroom` bytes of garbage accumulate between collections. It is clamped to between 100% and
+// 800%.
 //
-// With less headroom, a process with a small heap would spend its time on garbage collection. With
-// more, allocations would keep touching pages that have not been used recently. Each such page
-// fault costs up to 16 µs under a hypervisor, far more than collecting garbage and reusing its
-// pages.
+// With less headroom, a process with a small heap would spend most of its time collecting garbage.
+// With more headroom, allocations would keep touching cold pages. Each resulting page fault costs
+// up to 16 µs under a hypervisor, far more than collecting garbage and reusing warm pages.
 func gcPercent(live, headroom uint64) int {
 	return 100 * int(min(max(headroom/max(live, 1), 1), 8))
 }

@@ -1,8 +1,9 @@
-// Package node wires together the components of an Almanac process, and starts and stops them: the
-// ports, the data directory and the stores, and, once the node belongs to a cluster, the transport,
-// replicas, router and gateways. It starts each component after its dependencies, and stops them in
-// reverse order. Cluster bootstrap, replication and request handling are implemented in other
-// packages.
+// Package node wires together the components of an Almanac process. Every node has network ports, a
+// data directory and two stores. Once the node belongs to a cluster, it also has a transport,
+// replicas, a router and gateways.
+//
+// The package starts each component after its dependencies, and stops the components in reverse
+// order. Other packages implement cluster bootstrap, replication and request handling.
 package node
 
 import (
@@ -57,8 +58,9 @@ type Node struct {
 	member  *member  // set once the node has joined a cluster
 }
 
-// Start starts a node, and returns once it accepts clients. The node then either serves as a member
-// of its cluster or, if it has --join and an empty data directory, waits to join one.
+// Start starts a node, and returns once the node accepts client connections. A node with --join and
+// an empty data directory then waits to join a cluster. Any other node serves as a cluster member
+// immediately.
 func Start(o Options) (*Node, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -119,8 +121,8 @@ func (n *Node) open() (err error) {
 			"raise it with ulimit -n or LimitNOFILE",
 			"connections", limit, "asked", o.Limits.Connections)
 	}
-	// Create Self here: it needs the addresses of the ports, and opening the stores loads its
-	// identity.
+	// Create n.self after the ports are open, because it needs their addresses. Create it before
+	// the stores are opened, because that step loads the node's identity into n.self.
 	n.self = bootstrap.NewSelf(base.NodeDescriptor{
 		Address: n.ports.Client.Address, Peer: n.ports.Peer.Address, HTTP: n.ports.HTTP.Address, Version: o.Version,
 		Incarnation: base.Incarnation{Process: rand.Uint64()},
@@ -145,7 +147,9 @@ func (n *Node) open() (err error) {
 // a member. Any other node waits to join a cluster.
 func (n *Node) begin(ctx context.Context) error {
 	if id := n.self.Identity(); id != nil && id.AccessControl {
-		n.admin.RequireAuthorizer() // Metrics and profiles need credentials, which the node cannot check yet.
+		// Deny access to metrics and profiles for now. They require credentials, which the node
+		// cannot check yet.
+		n.admin.RequireAuthorizer()
 	}
 	// Health checks and metrics are served first and stopped last.
 	http := n.ports.HTTP.Listener()
@@ -211,7 +215,7 @@ func (n *Node) serve(ctx context.Context) error {
 // calls that are still running.
 func (n *Node) Stop(ctx context.Context) {
 	n.cancel()
-	n.joining.Wait() // join may be starting servers, which must be stopped below
+	n.joining.Wait() // the joining goroutine may be starting servers, which must be stopped below
 	n.admin.SetStopping()
 	n.mu.Lock()
 	w, m := n.waiting, n.member
@@ -256,6 +260,6 @@ func (n *Node) PeerAddress() string { return n.ports.Peer.Address }
 // DataDir returns the absolute path of the data directory.
 func (n *Node) DataDir() string { return n.stores.dir.Path() }
 
-// Failed returns a channel that receives the node's fatal error, or nil if the node has left its
-// cluster and should exit cleanly.
+// Failed returns a channel that receives one value when the process must exit. The value is the
+// node's fatal error, or nil if the node has left its cluster and should exit cleanly.
 func (n *Node) Failed() <-chan error { return n.failure.errs }

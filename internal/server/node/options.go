@@ -43,9 +43,9 @@ type Options struct {
 	// MetricsGroups is the maximum number of consumer groups that get their own metric series.
 	MetricsGroups int
 
-	// TimerResolution is the granularity of event timers: an event may become due, or be retried,
-	// up to this much after its scheduled time. It must be a whole number of milliseconds from 1 ms
-	// to 1 s.
+	// TimerResolution is the granularity of event timers. A delivery or a retry may start up to one
+	// TimerResolution after its scheduled time. The value must be a whole number of milliseconds
+	// from 1 ms to 1 s.
 	TimerResolution time.Duration
 
 	MaxClockOffset time.Duration // default 500 ms
@@ -53,18 +53,19 @@ type Options struct {
 	// safe even if its clock can stall.
 	RoundsOnly bool
 	// DownAfter is how long a node may be unresponsive before its replicas are replaced on other
-	// nodes. The setting of the system range's leader applies. The default is 5 minutes.
+	// nodes. The cluster uses the value of the node that leads the system range. The default is 5
+	// minutes.
 	DownAfter     time.Duration
 	Tick          time.Duration // default 100 ms
 	ElectionTicks int           // default 10
-	// ClientTimeout is how long a client may stall while it reads a response or before it sends a
-	// call's request message. The default is 30 s.
+	// ClientTimeout is how long the node waits for a stalled client. It applies when a client stops
+	// reading a response, or starts a call without sending the request. The default is 30 s.
 	ClientTimeout time.Duration
 	// LargeEventDelay is passed to the gRPC gateway's option of the same name. Only tests set it.
 	LargeEventDelay time.Duration
 
-	// Now is the local wall clock. The node checks certificate validity against it until it knows
-	// oracle time. The default is time.Now.
+	// Now reads the local wall clock. The node uses it to check certificate validity until the node
+	// has learned the time from the timestamp oracle. The default is time.Now.
 	Now func() time.Time
 
 	// Storage, if set, adjusts the options with which a store ("log" or "state") is opened. Tests
@@ -75,8 +76,8 @@ type Options struct {
 const (
 	// MinMemory is the smallest memory budget with which a node works.
 	MinMemory = 128 << 20
-	// maxMemory is more than any machine has. Computing the shares of a larger budget could
-	// overflow.
+	// maxMemory is the largest accepted memory budget, far more than any machine has. The limit
+	// prevents integer overflow when the budget is divided among the components.
 	maxMemory = 1 << 50
 )
 
@@ -85,7 +86,7 @@ const (
 type Limits struct {
 	KeyBytes         int           // size of a key: 4 KiB
 	EtcdBytes        int           // size of an etcd write request: 1.5 MiB
-	PayloadBytes     int           // size of an event's payload plus its headers: 4 MiB
+	PayloadBytes     int           // size of an event's payload; its headers have the same limit: 4 MiB
 	BatchBytes       int           // size of a request or publish batch: 16 MiB
 	BatchEvents      int           // events in a publish batch: 10,000
 	Connections      int           // client connections: 10,000

@@ -41,7 +41,9 @@ func readUsage() (usage, error) {
 	}
 	own, err := self.Stat()
 	u := usage{time.Now(), machine.CPUTotal.Idle + machine.CPUTotal.Iowait, own.CPUTime()}
-	if own.Nice <= 0 { // lower-priority work yields to the node, so it counts as idle
+	// Count the CPU time of niced processes as idle, because the kernel gives this node priority
+	// over them.
+	if own.Nice <= 0 {
 		u.idle += machine.CPUTotal.Nice
 	}
 	return u, err
@@ -51,9 +53,9 @@ func readUsage() (usage, error) {
 // counts it in ticks of 10 ms.
 const minUsageInterval = 200 * time.Millisecond
 
-// Spare returns the number of CPUs that were recently idle and that the node may use. In a
-// container, the node may be limited to fewer CPUs than the machine has. If the system provides no
-// statistics, Spare returns 1.
+// Spare returns how many more CPUs the node could use, based on recent idle time. The result
+// respects GOMAXPROCS, which may be lower than the machine's CPU count in a container. If the
+// system provides no statistics, Spare returns 1.
 func (p *cpuMonitor) Spare() float64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -69,8 +71,9 @@ func (p *cpuMonitor) Spare() float64 {
 	return p.spare
 }
 
-// spareSince returns the average number of idle CPUs between two snapshots that were available to a
-// process limited to allowed CPUs.
+// spareSince returns how many more CPUs the process could have used, on average, between the
+// snapshots `before` and u. The parameter `allowed` is the maximum number of CPUs that the process
+// may use.
 func (u usage) spareSince(before usage, allowed int) float64 {
 	passed := u.at.Sub(before.at).Seconds()
 	return max(0, min((u.idle-before.idle)/passed, float64(allowed)-(u.own-before.own)/passed))

@@ -14,9 +14,11 @@ import (
 )
 
 // A corrupt store is fatal (S6): the node records the corruption in its data directory and exits.
-// The next start quarantines both stores and begins with empty ones, as a new instance of the same
-// node. If the corruption is found while the stores are being opened, the current start does so.
-// The cluster then replaces the replicas that the node held.
+// At the next start, the node quarantines both stores and creates empty stores. It keeps its node
+// ID but gets a new instance ID. The cluster then replaces the replicas that the node held.
+//
+// If the node finds the corruption while opening its stores, it quarantines them immediately
+// instead of exiting.
 
 // open opens the data directory and both stores, repairing them first if necessary.
 func (s *stores) open(path string) (err error) {
@@ -102,7 +104,7 @@ func (s *stores) repairable(corruption error) error {
 	const remedy = "check the disk, and restore %s from a copy; automatic repair requires at least three nodes"
 	nodes := 0
 	for _, n := range id.Known {
-		if n.Peer != "" { // an empty address means that another node has replaced it
+		if n.Peer != "" { // an empty address means that another node has replaced node n
 			nodes++
 		}
 	}
@@ -120,9 +122,9 @@ func (s *stores) repairable(corruption error) error {
 	return nil
 }
 
-// onCorruption stops the node because a store file failed its checksum during a read or compaction,
-// or because a replica's log is missing its last entries. The next start repairs the node if it
-// can.
+// onCorruption stops the node after corruption was detected in a store. It is called when a file
+// fails its checksum, or when a replica's log has lost its last entries. The next start repairs the
+// node if possible.
 func (s *stores) onCorruption(store string, err error) {
 	s.listener.Corrupted(observe.StoreError{Store: store, Err: err})
 	err = fault.Wrap(fault.Corrupt, err, "the %s store is corrupt", store)
@@ -147,9 +149,9 @@ func (s *stores) onCorruption(store string, err error) {
 			"other nodes"))
 }
 
-// failRejected stops the node because the cluster has rejected its data directory as stale or as a
-// copy. Such a directory lacks writes and votes that the node has acknowledged since. A restart
-// would not fix that, so failRejected also writes a marker file to the directory.
+// failRejected stops the node because the cluster has rejected its data directory. The directory is
+// stale or a copy, so it lacks writes and votes that this node has acknowledged. failRejected also
+// writes a marker file, which prevents the node from restarting with this directory.
 func (s *stores) failRejected(reason string) {
 	if err := s.dir.MarkRejected(reason); err != nil {
 		s.logger.Error("cannot record that the cluster has rejected this data directory", "err", err)

@@ -93,8 +93,9 @@ func (s *servers) sweep(ctx context.Context) {
 	every(ctx, max(min(time.Second, s.waits.MaxWait/4), time.Millisecond), s.waits.Sweep)
 }
 
-// waiting holds the servers of a node that has not joined a cluster yet. They let peers form a
-// cluster with the node, and return errors that explain the next step to clients.
+// waiting holds the servers of a node that has not joined a cluster yet. The peer server lets other
+// nodes form a cluster with this node. The client servers reject ordinary requests with an error
+// that explains how to form the cluster.
 type waiting struct {
 	client, peer *grpc.Server
 	web          *httpapi.Server
@@ -103,8 +104,8 @@ type waiting struct {
 func (n *Node) wait() {
 	api := grpcapi.NewUninitialized(n.bootstrapper, n.Address())
 	api.Authorizer = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Validity: 1, Audit: n.audit.log})
-	// There are no access control records yet, but root can authenticate by certificate without
-	// any.
+	// The cluster has no users or roles yet. Enable access control anyway, because the user root
+	// can authenticate with a certificate alone.
 	if n.self.FormsWithAccessControl {
 		api.Authorizer.Install(rbac.NewSnapshot(rbac.Rules{On: true}, nil, nil, nil), 0)
 	}
@@ -123,7 +124,8 @@ func (n *Node) wait() {
 	n.mu.Unlock()
 	n.serveOn(w.client, n.ports.Client.Listener())
 	n.serveHTTPAPI(w.web)
-	// Close transport connections for now. The members that opened them will reconnect.
+	// Until this node has joined, close all replication connections from other nodes. Those nodes
+	// will reconnect.
 	n.serveOn(w.peer, n.ports.Peer.PeerListener(func(c net.Conn) { _ = c.Close() }))
 }
 
@@ -178,8 +180,9 @@ func clientServerOptions() []grpc.ServerOption {
 		grpc.ConnectionTimeout(5 * time.Second),
 		grpc.MaxHeaderListSize(64 << 10),
 		admission.Codec(),
-		// Keepalive detects within 40 s that a client is gone or has stopped reading its socket.
-		// Allow client pings every 5 s, because etcd clients are advised to send them.
+		// Keepalive pings detect within 40 s that a client is gone or has stopped reading its
+		// socket. Clients may send their own pings as often as every 5 s, because etcd clients are
+		// advised to send pings.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,

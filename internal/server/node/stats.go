@@ -33,8 +33,8 @@ const (
 	maxStatsGroups = 200
 	// statsTimeout is how long this node waits for another node's statistics.
 	statsTimeout = time.Second
-	// guardsOverdue is how long after its due time an event whose guard is still undecided is
-	// reported as a problem.
+	// guardsOverdue is how long an event's guard (its condition on keys) may stay undecided after
+	// the event is due. After this time, the node reports a problem.
 	guardsOverdue = 10 * time.Second
 )
 
@@ -59,7 +59,8 @@ func newStatsServer(m *member) *statsServer {
 	return f
 }
 
-// undecidedGuards describes the overdue guards in the ranges that this node leads.
+// undecidedGuards returns problem reports about events that are overdue because their guards
+// (conditions on keys) are still undecided. It covers the ranges that this node leads.
 func (m *member) undecidedGuards() (problems []string) {
 	list := m.txns.Undecided(guardsOverdue)
 	if len(list) == 0 {
@@ -67,7 +68,7 @@ func (m *member) undecidedGuards() (problems []string) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), statsTimeout/2)
 	defer cancel()
-	topics, _ := m.events.Topics(ctx) // without the catalogue, the problems name topics by ID
+	topics, _ := m.events.Topics(ctx) // if this fails, the reports identify topics by ID instead of by name
 	for _, u := range list {
 		name := fmt.Sprintf("#%d", u.Topic)
 		if i := slices.IndexFunc(topics, func(t catalogue.Topic) bool { return t.ID == u.Topic }); i >= 0 {
@@ -134,7 +135,8 @@ func (s status) Parts(ctx context.Context, at base.NodeID, of *wire.PartsRequest
 	return x, s.callNode(ctx, at, wire.MethodParts, of.Append(nil), x)
 }
 
-// callNode makes an RPC to a node, waits for the response and decodes it into to.
+// callNode makes an RPC to a node and waits for the response. It decodes the response into the
+// parameter `to`.
 func (s status) callNode(ctx context.Context, node base.NodeID, m wire.Method, body []byte, to wire.Body) error {
 	type response struct {
 		body []byte

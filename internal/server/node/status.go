@@ -37,7 +37,8 @@ func (s status) Status() diagnosis.NodeStatus {
 func (m *member) problems() []string {
 	list := m.node.warnings(m.node.now())
 	for _, v := range m.store.Replicas() {
-		// Other keyspaces have an interim name during a restore, so no client depends on them.
+		// Report a restore in progress only for the default keyspace. Other keyspaces are restored
+		// under a temporary name, so no client depends on them yet.
 		if v.Serving && v.Loading && v.Descriptor.Keyspace == base.DefaultKeyspace {
 			return append(list,
 				fmt.Sprintf("range %d of the keyspace default is unavailable because it is being restored: %s",
@@ -104,8 +105,9 @@ func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 	return st, nil
 }
 
-// othersFull returns the other nodes whose disks are full. It returns none if placement does not
-// respond quickly, because a node must be able to report its own status without placement.
+// othersFull returns the other nodes whose disks are full, according to the placement service. If
+// that service does not respond within a second, othersFull returns nil, so that this node can
+// still report its own status.
 func (s etcdStatus) othersFull(ctx context.Context) (full []base.NodeID) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

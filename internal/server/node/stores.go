@@ -23,7 +23,7 @@ type stores struct {
 	cache  *engine.Cache // block cache of the state store
 	logs   engine.KV
 	states engine.Engine
-	log    *logstore.Store // the log store, on top of the engine logs
+	log    *logstore.Store // the log store; its storage engine is the field logs
 
 	self     *bootstrap.Self // loaded from the log store when it is opened
 	memory   *memory
@@ -33,8 +33,8 @@ type stores struct {
 	fail     func(error) // reports a fatal error
 
 	mu sync.Mutex
-	// While opening is set, corruption collects any corruption that a store reports in the
-	// background.
+	// opening is true while the stores are being opened. During that time, a corruption error from
+	// a background operation is saved in the field corruption, for openEngines to return.
 	opening    bool
 	corruption error
 }
@@ -98,8 +98,8 @@ func (s *stores) journalOptions() journal.Options {
 	return journal.Options{FS: o.FS, Fatal: o.Fatal, Listener: o.Listener}
 }
 
-// unreadable wraps an error from reading a store at startup with the store's directory and a
-// remedy. It returns nil if err is nil.
+// unreadable adds the store's directory and a remedy to an error that occurred while reading a
+// store at startup. It returns nil if err is nil.
 func unreadable(dir string, err error) error {
 	if err == nil {
 		return nil

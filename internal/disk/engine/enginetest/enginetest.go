@@ -80,8 +80,8 @@ func testClosed(t *testing.T, e engine.Engine) {
 	}
 }
 
-// testBatchSeesLaterCommits checks that a batch sees the later commits of other batches, even
-// though it reuses its iterators.
+// testBatchSeesLaterCommits checks that reads through an open batch see what other batches commit
+// in the meantime. Iterator reuse must not hide those commits.
 func testBatchSeesLaterCommits(t *testing.T, e engine.Engine) {
 	b := e.NewBatch(true)
 	wantKeys := func(want int) {

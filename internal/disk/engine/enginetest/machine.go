@@ -127,8 +127,8 @@ func (m *machine) ingest(t *rapid.T) {
 	must(t, m.s.Ingest(nil, nil, names...))
 	m.visible.apply(e.ops)
 	m.events = append(m.events, e)
-	// A commit that wrote a key that an ingested file covers must now be durable, and so must all
-	// earlier commits.
+	// If an earlier commit wrote a key that the ingested files overwrite or delete, that commit
+	// must now be durable. So must all commits before it.
 	n := 0
 	for _, old := range m.events[:len(m.events)-1] {
 		if old.ingest {

@@ -22,7 +22,8 @@ func (w contentMap) apply(ops []write) {
 // it sets key to value, or deletes key if value is nil.
 type write struct{ key, value, upper []byte }
 
-// event is a commit or an ingestion since the last state that is known to be durable.
+// event is one commit or ingestion. The model records the events that follow the last state known
+// to be durable.
 type event struct {
 	ops    []write
 	ingest bool

@@ -35,8 +35,8 @@ var testKeys = func() [][]byte {
 
 var genKey = rapid.SampledFrom(testKeys)
 
-// genSpan generates a pair of bounds: either two test keys, or the physical bounds of a logical
-// span.
+// genSpan generates iterator bounds. They are either two of the test keys, or the engine keys that
+// enclose a span of user keys in one key family.
 func genSpan(t *rapid.T) (lower, upper []byte) {
 	if rapid.Bool().Draw(t, "family span") {
 		s := base.Span{Start: keys.User(2, []byte("a")), End: keys.User(2, []byte("b"))}
