@@ -245,8 +245,7 @@ func (b *Snapshot) Explain(user string, need Grant) (allowed bool, reason string
 }
 
 // Bearer returns the record of the token with the given hash, or an error if the token is unknown
-// or revoked. The detailed reason is meant for the log: a client learns only that its token was not
-// accepted.
+// or revoked.
 func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	t := b.byHash[hash]
 	if t == nil {

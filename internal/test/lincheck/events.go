@@ -66,7 +66,7 @@ type Cancel struct {
 	MaybeDelivered bool
 }
 
-// Cursor is the position of a group's cursor at some time between Asked and At.
+// Cursor is the position of a group's cursor at some time between RequestedAt and At.
 type Cursor struct {
 	Topic           string
 	Group           string

@@ -37,7 +37,7 @@ type Input struct {
 // Output is the response to an operation.
 type Output struct {
 	// Unknown is set if the outcome is unknown: the operation may have taken effect, may still do
-	// so, or never will. For an operation that definitely had no effect, set Refused instead.
+	// so, or never will. For an operation that definitely had no effect, set Rejected instead.
 	Unknown  bool
 	Rejected bool
 	Present  bool   // for a get: the key exists; for a delete: it existed

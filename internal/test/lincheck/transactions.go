@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// Transaction is a transaction as its client observed it, with its reads in Finds and its writes in
+// Transaction is a transaction as its client observed it, with its reads in Reads and its writes in
 // Changes.
 type Transaction struct {
 	Client   int
