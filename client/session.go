@@ -182,8 +182,8 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 
 type subscribeStream = almanacv1.Events_SubscribeClient
 
-// reportInterval is how often an otherwise idle client reports how many deliveries the application
-// has taken from the inbox.
+// reportInterval is how often an otherwise idle client tells the server how many of the buffered
+// deliveries the application has started to process.
 const reportInterval = time.Second
 
 // send sends acks and credits until the stream ends. Once the caller has closed the
@@ -204,7 +204,7 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 		requests, last := s.outgoing(ticked)
 		for _, request := range requests {
 			if stream.Send(request) != nil {
-				return // the receiver gets the error
+				return // the receiving goroutine gets the stream's error
 			}
 		}
 		if last {
@@ -216,8 +216,8 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 
 // outgoing returns the messages to send now, and whether they are the stream's final messages.
 // While an ack of a partition is in flight, later acks of that partition are queued, so the batches
-// grow when commits are slow. The argument report is true once per reportInterval, and triggers a
-// report of how many deliveries the application has taken.
+// grow when commits are slow. The parameter `report` is true once per reportInterval. The messages
+// then tell the server how many deliveries the application has started to process.
 func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -316,8 +316,8 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 }
 
 // alreadySettled reports whether the application has already acked or nacked an arriving event. If
-// the event has an unconfirmed ack, alreadySettled updates that ack to the attempt number of the
-// new delivery. s.mu is held.
+// the server has not confirmed an earlier ack of the event, alreadySettled changes that ack's
+// attempt number to that of the new delivery. The caller must hold s.mu.
 func (s *Subscription) alreadySettled(e *Event) bool {
 	was, ok := s.unsettled[e.id()]
 	if ok && !was.nack && e.Attempt > was.attempt {
@@ -381,12 +381,13 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	return nil
 }
 
-// confirm processes the outcomes of a batch, and returns the events whose acks must be resent. s.mu
-// is held. An ack must be resent in two cases:
+// confirm processes the server's outcomes for a batch of acks, and returns the events whose acks
+// must be resent. The caller must hold s.mu. An ack must be resent in two cases:
 //   - The group's ack window was full.
-//   - The group is ordered, and has redelivered the event in the meantime.
+//   - The group delivers events in order, and has redelivered the event in the meantime.
 func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) (again []Position) {
-	// Reusing the array is safe, because the positions to resend are copied.
+	// The slice `done` reuses the array of batch.positions. This is safe, because the positions to
+	// resend are copied to a separate slice.
 	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]}
 	for i, p := range batch.positions {
 		id, sent := eventID{batch.ackKey, p}, settling{batch.attempts[i], batch.nack != nil}
@@ -395,7 +396,7 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 			if batch.nack == nil {
 				again = append(again, p)
 				continue
-			} // a nacked event is redelivered in any case
+			} // a nack need not be resent, because the event is redelivered anyway
 		case almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED:
 			if now := s.unsettled[id]; !sent.nack && !now.nack && now.attempt > sent.attempt {
 				again = append(again, p)
@@ -417,7 +418,7 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 	return again
 }
 
-// sendAgain requeues events of a batch. s.mu is held.
+// sendAgain queues the acks or nacks of the given events for resending. The caller must hold s.mu.
 func (s *Subscription) sendAgain(batch ackBatch, positions []Position) {
 	if batch.nack != nil {
 		s.nacks = append(s.nacks, batch)
@@ -426,7 +427,7 @@ func (s *Subscription) sendAgain(batch ackBatch, positions []Position) {
 	s.waiting[batch.ackKey] = append(positions, s.waiting[batch.ackKey]...)
 }
 
-// holdAcks pauses the sending of acks for one backoff delay. s.mu is held.
+// holdAcks pauses the sending of acks for one backoff delay. The caller must hold s.mu.
 func (s *Subscription) holdAcks() {
 	if s.ackPause {
 		return

@@ -17,15 +17,15 @@ import (
 // same messages and commands.
 type partitioner struct {
 	mu     sync.Mutex
-	number uint32 // a topic's partition is this number modulo its partition count
+	number uint32 // the chosen partition is this number modulo the topic's partition count
 	until  time.Time
 	bytes  int // bytes left before another partition is chosen
 }
 
 const (
-	// The partitioner switches partitions after stickyFor or after stickyBytes, whichever comes
-	// first. With a byte limit of 64 KiB instead of 1 MiB, nodes use about 10% more CPU for batches
-	// of events. The time limit has less effect.
+	// The partitioner switches partitions after the time stickyFor or after stickyBytes of events,
+	// whichever comes first. Lowering stickyBytes from 1 MiB to 64 KiB makes the nodes use about
+	// 10% more CPU when events are published in batches. The time limit has less effect on CPU use.
 	stickyFor   = 200 * time.Millisecond
 	stickyBytes = 1 << 20
 	// maxPartitionProbes is the maximum number of random partitions that the partitioner tries when

@@ -17,8 +17,8 @@ type retention struct {
 	mayMeanMonths bool // set for a value such as 6m, which other backup tools read as months
 }
 
-// calendarDays maps each calendar unit to its maximum length in days, so that prune never keeps
-// less than the user intended.
+// calendarDays maps each calendar unit to its maximum length in days. Using the maximum ensures
+// that pruning never keeps backups for a shorter time than the user intended.
 var calendarDays = map[string]float64{"mo": 31, "month": 31, "y": 366, "yr": 366, "year": 366}
 
 var (

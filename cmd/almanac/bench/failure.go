@@ -85,8 +85,8 @@ func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	defer work.Wait()
 	defer end()
 	reads := c.load(c.flags.clients, o.reads.counted(c.keys(workload.Get, chainKeys, size, c.everywhere(byChain)...)))
-	// The writes use different keys than the reads, so that the reads are clean (served without
-	// querying the tail).
+	// The writes use different keys than the reads. The keys being read then have no writes in
+	// flight, so a replica can serve them without querying the tail.
 	writes := c.load(c.flags.clients, o.writes.counted(c.compareAndSet(size)))
 	for _, l := range []workload.Load{reads, writes} {
 		l.Duration = 0 // run until background is cancelled
@@ -118,7 +118,7 @@ func (o *outage) follow(ctx context.Context) {
 
 // kill kills the chain's head, middle or tail member, and waits until the chain continues without
 // that member. It then restarts the member and waits until the member is serving again. It records
-// measurements throughout.
+// measurements the whole time.
 func (o *outage) kill(ctx context.Context, place string) error {
 	now, err := o.state(ctx)
 	if err != nil {
@@ -169,8 +169,8 @@ func (o *outage) role() string {
 	return "gone"
 }
 
-// sample records measurements until the given condition is true. It then keeps recording for the
-// time given by --duration.
+// sample records measurements until the function `holds` returns true. It then keeps recording for
+// the time given by --duration.
 func (o *outage) sample(ctx context.Context, holds func() bool) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()

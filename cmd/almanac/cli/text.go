@@ -28,8 +28,8 @@ func DecodeText(b []byte) (string, error) {
 var errNotText = errors.New("the text is neither UTF-8 nor UTF-16")
 
 // UTF16Order reports whether a text that starts with these bytes is UTF-16, and in which byte
-// order. Without a byte-order mark, it looks for a zero in the first two bytes, as every Latin
-// character has in UTF-16.
+// order. If there is no byte-order mark, it looks for a zero byte among the first two bytes. In
+// UTF-16, one of the two bytes of a basic Latin character is always zero.
 func UTF16Order(start []byte) (unicode.Endianness, bool) {
 	switch {
 	case len(start) < 2:

@@ -92,7 +92,7 @@ func waitForNodeState(
 	ctx context.Context, a *cli.App, w cli.WaitFlags, n *almanacv1.Node, until allocator.State,
 	poll func(context.Context) (*almanacv1.Node, error),
 ) error {
-	fresh := true // n is current, so skip the first poll
+	fresh := true // the caller has just fetched n, so skip the first poll
 	remedy := "to follow the progress, run `almanac cluster nodes`; to stop the drain, run: almanac cluster undrain " +
 		strconv.FormatUint(n.GetNodeId(), 10)
 	if err := w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {

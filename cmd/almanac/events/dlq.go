@@ -202,8 +202,8 @@ command is interrupted, run it again to purge the rest.`,
 }
 
 // change redrives or purges the selected dead letters by calling the given function. It prints how
-// many dead letters were processed, even if the function fails partway. The argument done is the
-// verb for that count, such as "purged".
+// many dead letters were processed, even if the function fails partway. The parameter `done` is the
+// verb to print with that number, such as "purged".
 func (f *letterFlags) change(
 	cmd *cobra.Command, a *cli.App, topic, done string,
 	do func(*client.Client, *almanacv1.DeadLetterSelection, func(uint64)) error,

@@ -61,7 +61,7 @@ type backup struct {
 	snapshot engine.Snapshot
 	used     clock.Mono // when a call last used the attempt
 	readers  int
-	dropped  bool // the attempt was dropped, so the last reader closes the snapshot
+	dropped  bool // the backup attempt has ended, so the last reader closes the snapshot
 }
 
 // snapshotIdleTimeout is how long an unused engine snapshot is kept. An open snapshot prevents the
@@ -301,7 +301,8 @@ func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	done(nil, nil)
 }
 
-// use returns a backup attempt and keeps its snapshot open until the caller calls leave.
+// use returns the state of a backup attempt, and keeps the attempt's snapshot open until the caller
+// calls the method leave.
 func (b *Backups) use(number uint64) (*backup, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -13,8 +13,9 @@ import (
 // deadline.
 const itemBytes = 256
 
-// item is an event that a partitionDispatcher tracks in memory. The event has either been read and
-// not settled yet, or is in the group's retry list. An item is in one of three states:
+// item is an event that a partitionDispatcher tracks in memory. Either the dispatcher has read the
+// event and the consumer group has not finished with it, or the event is in the group's retry list.
+// An item is in one of three states:
 //   - waiting for delivery;
 //   - in flight to a session;
 //   - failed, and waiting for the failure to be recorded in the log.
@@ -23,12 +24,12 @@ type item struct {
 	pos        base.Position
 	key        uint64 // hash of the ordering key; 0 if the event is not ordered
 	deliveries uint32 // deliveries so far; also the latest attempt number
-	untaken    uint32 // deliveries that no application took; exempt from MaxDeliveries
+	untaken    uint32 // deliveries that no application started to process; not counted for MaxDeliveries
 	recorded   uint32 // deliveries that are recorded in the log
 	failures   uint32
-	readyMS    int64 // oracle time before which the event is not delivered
-	listed     bool  // the event is in the retry list, so the cursor may pass it
-	replayed   bool  // the group had settled the event before a redrive or replay
+	readyMS    int64 // earliest delivery time, by the timestamp oracle's clock
+	listed     bool  // the event is in the retry list, so the group's cursor may move past it
+	replayed   bool  // the group had already finished with the event, and a redrive or replay requeued it
 	delivered  bool  // a member may have received the event
 	flight     *delivery
 	// report is the reason why the last delivery failed. It is non-zero only until that failure has
@@ -36,15 +37,16 @@ type item struct {
 	report timeline.FailureKind
 }
 
-// outstanding reports whether the item is in flight, or has a failure that is not recorded yet.
+// outstanding reports whether a delivery of the event is in flight, or has failed without the
+// failure being recorded in the log yet.
 func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
 
 type delivery struct {
 	item     *item
 	session  *session
 	number   uint64     // sequence number of this delivery within its session
-	deadline clock.Mono // ack deadline; 0 until the application has taken the event
-	sinceMS  int64      // oracle time at which the event was sent
+	deadline clock.Mono // ack deadline; 0 until the application starts to process the event
+	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
 }
 
 // inFlight reports whether d is the current delivery of its event.
@@ -71,11 +73,12 @@ func (q *queue) remove(it *item) {
 	}
 }
 
-// ready reports whether the first item can be delivered at the oracle time nowMS.
+// ready reports whether the first item can be delivered at nowMS, which is the timestamp oracle's
+// current time.
 func (q queue) ready(nowMS int64) bool { return len(q) > 0 && q[0].readyMS <= nowMS }
 
-// expiring is an entry in the list of ack deadlines. The field at is the delivery's deadline when
-// the entry was added; the deadline may have been extended since.
+// expiring is an entry in the list of ack deadlines. The field `at` is the deadline that the
+// delivery had when the entry was added. The delivery's deadline may have been extended since then.
 type expiring struct {
 	at       clock.Mono
 	delivery *delivery

@@ -15,8 +15,8 @@ func millis(ms int64) time.Duration {
 	return time.Duration(max(0, min(ms, 1<<40))) * time.Millisecond
 }
 
-// msCeil rounds t up to a whole millisecond. All timestamps within the returned millisecond are at
-// or above t.
+// msCeil rounds t up to a whole millisecond. Every timestamp in the returned millisecond is
+// therefore at or above t.
 func msCeil(t base.Timestamp) int64 {
 	ms := t.Millis()
 	if t.Logical() > 0 {
@@ -25,10 +25,10 @@ func msCeil(t base.Timestamp) int64 {
 	return ms
 }
 
-// slewedClock is the oracle's clock. The field `us` is its reading in microseconds at the monotonic
-// time in the field `at`. From there, it advances with monotonic time. As in NTP, it corrects an
-// offset by slewing: it runs slightly slower or faster until the offset is gone. It never goes
-// backward.
+// slewedClock is the oracle's clock. The field `us` is the clock's reading in microseconds, and the
+// field `at` is the monotonic time of that reading. From there, the clock advances with monotonic
+// time. As in NTP, it corrects an offset by slewing: it runs slightly slower or faster until the
+// offset is gone. It never goes backward.
 type slewedClock struct {
 	us int64
 	at clock.Mono
@@ -56,8 +56,8 @@ func (p *slewedClock) ms(now clock.Mono) int64 {
 	return min(p.read(now)/1000, base.MaxTimestamp.Millis())
 }
 
-// advance updates p.us and p.offset to the given time. Any fraction of a microsecond carries over
-// to the next call.
+// advance brings the clock's reading (p.us) and its remaining offset (p.offset) up to the given
+// monotonic time. Any fraction of a microsecond carries over to the next call.
 func (p *slewedClock) advance(now clock.Mono) {
 	advanced, corrected := p.elapsed(now)
 	p.us += advanced.Microseconds()
@@ -65,15 +65,16 @@ func (p *slewedClock) advance(now clock.Mono) {
 	p.at = now.Add(-(advanced % time.Microsecond))
 }
 
-// slewToward makes p approach the median wall clock gradually. The argument ahead is p's current
-// offset from the median.
+// slewToward adjusts the rate of clock p, so that it gradually approaches the median of the voters'
+// wall clocks. The parameter `ahead` is how far p is currently ahead of that median.
 func (p *slewedClock) slewToward(ahead time.Duration, now clock.Mono) {
 	p.advance(now)
 	p.offset = ahead
 }
 
 // raiseTo steps the clock forward to the time ms, if the clock is behind that time. It returns the
-// size of the step. It also adds the step to the offset, so that slewing gradually undoes the step.
+// size of the step. It also adds the step to p.offset, so that the clock then runs slightly slower
+// until the step is undone.
 func (p *slewedClock) raiseTo(ms int64, now clock.Mono) time.Duration {
 	p.advance(now)
 	gain := max(0, ms*1000-p.us)
@@ -98,9 +99,9 @@ type round struct {
 	clocks []sample      // one sample per voter, in the same order
 	open   bool
 	since  clock.Mono
-	next   clock.Mono // when the next round starts
-	// maxDelay is the slowest response time in the last round. It bounds how far network delay may
-	// have put the median behind the voters' actual clocks.
+	next   clock.Mono // when the next sampling round starts
+	// maxDelay is the longest response time in the last sampling round. Network delay makes clock
+	// samples stale, so the median may be behind the voters' actual clocks by up to this much.
 	maxDelay time.Duration
 }
 
@@ -137,8 +138,8 @@ func (r *round) add(node base.NodeID, wallMS int64, now clock.Mono) {
 	s.wallMS = max(0, min(wallMS, base.MaxTimestamp.Millis()))
 }
 
-// fail records that a clock request to a voter has failed. The argument sentAt is when the request
-// was sent. Requests from earlier rounds are ignored.
+// fail records that a request for a voter's wall clock has failed. The parameter sentAt is when the
+// request was sent. Requests from earlier sampling rounds are ignored.
 func (r *round) fail(node base.NodeID, sentAt clock.Mono) {
 	if i, ok := slices.BinarySearch(r.voters, node); ok && r.open && sentAt >= r.since {
 		r.clocks[i].failed = true
@@ -162,9 +163,9 @@ func (r *round) begin(now clock.Mono, every time.Duration) {
 	}
 }
 
-// complete reports whether the round can end early. That requires a response or a failure from
-// every voter, and responses from a quorum. A round without a quorum stays open until it times out,
-// so that the oracle does not poll unreachable voters in a tight loop.
+// complete reports whether the sampling round can end before its timeout. Every voter must have
+// responded or failed, and a quorum must have responded. A round without a quorum stays open until
+// it times out, so that the oracle does not poll unreachable voters in a tight loop.
 func (r *round) complete() bool {
 	for i := range r.clocks {
 		if s := &r.clocks[i]; !s.responded && !s.failed {
@@ -231,8 +232,9 @@ func (o *Oracle) openRound() bool {
 }
 
 // finishRound ends the sampling round once it is complete or has timed out. The first successful
-// round of a term sets oracle time to the median of the voters' clocks. Later rounds correct oracle
-// time toward the median. finishRound returns the node that should take over leadership, or 0.
+// round of a term sets the oracle's clock to the median of the voters' clocks. Later rounds correct
+// the oracle's clock toward the median. finishRound returns the node that should take over
+// leadership, or 0.
 func (o *Oracle) finishRound() (transfer base.NodeID) {
 	r := &o.round
 	if !r.open || !r.complete() && o.now < r.since.Add(o.opt.Election) {
@@ -258,16 +260,16 @@ func (o *Oracle) finishRound() (transfer base.NodeID) {
 	return o.chooseTransferTarget()
 }
 
-// minStep is the threshold for correcting a lag that network delay has caused. The oracle corrects
-// a larger lag by stepping its time forward, and a smaller lag by running slightly faster.
+// minStep decides how the oracle corrects its clock when network delay has left the clock behind.
+// If the lag exceeds minStep, the clock jumps forward. Otherwise it runs slightly faster.
 const minStep = 10 * time.Millisecond
 
-// correct adjusts oracle time toward the median wall clock, which is given in microseconds. If
-// oracle time is ahead, it runs slower until the median catches up. If oracle time is behind, it
-// runs slightly faster, but never passes the median.
+// correct adjusts the oracle's clock toward the median of the voters' wall clocks, which is given
+// in microseconds. If the oracle's clock is ahead, it runs slower until the median catches up. If
+// it is behind, it runs slightly faster, but never passes the median.
 //
-// Oracle time steps forward in two cases:
-//   - Network delay made it lag when it was last set.
+// The oracle's clock jumps forward in two cases:
+//   - It is behind because it was last set from samples that the network had delayed.
 //   - StepRounds consecutive sampling rounds find it behind by more than the maximum clock offset.
 //     These rounds run back to back, without the usual interval.
 func (o *Oracle) correct(us int64) {
@@ -292,11 +294,11 @@ func (o *Oracle) correct(us int64) {
 	o.step(-ahead)
 }
 
-// step moves oracle time forward.
+// step makes the oracle's clock jump forward by the given duration.
 func (o *Oracle) step(by time.Duration) {
 	o.time.slewToward(0, o.now)
 	o.time.us += by.Microseconds()
-	o.proposed = o.bound // the pending upper bound is too low after the step, so allow a new proposal
+	o.proposed = o.bound // allow proposing a new upper bound; the one in flight is now too low
 	o.counters.Steps++
 	o.counters.SteppedBy += by
 	o.emit(Event{Kind: SteppedForward, By: by})

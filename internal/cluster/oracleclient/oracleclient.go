@@ -40,7 +40,7 @@ type Fetcher struct {
 	hint     base.NodeID // the node that last responded, or that an error last named as leader
 	redirect base.NodeID // the leader named by the last error, to be tried next; 0 if none
 	failures int         // consecutive failures, used to rotate through the candidates
-	stale    base.NodeID // a leader from Options.Leader whose fetch failed; 0 if none
+	stale    base.NodeID // the node that Options.Leader named, if a fetch from it failed; otherwise 0
 	anchorMS int64       // a recently received oracle time, in ms since 1970
 	anchorAt clock.Mono
 
@@ -63,7 +63,8 @@ const (
 	fetchTimeout = 500 * time.Millisecond
 )
 
-// New returns a Fetcher that has seen no oracle time yet.
+// New returns a Fetcher. The Fetcher does not know the timestamp oracle's time until its first
+// fetch completes.
 func New(o Options) *Fetcher {
 	f := &Fetcher{opts: o}
 	f.requests.Senders = maxFetches
@@ -79,21 +80,21 @@ func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err err
 	}
 }
 
-// OracleAnchor returns the last oracle time that this node has seen, in ms since 1970, and the
-// local time at which it arrived. If the node has seen no oracle time yet, OracleAnchor returns
-// false and starts a fetch in the background.
+// OracleAnchor returns the last time that this node has received from the timestamp oracle, in ms
+// since 1970, and the local time at which it arrived. If the node has not received one yet,
+// OracleAnchor returns false and starts a fetch in the background.
 func (f *Fetcher) OracleAnchor() (ms int64, at clock.Mono, ok bool) {
 	f.withOracleTime(func(int64) { ms, at, ok = f.anchorMS, f.anchorAt, true })
 	return ms, at, ok
 }
 
-// anchorTTL is the age at which the anchor (the cached oracle time) is refreshed. Extrapolating
-// from an old anchor is inaccurate, because clocks drift and a new oracle may be behind its
-// predecessor.
+// anchorTTL is the age at which the anchor (the cached reading of the oracle's clock) is refreshed.
+// An estimate from an old anchor is inaccurate, because clocks drift, and because a new oracle's
+// clock may be behind the previous oracle's.
 const anchorTTL = 10 * time.Second
 
 // NewRequest returns a unique request ID for the first attempt of a write. It returns the zero
-// RequestID if this node has seen no oracle time yet.
+// RequestID if this node has not received a time from the oracle yet.
 func (f *Fetcher) NewRequest() (id base.RequestID) {
 	f.withOracleTime(func(ms int64) {
 		f.number = max(f.number+1, base.RequestNumberAt(ms))
@@ -102,8 +103,8 @@ func (f *Fetcher) NewRequest() (id base.RequestID) {
 	return id
 }
 
-// OracleTime returns a lower bound on the oracle's current time, in ms since 1970. It returns 0 if
-// this node has seen no oracle time yet.
+// OracleTime returns a lower bound on the timestamp oracle's current time, in ms since 1970. It
+// returns 0 if this node has not received a time from the oracle yet.
 func (f *Fetcher) OracleTime() (now int64) {
 	f.withOracleTime(func(ms int64) { now = ms })
 	return now
@@ -178,9 +179,10 @@ func (f *Fetcher) candidate() base.NodeID {
 	return f.opts.Node
 }
 
-// handleResponse processes the result of a fetch, and returns the first fetched timestamp. from is
-// the node that was called, and began is when the call was sent. Every result updates the hints
-// about which node runs the oracle. A successful result also updates the cached oracle time.
+// handleResponse processes the result of a timestamp fetch, and returns the first fetched
+// timestamp. The parameter `from` is the node that was called, and `began` is when the call was
+// sent. Every result updates the hints about which node runs the oracle. A successful result also
+// updates the cached reading of the oracle's clock.
 func (f *Fetcher) handleResponse(
 	from base.NodeID, began clock.Mono, body []byte, err error,
 ) (first base.Timestamp, _ error) {
@@ -193,7 +195,7 @@ func (f *Fetcher) handleResponse(
 	if err != nil {
 		f.failures++
 		f.redirect = 0
-		if from == f.opts.Leader() { // a removed replica keeps reporting an old leader
+		if from == f.opts.Leader() { // the local replica may have been removed and name an old leader
 			f.stale = from
 		}
 		if leader := fault.As(err).Leader; leader != 0 {
@@ -206,23 +208,24 @@ func (f *Fetcher) handleResponse(
 		f.stale = 0
 	}
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {
-		// The numbers in request IDs encode this node's estimate of the oracle's time, and a new
-		// oracle may be behind that estimate. Requests numbered from the old estimate would have to
-		// wait for the oracle to catch up. Restart the numbering under a new client ID instead.
+		// The number in a request ID encodes this node's estimate of the oracle's time. A new
+		// oracle's clock may be behind that estimate, and requests with such numbers would have to
+		// wait until it catches up. To avoid the wait, restart the numbering under a new client ID.
 		f.client, f.number = uint64(m.First), 0
 	}
 	f.anchor(m.First.Millis(), began)
 	return m.First, nil
 }
 
-// anchor decides whether a fetched oracle time, ms, replaces the anchor (the cached oracle time).
-// began is when the fetch started. A slow response can give a weaker lower bound on the oracle's
-// time than the anchor does. Such a response replaces the anchor only if it shows that the anchor
-// is ahead of the oracle. The caller must hold mu.
+// anchor decides whether a newly fetched time, ms, replaces the anchor (the cached reading of the
+// oracle's clock). The parameter `began` is when the fetch started. After a slow response, the
+// anchor can be a better lower bound on the oracle's time than ms is. In that case the anchor is
+// kept, unless the response proves that the anchor runs ahead of the oracle. The caller must hold
+// mu.
 func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	now := f.opts.Clock.Mono()
-	// ahead extrapolates the cached oracle time to the given local time, and returns by how much
-	// the result exceeds ms.
+	// ahead estimates the oracle's time at the given local time, from the cached reading. It
+	// returns how far that estimate is ahead of the newly fetched time, ms.
 	ahead := func(at clock.Mono) time.Duration {
 		return time.Duration(f.anchorMS-ms)*time.Millisecond + minOracleElapsed(at.Sub(f.anchorAt))
 	}
@@ -232,6 +235,7 @@ func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	}
 }
 
-// minOracleElapsed returns the minimum oracle time that passes while the local clock advances by d.
-// It subtracts 0.2%, because the oracle may run slow (T2) and the local clock may run fast.
+// minOracleElapsed returns the least time that can pass on the oracle's clock while the local clock
+// advances by d. It subtracts 0.2%, because the oracle's clock may run slow (T2) and the local
+// clock may run fast.
 func minOracleElapsed(d time.Duration) time.Duration { return d - d/500 }

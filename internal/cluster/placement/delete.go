@@ -18,11 +18,12 @@ import (
 )
 
 // A topic or keyspace is deleted in four steps:
-//   1. Placement writes a deletion record, so that a new placement leader can resume the deletion.
-//   2. The ranges are closed. They reject new transactions and finish those in progress, because
-//      other ranges may need them to learn the outcomes.
-//   3. All ranges seal their logs. From then on they acknowledge no writes, and neither split nor
-//      change their membership.
+//   1. The placement service writes a deletion record, so that a new placement leader can resume
+//      the deletion.
+//   2. The ranges are closed: they reject new transactions. They still finish the transactions in
+//      progress, because other ranges may need to ask them for the outcomes.
+//   3. All ranges seal (permanently end) their logs. From then on they acknowledge no writes, and
+//      neither split nor change their membership.
 //   4. One write removes the topic or keyspace from the catalogue, and its replicas are destroyed.
 
 // deletion tracks the progress of deleting one topic or keyspace during this term.
@@ -36,16 +37,16 @@ type deletion struct {
 	caller      *request    // the request waiting for completion; nil if none
 	respondBy   clock.Mono  // when to tell the caller that the deletion is still in progress
 	closed      bool        // all ranges have finished their transactions (step 2)
-	// ends holds the spans of the ranges that have finished the current step, as a map from start
-	// key to end key. The current step is closing the ranges (step 2) while the field closed is
-	// false, and sealing their logs (step 3) afterwards.
+	// ends holds the spans of the ranges that have finished the current step of the deletion, as a
+	// map from start key to end key. While the field `closed` is false, the current step is closing
+	// the ranges (step 2). After that, it is sealing their logs (step 3).
 	ends     map[string][]byte
 	inFlight map[base.NodeID]bool // nodes with an outstanding request
 }
 
 // drop deletes a topic or keyspace. It responds once none of the ranges can acknowledge writes, or
-// shortly before the request's waiting time runs out. Concurrent requests for the same deletion are
-// handled one at a time, so a later request finds that the topic or keyspace is already gone.
+// shortly before the request times out. Concurrent requests for the same deletion are handled one
+// at a time, so a later request finds that the topic or keyspace is already gone.
 func (t *owners) drop(r *request, order catalogue.Deletion) {
 	d, begun := t.deletions[order]
 	if !begun {
@@ -53,8 +54,9 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 	}
 	until := r.arrived.Add(r.waitDeadline(r.arrived).Sub(r.arrived) * 4 / 5)
 	if open := d.openRange(); d.caller != nil && open != nil && t.now >= until {
-		// Another request is already waiting for this deletion. Newer requests can overtake r, so r
-		// might never reach the front before its deadline. Report the delay now.
+		// Another request is already waiting for this deletion, so request r must wait for its
+		// turn. Newer requests can overtake r, so its turn might not come before its deadline. Tell
+		// r's caller now that the deletion is delayed.
 		r.respond(nil, d.overdue(open))
 		return
 	}
@@ -115,9 +117,9 @@ func errBeingDeleted(what, name string) error {
 		WithRemedy("retry in a moment; almanac cluster status shows what the deletion is waiting for")
 }
 
-// errDeletionInterrupted is the error for a deletion during which the placement leader may have
-// changed. Its kind is UnknownOutcome, because the deletion may have succeeded, and a retry would
-// then find nothing to delete.
+// errDeletionInterrupted returns the error for a deletion that may have been interrupted by a
+// change of the placement leader. The error's kind is UnknownOutcome, because the deletion may have
+// succeeded. A retry would then find nothing to delete.
 func errDeletionInterrupted(err error) error {
 	return fault.Wrap(fault.UnknownOutcome, err,
 		"the cluster's leader changed during the deletion, so the outcome is unknown; if the deletion had started, "+
@@ -143,16 +145,16 @@ const endTimeout = time.Second
 // poll drives a deletion until none of its ranges can acknowledge writes. It repeatedly asks the
 // nodes to close the ranges to new transactions, and then to seal (permanently end) their logs.
 //
-// Logs cannot be sealed permanently while any node's feature level is below command.EndLevel. In
-// that case, poll skips both steps and destroys the replicas immediately.
+// Sealing requires that every node supports the feature level command.EndLevel. If a node does not,
+// poll skips both steps and destroys the replicas immediately.
 func (d *deletion) poll() {
 	if d.Placement.term != d.term {
 		d.respond(errDeletionInterrupted(notReady()))
 		return
 	}
 	open := d.openRange()
-	// Seal the logs only after every range has finished its transactions, because a range with a
-	// sealed log can no longer report transaction outcomes.
+	// Seal (permanently end) the logs only after every range has finished its transactions. A range
+	// with a sealed log can no longer tell other ranges the outcome of a transaction.
 	if open == nil && !d.closed {
 		d.closed = true
 		clear(d.ends)
@@ -169,8 +171,9 @@ func (d *deletion) poll() {
 	} else if d.now >= d.respondBy {
 		d.respond(d.overdue(open))
 	}
-	// All nodes support command.EndLevel. If the cluster has not reached that level yet, it will
-	// shortly, and a later poll sends the requests.
+	// At this point, every node supports the feature level command.EndLevel, but the cluster may
+	// not have activated it yet. In that case the cluster activates it shortly, and a later poll
+	// sends the requests.
 	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel {
 		for _, x := range d.ranges() {
 			for _, r := range x.Replicas {
@@ -215,15 +218,15 @@ func (d *deletion) openRange() *base.RangeDescriptor {
 }
 
 // ended reports whether range x has finished the current step of the deletion. That is the case if
-// ranges that confirmed the step cover all keys of x. Those ranges may come from splits that the
-// catalogue does not know yet. A range also counts as finished if it has lost so many replicas that
-// it can no longer commit.
+// the ranges that have confirmed the step together cover all keys of x. Several ranges can be
+// involved, because x may have split without the catalogue knowing yet. A range also counts as
+// finished if it has lost so many replicas that it can no longer commit.
 func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	for at := x.Span.Start; bytes.Compare(at, x.Span.End) < 0; {
 		end, ended := d.ends[string(at)]
 		if !ended {
 			goes := commits
-			if !d.closed { // other ranges may still ask x for a transaction's outcome
+			if !d.closed { // wait for x if it can recover; other ranges may need its transaction outcomes
 				goes = survives
 			}
 			return !goes(x, d.lost(x))
@@ -255,7 +258,7 @@ func (d *deletion) waitsFor(open *base.RangeDescriptor) string {
 		d.description, open.Range, reason, nodes)
 }
 
-// unfinished returns a problem report for each blocked deletion that no caller is waiting for.
+// unfinished returns a problem report for each deletion that is blocked and has no waiting caller.
 func (t *owners) unfinished() (list []wire.Problem) {
 	for _, d := range t.deletions {
 		if open := d.openRange(); open != nil && d.caller == nil {
@@ -266,8 +269,8 @@ func (t *owners) unfinished() (list []wire.Problem) {
 	return list
 }
 
-// finish queues the write that removes the topic or keyspace from the catalogue, and then destroys
-// the replicas.
+// finish queues the write that removes the topic or keyspace from the catalogue. After that write,
+// it destroys the replicas.
 func (d *deletion) finish() {
 	d.submit(&request{serialized: true, done: func(_ []byte, err error) { d.respond(errDeletionInterrupted(err)) },
 		do: func(now *term, r *request) {
@@ -316,7 +319,7 @@ func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
 				"deleted ranges are not destroyed yet: gateways with stale routes may still write to them",
 				"pending", d.reply.Pending)
 		}
-		until := d.now // nodes cache only keyspace names, so a deleted topic needs no wait
+		until := d.now // only a keyspace needs a wait, because nodes cache keyspace names
 		if d.reply.Keyspace != nil {
 			until = until.Add(nameCacheTimeout)
 		}

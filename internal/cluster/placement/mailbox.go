@@ -11,7 +11,8 @@ import (
 // service's own calls count toward the length, but are never rejected.
 const maxRequests = 4096
 
-// mailbox queues the functions that the next iteration runs. Any goroutine may post to it.
+// mailbox queues functions to run in the next iteration of the placement service's event loop. Any
+// goroutine may post to it.
 type mailbox struct {
 	signal chan struct{} // capacity 1
 	done   chan struct{} // closed when run has returned
@@ -25,7 +26,7 @@ func newMailbox() mailbox {
 	return mailbox{signal: make(chan struct{}, 1), done: make(chan struct{})}
 }
 
-// request posts f and returns true, unless the mailbox is full.
+// request queues f and returns true. If the mailbox is full, it returns false instead.
 func (b *mailbox) request(f func()) bool {
 	b.mu.Lock()
 	full := len(b.mail) >= maxRequests
@@ -36,7 +37,7 @@ func (b *mailbox) request(f func()) bool {
 	return !full
 }
 
-// post queues f for the next iteration.
+// post queues f to run in the next iteration of the placement service's event loop.
 func (b *mailbox) post(f func()) {
 	b.mu.Lock()
 	b.mail = append(b.mail, f)
@@ -65,8 +66,9 @@ func (b *mailbox) pending() bool {
 	return len(b.mail) > 0
 }
 
-// run calls iterate in a loop until the mailbox is closed. Between calls, it waits until a function
-// is posted, or until the time that iterate last returned.
+// run calls the function `iterate` in a loop until the mailbox is closed. Each call returns a
+// wake-up time. Before the next call, run waits until that time, or until a function is posted to
+// the mailbox.
 func (b *mailbox) run(now clock.Clock, iterate func() clock.Mono) {
 	defer close(b.done)
 	timer := time.NewTimer(0)

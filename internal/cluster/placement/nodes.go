@@ -37,7 +37,7 @@ func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 		}
 		ops = []mvcc.Op{put(catalogue.DrainKey(req.Node), catalogue.DrainTable.Encode(&drain))}
 	case wire.RemoveNode:
-		// wait for fresh heartbeats, so that a node that just died does not count as alive
+		// Wait for fresh heartbeats, so that a node that has just died does not count as alive.
 		if !t.view.AllReportedSince(r.arrived, t.now) {
 			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil

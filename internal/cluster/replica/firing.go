@@ -11,48 +11,53 @@ import (
 )
 
 // firing is the leader's single timer for all pending events of a range (E2, E11). An event becomes
-// due when the replicated range clock reaches the event's due time. Shortly before that time, the
-// leader fetches a timestamp and proposes an advance. An advance is a command that only moves the
-// range clock, to a time slightly ahead of the oracle. The advance is thus replicated by the due
-// time, and only delivery remains.
+// due when the range clock (the range's replicated current time) reaches the event's due time.
+// Shortly before that time, the leader fetches a timestamp and proposes an advance. An advance is a
+// command that only moves the range clock, to a time slightly ahead of the timestamp oracle.
+// Because the advance is proposed early, it is already replicated when the due time arrives, and
+// the leader only has to deliver the event.
 //
-// All due times here are oracle times in ms since 1970.
+// All due times here are in ms since 1970, by the oracle's clock.
 type firing struct {
 	leader *leaderState
 	// pending holds the due time of each partition's first pending event, or 0 if the partition has
 	// none. It is nil until it has been loaded from the store.
 	pending        []int64
 	nextDue        int64      // earliest due time of any pending event; 0 if there is none
-	needsTimestamp bool       // the next timestamp fetch must also serve a clock advance
-	fetching       bool       // a timestamp fetch for a clock advance is in flight
-	lastAdvanceAt  clock.Mono // when the last clock advance was appended to the log
-	// advanceTarget is the time to which the last proposed advance sets the range clock. The
-	// advance is still in flight while the range clock is below advanceTarget.
+	needsTimestamp bool       // the next timestamp fetch must also get a timestamp for advancing the range clock
+	fetching       bool       // a timestamp for advancing the range clock is being fetched
+	lastAdvanceAt  clock.Mono // when the last command to advance the range clock was appended to the log
+	// advanceTarget is the time to which the most recently proposed command will advance the range
+	// clock (the range's replicated current time). That command is still in flight while the range
+	// clock is below advanceTarget.
 	advanceTarget base.Timestamp
 	// nextDueAfterTarget is the due time of the first pending event after advanceTarget. It is 0 if
 	// there is none, and -1 if it has not been looked up yet.
 	nextDueAfterTarget int64
-	leadMS             int64 // how far ahead of the oracle the next advance sets the range clock
-	// measureStart is the start of the current latency measurement: the time at which the timer
-	// fired for a clock advance.
+	leadMS             int64 // how far ahead of the oracle's time the leader will next set the range clock
+	// measureStart is when the timer fired for the advance of the range clock whose latency is
+	// being measured.
 	measureStart clock.Mono
-	// measuredAdvance is the target time of the clock advance whose latency is being measured. It
-	// is 0 until that advance has been appended.
+	// measuredAdvance belongs to the advance of the range clock whose latency is being measured. It
+	// is the time to which that advance sets the clock, or 0 until the advance has been appended to
+	// the log.
 	measuredAdvance base.Timestamp
-	// clockPassedAt is the local time by which the oracle is guaranteed to have caught up with the
-	// range clock.
+	// clockPassedAt is the local time by which the timestamp oracle's clock is certain to have
+	// caught up with the range clock. The range clock (the range's replicated current time) can run
+	// slightly ahead of the oracle.
 	clockPassedAt clock.Mono
 }
 
 const (
 	firstLeadMS = 10
-	// MaxLeadMS is the maximum number of milliseconds by which a range clock may run ahead of the
-	// oracle.
+	// MaxLeadMS is the maximum number of milliseconds by which a range clock (the range's
+	// replicated current time) may run ahead of the timestamp oracle.
 	MaxLeadMS = 50
 )
 
-// applied completes the latency measurement of a clock advance, once the range clock has reached
-// the advance's target. It adapts leadMS to about twice the measured latency.
+// applied is called when the range clock (the range's replicated current time) has moved to the
+// time `reached`. If this completes the advance whose latency is being measured, applied adapts
+// leadMS to about twice that latency.
 func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	if f.measuredAdvance != 0 && f.measuredAdvance <= reached {
 		f.leadMS = min(max(2*now.Sub(f.measureStart).Milliseconds()+2, f.leadMS-1), MaxLeadMS)
@@ -60,10 +65,11 @@ func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	}
 }
 
-// advanceInterval returns the minimum time between two advances of the range clock, which is half
-// of leadMS. This is normally enough for one advance to be applied before the next is proposed. If
-// log writes are slow, the next advance is proposed anyway, because it can still join the next
-// group commit. If log writes hang, the interval grows.
+// advanceInterval returns the minimum time between two proposals that advance the range clock (the
+// range's replicated current time). The interval is half of leadMS, which is normally enough to
+// apply one advance before the next is proposed. If log writes are slow, the next advance is
+// proposed anyway, because it can still join the next group commit. If log writes hang, the
+// interval grows.
 func (f *firing) advanceInterval() time.Duration {
 	pause := milliseconds(f.leadMS) / 2
 	if f.measuredAdvance != 0 {
@@ -72,24 +78,24 @@ func (f *firing) advanceInterval() time.Duration {
 	return pause
 }
 
-// wake returns when to fetch the timestamp for the next advance of the range clock. It returns 0 if
-// no advance is currently needed or possible.
+// wake returns when the leader should fetch a timestamp in order to advance the range clock (the
+// range's replicated current time). It returns 0 if no advance is currently needed or possible.
 func (f *firing) wake() clock.Mono {
 	due := f.nextUncovered()
 	if f.leader.r.holds() || f.leader.splitting() || due == 0 || f.needsTimestamp || f.fetching ||
 		f.leader.fetches.retryAt != 0 {
 		return 0
 	}
-	at := clock.Mono(1) // if this node has seen no oracle time yet, fetch immediately
+	at := clock.Mono(1) // fetch immediately if this node has no time from the oracle yet
 	if ms, received, ok := f.leader.r.env.OracleAnchor(); ok {
 		at = received.Add(timerDelay(ms, due, f.leader.r.opts.Dispatch.TimerResolution) - milliseconds(f.leadMS))
 	}
 	return max(at, f.lastAdvanceAt.Add(f.advanceInterval()), 1)
 }
 
-// nextUncovered returns the due time of the first event that will still be pending after all
-// in-flight clock advances. The time is in ms since 1970. The result is 0 if there is no such
-// event, and -1 if the event has not been looked up yet.
+// nextUncovered returns the due time of the first event that will still be pending once all
+// proposed advances of the range clock have been applied. The time is in ms since 1970. The result
+// is 0 if there is no such event, and -1 if the event has not been looked up yet.
 func (f *firing) nextUncovered() int64 {
 	if f.advanceTarget > f.leader.r.state.Clock {
 		return f.nextDueAfterTarget
@@ -97,8 +103,8 @@ func (f *firing) nextUncovered() int64 {
 	return f.nextDue
 }
 
-// checkTimer requests a timestamp for the next advance of the range clock, if the timer has
-// expired.
+// checkTimer requests a timestamp from the oracle if the timer has expired. The timestamp is used
+// to advance the range clock (the range's replicated current time).
 func (f *firing) checkTimer(now clock.Mono) {
 	expired := func() bool {
 		at := f.wake()
@@ -118,12 +124,13 @@ func (f *firing) checkTimer(now clock.Mono) {
 	}
 }
 
-// advance proposes moving the range clock to the oracle time t plus leadMS. It does nothing if no
-// event would become due by that time.
+// advance proposes a command that moves the range clock (the range's replicated current time) to t
+// plus leadMS, where t is a timestamp from the oracle. It does nothing if no event would become due
+// by that time.
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {
-		return // too early: wake recomputes the timer from the oracle time just fetched
+		return // no event is due yet; the method wake sets a new timer from the timestamp just fetched
 	}
 	before := f.advanceTarget
 	f.lastAdvanceAt, f.advanceTarget, f.nextDueAfterTarget, f.clockPassedAt = now, t, -1,
@@ -165,7 +172,8 @@ func earlier(a, b int64) int64 {
 func (f *firing) refreshDue() error {
 	clockMS := f.leader.r.state.Clock.Millis()
 	if f.pending == nil {
-		f.pending = slices.Repeat([]int64{-1}, len(f.leader.r.partitions)) // makes the loop load every partition
+		// -1 makes the loop below load every partition
+		f.pending = slices.Repeat([]int64{-1}, len(f.leader.r.partitions))
 	} else if f.nextDue == 0 || clockMS < f.nextDue {
 		return nil
 	}
@@ -209,10 +217,10 @@ func (f *firing) findNextAfterTarget() error {
 	return nil
 }
 
-// timerDelay returns how long after nowMS a timer for atMS should fire. Both are oracle times in ms
-// since 1970. The firing time is rounded up to a multiple of the resolution, so that the timers of
-// many ranges fire together and none fires early. The delay is clamped between zero and about a
-// day, so that extreme times cannot overflow the clock.
+// timerDelay returns how long after nowMS a timer for atMS should fire. Both times are in ms since
+// 1970, by the timestamp oracle's clock. The firing time is rounded up to a multiple of the
+// resolution, so that the timers of many ranges fire together and none fires early. The delay is
+// clamped between zero and about a day, so that extreme times cannot overflow the clock.
 func timerDelay(nowMS, atMS int64, resolution time.Duration) time.Duration {
 	step := max(1, resolution.Milliseconds())
 	atMS = min(atMS, nowMS+(24*time.Hour).Milliseconds())

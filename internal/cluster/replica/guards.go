@@ -3,25 +3,27 @@ package replica
 import "github.com/almanacdb/almanac/internal/statemachine/timeline"
 
 // guards notifies the node when the range has due events whose guards have not been evaluated. A
-// guard is a condition on keys (E9). The node then reads those events from the store and evaluates
-// all of their guards.
+// guard is an event's condition on keys (E9). After the notification, the node reads those events
+// from the store and evaluates all of their guards.
 type guards struct {
 	leader *leaderState
-	// firstMS is the earliest due time, in ms since 1970, of an event with an undecided guard, or 0
-	// if there is none.
+	// firstMS is the earliest due time, in ms since 1970, of an event whose guard (its condition on
+	// keys) has not been evaluated. It is 0 if there is no such event.
 	firstMS  int64
 	known    bool // firstMS is up to date
 	notified bool // the node has been notified of due events with undecided guards
 }
 
-// noteAdded invalidates firstMS because events with guards may have been published.
+// noteAdded invalidates the cached firstMS. It is called when events with guards (conditions on
+// keys) may have been published.
 func (g *guards) noteAdded() { g.known = false }
 
-// noteRemoved invalidates firstMS because guards may have been evaluated, or their events may have
-// been cancelled or rescheduled.
+// noteRemoved invalidates the cached firstMS. It is called when guards may have been evaluated, or
+// when events with guards may have been cancelled or rescheduled.
 func (g *guards) noteRemoved() { g.known = g.known && g.firstMS == 0 }
 
-// work calls Env.Decide if an event with an undecided guard is due.
+// work calls Env.Decide if a due event has a guard (a condition on keys) that has not been
+// evaluated yet.
 func (g *guards) work() error {
 	if !g.known {
 		g.firstMS, g.known = 0, true
@@ -41,8 +43,8 @@ func (g *guards) work() error {
 	return nil
 }
 
-// tick clears the notified flag, because the previous evaluation may have failed. If due events
-// still have undecided guards, the node is then notified again.
+// tick clears the notified flag, so that a failed evaluation of guards is retried. If due events
+// still have unevaluated guards, the method work then notifies the node again.
 func (g *guards) tick() {
 	if g.notified {
 		g.notified, g.known = false, false

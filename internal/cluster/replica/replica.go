@@ -50,14 +50,14 @@ type Machine interface {
 	Ready(now clock.Mono) (replication.Ready, bool)
 	// Saved reports that the oldest in-flight log write is durable.
 	Saved(now clock.Mono)
-	// Applied reports that the state machine has applied all entries up to the given log position.
+	// Applied tells the Machine that the host has applied all entries up to the given log position.
 	// The host may spread the entries from one Ready call over several Applied calls. It may also
 	// call Ready again before it has reported all of those entries.
 	Applied(mark base.LogMark)
-	// Confirm reports whether this replica is known to have been the leader at the time given by
-	// the argument since, or at any later time. The evidence is either the leader lease, or a
-	// quorum round that began no earlier than that time. If byRound is set, the lease does not
-	// count. If Confirm returns false, a quorum round is in progress, and the caller should call
+	// Confirm reports whether this replica is known to have been the leader at the time `since`, or
+	// at any later time. The evidence is either the leader lease, or a round of messages that began
+	// no earlier than `since` and that a quorum acknowledged. If byRound is set, the lease does not
+	// count. If Confirm returns false, such a round is in progress, and the caller should call
 	// Confirm again after the next Step.
 	Confirm(now, since clock.Mono, byRound bool) bool
 	// Reads returns how this replica must serve a read of the newest versions. The argument since
@@ -74,33 +74,36 @@ type Env interface {
 	// Timestamps requests n timestamps from the oracle. The result arrives as a TimestampGrant with
 	// the same token.
 	Timestamps(r base.RangeID, n int, token uint64)
-	// OracleAnchor returns the last oracle time that this node has seen, and when it was received.
+	// OracleAnchor returns the last time that this node has received from the timestamp oracle, and
+	// the local time at which it arrived.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
 	// Samples requests the wall clocks of the given nodes. The results arrive as ClockSample items.
 	Samples(r base.RangeID, nodes []base.NodeID)
 	// SendSession sends deliveries to a gateway.
 	SendSession(r base.RangeID, out dispatch.Batch)
-	// SendSnapshot streams a snapshot of the range's current state, followed by the message in out.
-	// The result arrives as a SnapshotSent. If the node has no memory for another snapshot,
-	// SendSnapshot returns false and no SnapshotSent follows. Within a worker iteration, the
-	// replica calls SendSnapshot before it applies any entries.
+	// SendSnapshot streams a snapshot of the range's current state to another replica, and then
+	// sends the message in the parameter `out`. The result arrives later as a SnapshotSent item. If
+	// the node has no memory for another snapshot, SendSnapshot returns false and no SnapshotSent
+	// follows. In each iteration of the worker loop, the replica calls SendSnapshot before it
+	// applies any entries.
 	SendSnapshot(out replication.Outgoing) bool
 	// DurableApplied returns the highest applied index that would survive a crash.
 	DurableApplied(r base.RangeID) (uint64, error)
-	// ClaimSplit reserves the new range that a split of range r creates. The reservation is local
-	// to this node and lasts until EndSplit.
+	// ClaimSplit reserves the ID and the keys of the new range that a split of range r creates. The
+	// reservation is local to this node and lasts until EndSplit.
 	//
-	// If ok is false, another operation has claimed the new range or its keys, and the caller must
-	// retry in a later iteration. If removed is true, this node's replica of the new range was
-	// removed before the split could create it.
+	// If ok is false, another operation has reserved the new range or its keys, and the caller must
+	// retry in a later iteration of the worker loop. If removed is true, this node's replica of the
+	// new range was removed before the split could create it.
 	ClaimSplit(r base.RangeID, s *command.Split) (removed, ok bool)
 	// EndSplit releases the reservation made by ClaimSplit, and starts the new range's replica. The
-	// argument first is the replica's initial state, which must already be in the engine; nil means
-	// that no replica is started. If the argument lead is true, the replica campaigns immediately.
+	// parameter `first` is the replica's initial state, which the caller must already have written
+	// to the engine. If it is nil, no replica is started. If `lead` is true, the replica campaigns
+	// for leadership immediately.
 	EndSplit(right base.RangeID, first *command.State, lead bool)
 	// Recover starts recovery of a transaction that has held a lock in this range for too long.
 	Recover(*base.Holder)
-	// Decide starts evaluating the guards of the range's due events.
+	// Decide starts evaluating the guards (conditions on keys) of the range's due events.
 	Decide(base.RangeID)
 	// Changed reports that the replica has published a new Visible. The argument serving is true if
 	// the placement service must learn of the change promptly. That is the case when the replica
@@ -191,7 +194,7 @@ func New(o Options) *Replica {
 	o.KeepEntries = cmp.Or(o.KeepEntries, 4096)
 	o.MaxQueued = cmp.Or(o.MaxQueued, 16384)
 	r := &Replica{opts: o, id: o.State.Descriptor.Range, state: o.State, machine: o.Machine, env: o.Env}
-	r.opts.Machine = nil // do not keep the machine alive after a protocol switch replaces it
+	r.opts.Machine = nil // allow garbage collection of the machine after a protocol switch
 	r.partitions = partitionsOf(&o.State.Descriptor)
 	r.applier.r, r.unsaved.share, r.clean.lease, r.clean.steady = r, o.Unsaved, o.Lease, o.Steady
 	r.applier.requestLog = o.RequestLog.Above(r.state.LastTimestamp)
@@ -213,7 +216,7 @@ func (r *Replica) leaderNode() base.NodeID {
 }
 
 // notLeader returns a NotLeader error that names the leader's node. If the leader is unknown
-// because of a leadership transfer, the error names the successor's node.
+// because a leadership transfer is in progress, the error names the node that is taking over.
 func (r *Replica) notLeader() *fault.Error {
 	node := r.leaderNode()
 	if node == 0 {
@@ -241,7 +244,7 @@ func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 }
 
 // hasWork reports whether the replica may have work to do after a tick or a message. For an idle
-// range it is usually false, so the worker can skip the replica.
+// range, the result is usually false, so the worker can skip the replica.
 func (r *Replica) hasWork() bool {
 	return r.machine.Status().Pending || r.trunc.due || r.leader != nil && r.leader.hasWork() ||
 		len(r.held)+len(r.newest)+len(r.waits)+len(r.applier.queue) > 0
@@ -255,8 +258,8 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	}
 	r.ticks++
 	r.machine.Notice(now, replication.Tick{})
-	// An idle chain replica takes part in no worker iterations. A tick is therefore its only chance
-	// to learn that it may serve reads locally.
+	// The worker loop does not visit an idle chain replica except to tick it. The tick is therefore
+	// the replica's only chance to learn that it may serve reads locally.
 	if r.status.Active {
 		r.status.LeaseAfter = r.switching.status().LeaseAfter
 		r.clean.accept(&r.status, r.state.Applied.Index, nil)
@@ -449,7 +452,7 @@ func (r *Replica) noteRole(now clock.Mono) {
 		r.state.Applied.Index >= r.status.TermStart:
 		r.startLeading(now)
 	case r.leader != nil && was.Successor != 0 && r.status.Successor == 0:
-		r.deliverHeld(now) // the leadership transfer failed
+		r.deliverHeld(now) // the leadership transfer failed, so serve the waiting requests
 	}
 }
 

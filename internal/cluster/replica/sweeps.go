@@ -11,12 +11,13 @@ import (
 )
 
 // sweeps schedules the leader's retention checks (E10). A check finds out whether a partition has
-// data to remove; if so, the leader proposes a Sweep command. An unchanged partition is checked
-// only when its next item expires.
+// expired data. If it has, the leader proposes a Sweep command, which deletes that data. A
+// partition that does not change is checked only when more of its data expires.
 type sweeps struct {
 	leader *leaderState
-	// The field at holds the oracle time, in ms, of each partition's next retention check. An
-	// element is 0 if no check is scheduled. The slice is nil until the first schedule is built.
+	// The field `at` holds the time of each partition's next retention check, in ms by the
+	// timestamp oracle's clock. An element is 0 if no check is scheduled. The slice is nil until
+	// the first schedule is built.
 	at       []int64
 	next     int64  // no check is scheduled before this time; 0 if none is scheduled
 	policy   uint64 // version of the topic policy that the schedule is based on
@@ -24,8 +25,9 @@ type sweeps struct {
 }
 
 const (
-	// maxPartitionsPerSweep limits how many partitions one worker iteration checks for expired
-	// data. It therefore also limits the partitions in one Sweep command.
+	// maxPartitionsPerSweep limits how many partitions one iteration of the worker loop checks for
+	// expired data. It therefore also limits the partitions in one Sweep command, which deletes
+	// that data.
 	maxPartitionsPerSweep = 64
 	// minSweepMS is the minimum interval between two retention checks of a partition.
 	minSweepMS = 1000

@@ -24,9 +24,10 @@ func (g TimestampGrant) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// timestampFetch is one in-flight request to the oracle, together with the operations that wait for
-// it: reads, writes and an advance of the range clock. The reads and the clock advance share the
-// first fetched timestamp, so that the writes get higher timestamps.
+// timestampFetch is one in-flight request to the timestamp oracle, together with the operations
+// that wait for it: reads, writes and an advance of the range clock. The reads and the clock
+// advance all use the first timestamp of the response. The writes use the following, higher
+// timestamps.
 type timestampFetch struct {
 	token   uint64
 	reads   []*ReadIndex
@@ -67,19 +68,20 @@ func (l *leaderState) shouldFetch() bool {
 
 // writesReadyToFetch reports whether the queued writes may fetch their timestamps now.
 //
-// Client writes wait while a log write is in flight. All writes that arrive in that time then share
-// the next fetch, append, replication message and fsync. The wait is bounded: the oldest client
-// write waits only for the log writes that were in flight when it arrived, plus one more. Without
-// the bound, a stream of commands that need no timestamp, such as acks, could starve client writes.
+// Client writes wait while the replica is persisting log entries. All client writes that arrive in
+// that time then share the next timestamp fetch, append, replication message and fsync. The wait is
+// bounded: the oldest client write waits only for the log store writes that were in flight when it
+// arrived, plus one more. Without the bound, a stream of commands that need no timestamp, such as
+// acks, could starve client writes.
 //
-// No write fetches a timestamp while the range's writes are paused, because the write could not be
-// appended.
+// No client write fetches a timestamp while the range's writes are paused, because it could not be
+// appended to the log.
 func (l *leaderState) writesReadyToFetch() bool {
 	return len(l.awaitingTimestamp) > 0 && !l.r.holds() && !l.waitsForSave(l.awaitingTimestamp[0])
 }
 
-// waitsForSave reports whether a write must wait for in-flight log writes before it fetches a
-// timestamp. See writesReadyToFetch.
+// waitsForSave reports whether a client's write must wait for the in-flight writes to the log store
+// before it fetches a timestamp. See writesReadyToFetch.
 func (l *leaderState) waitsForSave(p *Proposal) bool {
 	if l.r.savesEnded == l.r.savesBegun {
 		return false
@@ -88,7 +90,8 @@ func (l *leaderState) waitsForSave(p *Proposal) bool {
 }
 
 // fetchTimestamps starts one fetch for all queued requests that need a timestamp. It runs after the
-// mailbox has been drained, so the fetch begins after all of those requests arrived (K3, T4).
+// worker has processed all items in its mailbox, so the fetch begins after all of those requests
+// arrived (K3, T4).
 func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	s := &l.fetches
 	if s.retryAt != 0 && s.retryAt <= now {
@@ -97,8 +100,9 @@ func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	if !l.shouldFetch() {
 		return
 	}
-	// Derive the token from the clock, so that it exceeds all tokens used in earlier terms or by an
-	// earlier replica of this range on this node. Responses with those old tokens may still arrive.
+	// The token matches a response to its fetch. Derive it from the clock, so that it exceeds all
+	// tokens used in earlier terms or by an earlier replica of this range on this node. Responses
+	// with those old tokens may still arrive.
 	l.r.token = max(l.r.token+1, uint64(now))
 	a := timestampFetch{token: l.r.token, reads: l.reads.awaitingTimestamp, advance: l.firing.needsTimestamp}
 	l.reads.awaitingTimestamp, l.firing.needsTimestamp = nil, false
@@ -138,12 +142,12 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 		}
 		next++
 	}
-	if l.r.holds() { // writes are paused; they fetch new timestamps after the pause
+	if l.r.holds() { // writes are paused; requeue them to fetch new timestamps after the pause
 		l.awaitingTimestamp = append(l.dropPrewrites(a.writes), l.awaitingTimestamp...)
 		return
 	}
 	if len(a.writes) > 0 {
-		l.appendLazy() // may raise lastTimestamp, so it must precede the checks below
+		l.appendLazy() // may raise lastTimestamp, which the loop below compares against
 	}
 	for _, p := range a.writes {
 		switch cause := l.checkReservations(now, p); {

@@ -25,7 +25,7 @@ type Visible struct {
 	IsLeader      bool
 	Serving       bool
 	Fenced        bool        // this chain replica has stopped applying entries; send reads elsewhere
-	CommitNode    base.NodeID // serves read indexes for reads of the newest versions; 0 means the leader
+	CommitNode    base.NodeID // node that gives the read index for reads of the newest versions; 0 means the leader
 	Place         Place
 	Oracle        *oracle.Status // set only on the leader of the system range
 	NextDueMS     int64          // next due time of an event; 0 if none is pending or this is not the leader
@@ -42,23 +42,25 @@ type Visible struct {
 	OldCounted  bool
 	Locks       uint64         // number of locks that two-phase transactions hold in the range
 	LockWaiters int            // commands that are waiting for a lock or a key reservation
-	Settled     base.Timestamp // data at or below this timestamp is applied here and final
+	Settled     base.Timestamp // data up to this timestamp is applied on this replica and cannot change
 	Loading     bool           // the range is being restored from a backup and serves no reads
-	Gaps        *command.Gaps  // timestamps between a backup and its restore, which cannot be read
+	Gaps        *command.Gaps  // unreadable timestamp intervals, each from a backup to its restore
 	Closing     bool           // the keyspace is being deleted, so new writes are rejected
 	Closed      bool           // Closing is set, and no transaction needs the range any more
-	Clean       *Clean         // unlike the other fields, its contents change in place
-	// Next is the replication protocol that the range is switching to. It is 0 until this replica
-	// has durably applied the final entry of the old protocol's log, and again after the switch.
+	Clean       *Clean         // tracks which keys have writes in flight; unlike the other fields, it is mutable
+	// Next is the replication protocol that the range is switching to. It is set once this replica
+	// has durably applied the final entry of the old protocol's log. It is 0 before that, and after
+	// the switch has completed.
 	Next base.Protocol
 }
 
-// Place describes a replica's position and progress in a chain. It is zero for other protocols.
+// Place describes a replica's position and progress in a chain. It is the zero value if the range
+// does not use chain replication.
 type Place struct {
-	Epoch     uint64    // latest chain configuration epoch that the replica accepted or was fenced at
+	Epoch     uint64    // latest chain configuration epoch that the replica accepted or was told to leave
 	Role      base.Role // the replica's role in its latest chain configuration
-	Active    bool      // the replica participates in that epoch
-	Effective bool      // the replica has applied that epoch's configuration entry
+	Active    bool      // the replica participates in the configuration of Epoch
+	Effective bool      // the replica has applied the configuration entry of Epoch
 	Saved     uint64    // index of the last durable log entry
 	// WaitsFor is the chain neighbour from which this replica is awaiting a response, or 0 if the
 	// replica is not waiting. If the replica's own disk is stalled, WaitsFor is the replica itself.
@@ -69,10 +71,10 @@ type Place struct {
 	EntrySize uint64      // average size of a log entry, in bytes
 }
 
-// Epoch returns the latest configuration epoch that the replica has started. For a new chain, this
-// can be lower than the descriptor's epoch, which the replica may not have saved yet. If the
-// replica reported an unsaved epoch, the placement service would wrongly conclude that the replica
-// does not participate in that epoch.
+// Epoch returns the latest configuration epoch that the replica has started. In a new chain, the
+// replica may not have persisted the epoch in the range descriptor yet, and Epoch then returns a
+// lower one. Returning the descriptor's epoch too early would mislead the placement service: it
+// would conclude that the replica has that epoch but does not participate in it.
 func (v *Visible) Epoch() uint64 {
 	if chained := v.Fenced || v.Place.Role != 0; chained {
 		return v.Place.Epoch
@@ -80,7 +82,8 @@ func (v *Visible) Epoch() uint64 {
 	return max(v.Descriptor.ConfigEpoch, v.Place.Epoch)
 }
 
-// Visible returns the replica's state as of its last worker iteration. Any goroutine may call it.
+// Visible returns the replica's state as of the last iteration of the worker loop that processed
+// it. Any goroutine may call it.
 func (r *Replica) Visible() *Visible { return r.visible.Load() }
 
 func (r *Replica) publish() {
@@ -134,14 +137,15 @@ func (r *Replica) publish() {
 	if old != nil && *old == v {
 		return
 	}
-	r.opts.Features.Raise(v.Level) // a range reaches a level only once all nodes support it
+	r.opts.Features.Raise(v.Level) // all nodes support any feature level that a range has reached
 	changed := v                   // copy, so that v escapes to the heap only when something changed
 	r.visible.Store(&changed)
 	r.clean.prune(v.Applied.Index)
 	if old != nil {
 		if d := old.Descriptor; d.SpanEpoch != v.Descriptor.SpanEpoch || d.ConfigEpoch != v.Descriptor.ConfigEpoch ||
 			r.state.Next != 0 {
-			// The other replicas must act on this change too, so send them the commit index
+			// The range has split, has changed its members, or is switching its replication
+			// protocol. The other replicas must act on that too, so send them the commit index
 			// promptly.
 			r.machine.Notice(0, replication.Awaited{Index: v.Applied.Index})
 		}

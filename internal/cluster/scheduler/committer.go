@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// save is the log store write of one worker iteration, together with the messages and replicas that
-// wait for it.
+// save is the write to the log store that one iteration of a worker's loop produces. It also holds
+// the messages and replicas that wait for that write.
 type save struct {
 	worker *Worker
 	batch  *logstore.Batch
@@ -52,8 +52,8 @@ func NewCommitter(t transport.Transport, fatal func(error)) *Committer {
 	return &Committer{transport: t, fatal: fatal, signal: make(chan struct{}, 1), done: make(chan struct{})}
 }
 
-// submit queues a log write, whose batch must be finalized. If the batch is empty and no earlier
-// write is pending, the write completes immediately.
+// submit queues a log write. The caller must have finalized the write's batch. If the batch is
+// empty and no earlier write is pending, the write completes immediately.
 func (c *Committer) submit(s *save) {
 	c.mu.Lock()
 	idle := len(c.queue) == 0 && !c.busy
@@ -114,8 +114,8 @@ func (c *Committer) Commit() {
 	c.mu.Unlock()
 }
 
-// release sends the messages that waited for a log write, and notifies the worker that submitted
-// the write.
+// release sends the messages that were waiting for a log write, and notifies the worker that
+// submitted the write.
 func (c *Committer) release(s *save) {
 	if s.err == nil {
 		s.late.flush(c.transport)

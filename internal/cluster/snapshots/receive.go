@@ -54,8 +54,8 @@ func (in *incoming) Abort() {
 }
 
 // begin returns the incoming snapshot that a file belongs to, or nil if the snapshot's first file
-// was never received. A range has at most one incoming snapshot. That snapshot is aborted if a
-// first file arrives, or if a file of a different snapshot arrives.
+// was never received. A range has at most one incoming snapshot. begin aborts the range's existing
+// one if the file starts a new snapshot or belongs to a different snapshot.
 func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.NodeID, m *wire.SnapshotFile) *incoming {
 	b.mu.Lock()
 	in := b.ranges[m.Range]
@@ -94,8 +94,8 @@ func (b *arrivals) drop(which func(base.RangeID, *incoming) bool) {
 	}
 }
 
-// abandonTimeout is how long an incomplete snapshot is kept after its most recent file arrived. The
-// timeout is longer than a sender keeps retrying one file.
+// abandonTimeout is how long an incomplete snapshot is kept after its most recent file arrived. It
+// is longer than the time that a sender spends retrying one file.
 const abandonTimeout = 2 * maxFileAttempts * (fileTimeout + fileRetryDelay)
 
 // Tidy deletes the staged files of snapshots whose senders have stopped sending. Call it
@@ -140,8 +140,9 @@ func (s *Snapshots) receive(from base.NodeID, c *wire.Call) error {
 	if err == nil {
 		err = s.takeFile(from, &m)
 	}
-	// Keep the staged files after an Invalid error. The cause may be a delayed duplicate of an
-	// earlier file. The sender ignores the response to such a duplicate and continues the transfer.
+	// Keep the staged files after an Invalid error, because the transfer may still succeed. The
+	// error may come from a delayed duplicate of an earlier file. The sender ignores the response
+	// to such a duplicate, and continues the transfer.
 	if err != nil && fault.KindOf(err) != fault.Invalid {
 		s.incoming.drop(func(r base.RangeID, in *incoming) bool {
 			return r == m.Range && in.from == from && in.id == m.ID

@@ -22,7 +22,8 @@ type pendingMessages struct {
 	ranges map[base.RangeID]pendingMessage
 }
 
-// pendingMessage is the most recent message for one range.
+// pendingMessage is the most recent replication message for a range whose replica does not exist on
+// this node yet.
 type pendingMessage struct {
 	message *replication.Message // nil if the message had entries, which are large and will be resent
 	at      clock.Mono
@@ -32,16 +33,16 @@ type pendingMessage struct {
 const (
 	// maxPendingRanges limits the number of ranges in pendingMessages.
 	maxPendingRanges = 1024
-	// maxGapFactor determines when messages for a missing replica count as arriving continuously.
-	// The count restarts after a pause of more than maxGapFactor times the messages' TTL. The
-	// factor must cover a candidate that loses an election, which retries after up to two election
-	// timeouts.
+	// maxGapFactor defines when a run of messages for a missing replica has been interrupted. If no
+	// message arrives for maxGapFactor times the messages' TTL, the node restarts the timer that
+	// decides when the replica is overdue. That period must be longer than the pause of a candidate
+	// that lost an election, which retries after up to two election timeouts.
 	maxGapFactor = 4
 )
 
 // keep buffers a message for the duration ttl. It returns true if messages for the range have been
-// arriving for longer than ttl, which means that the replica is overdue. For each range, it returns
-// true at most once per ttl.
+// arriving for longer than ttl, which means that the replica should exist by now. For each range,
+// it returns true at most once per ttl.
 func (e *pendingMessages) keep(now clock.Mono, m *replication.Message, ttl time.Duration) (overdue bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -87,8 +88,9 @@ func (e *pendingMessages) take(now clock.Mono, r base.RangeID, ttl time.Duration
 // one election timeout for a split to create the replica. After that, the node asks the sender for
 // a snapshot and creates the replica from it.
 //
-// A replica can stay missing for two reasons. The parent range may have skipped the split by
-// installing a snapshot, or the request to create the range may have arrived too late.
+// A replica can stay missing for two reasons. This node's replica of the parent range may have
+// caught up from a snapshot, and so never applied the split. Or the request to create the range may
+// have arrived too late.
 func (h handlers) missingReplica(m *replication.Message) {
 	s := h.store
 	if !s.pending.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
@@ -99,8 +101,8 @@ func (h handlers) missingReplica(m *replication.Message) {
 		func([]byte, error) {})
 }
 
-// mayBegin returns an error if this node has a tombstone for a replica. Such a replica was removed
-// and must not be created again.
+// mayBegin returns an error if this node has a tombstone for the given replica. Such a replica was
+// removed and must not be created again.
 func (s *Store) mayBegin(r base.RangeID, id base.ReplicaID) error {
 	gone, err := s.opts.Log.HasTombstone(logstore.Tombstone{Range: r, Replica: id})
 	if err == nil && gone {
@@ -132,7 +134,7 @@ func (h snapshotStore) claimFor(st *command.State, id base.ReplicaID) error {
 	if err := h.spans.claim(d.Range, d.Span); err != nil {
 		return err
 	}
-	if err := h.mayBegin(d.Range, id); err != nil { // holding the claim excludes a concurrent removal
+	if err := h.mayBegin(d.Range, id); err != nil { // the claim prevents a removal during this check
 		h.spans.release(d.Range)
 		return err
 	}

@@ -71,8 +71,9 @@ func (s *Store) AwaitReadIndex(
 		})
 }
 
-// noteFresh records, if err is nil, that a replica has applied everything that was committed when
-// its read index request was sent. Bounded-staleness reads rely on this.
+// noteFresh does nothing if err is set. Otherwise it records that the replica was up to date at the
+// time `sent`, when its read index request was sent. That is, the replica has applied everything
+// that was committed by then. Bounded-staleness reads rely on this record.
 func noteFresh(v *replica.Visible, sent clock.Mono, err error) {
 	if err == nil && v != nil {
 		v.Clean.MarkFresh(sent)
@@ -89,7 +90,7 @@ func (s *Store) Serve(
 	if v := s.Replica(r); v != nil {
 		path = cmp.Or(path, v.ReadIndexPath(m))
 		if m.Explain {
-			info = v.Explain(s.opts.Clock.Mono, m, path) // before the read, so staleness is never understated
+			info = v.Explain(s.opts.Clock.Mono, m, path) // called first, so that it never understates the staleness
 			info.Node = s.opts.Node
 		}
 	}
@@ -113,8 +114,9 @@ func (s *Store) ReadLocal(
 	return s.readLocal(reserve, r, reads, at, false)
 }
 
-// readLocal implements ReadLocal. If the argument local is true, the read uses the latest timestamp
-// whose data is final on this replica (K9). This avoids the newest versions, which may be locked.
+// readLocal implements ReadLocal. If the parameter `local` is true, the read uses the latest
+// timestamp at which this replica's data can no longer change (K9). The read then avoids the newest
+// versions, which may be locked.
 func (s *Store) readLocal(
 	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
 ) (wire.ReadReply, error) {
@@ -137,7 +139,7 @@ func (s *Store) evaluate(
 	}
 	reply := wire.ReadReply{At: at, GCThreshold: v.GCThreshold, Results: make([]mvcc.RangeResult, len(reads))}
 	if at == 0 {
-		reply.At = v.LastTimestamp // excludes later writes, which have higher timestamps
+		reply.At = v.LastTimestamp // read at this timestamp, so that later writes are not seen
 	}
 	from := storage.Reader(s.opts.Engine)
 	if v.Locks != 0 {
@@ -188,7 +190,7 @@ func (s *Store) evaluate(
 		}
 	}
 	if before.GCThreshold < v.GCThreshold && reply.At < v.GCThreshold {
-		return s.evaluate(reserve, r, reads, at, local) // the versions just read may have been collected
+		return s.evaluate(reserve, r, reads, at, local) // read again; GC may have removed versions meanwhile
 	}
 	return reply, nil
 }
@@ -202,13 +204,14 @@ func (s *Store) checkLocks(
 ) (end func(), err error) {
 	end = func() {}
 	switch {
-	case at != 0: // data at or below a fixed timestamp is final once its locks are gone
+	case at != 0: // the read has a fixed timestamp; its data cannot change unless it is locked
 	case local && v.Settled >= v.GCThreshold:
 		reply.At = v.Settled
 		return end, nil
 		// A read of the newest versions must get three things from the same engine snapshot: the
-		// range's last timestamp, the locks and the versions. The reason is that a transaction
-		// commits at a higher timestamp than that of its locks.
+		// range's last timestamp, the locks and the versions. A transaction commits at a higher
+		// timestamp than that of its locks, so separate reads could disagree about whether the
+		// transaction has committed.
 	default:
 		snapshot := s.opts.Engine.NewSnapshot()
 		end = func() { _ = snapshot.Close() }

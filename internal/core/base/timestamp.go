@@ -7,7 +7,7 @@ import "fmt"
 // issues them. The etcd API calls them revisions.
 type Timestamp uint64
 
-// LogicalBits is the number of bits of the counter.
+// LogicalBits is the number of low bits of a Timestamp that hold its logical counter.
 const LogicalBits = 18
 
 // MaxTimestamp is the highest timestamp that is a positive int64, which the etcd API needs.
@@ -19,7 +19,7 @@ func TimestampAt(ms int64) Timestamp { return Timestamp(ms) << LogicalBits }
 // Millis returns the milliseconds since 1970.
 func (t Timestamp) Millis() int64 { return int64(t >> LogicalBits) }
 
-// Logical returns the counter.
+// Logical returns the timestamp's logical counter, which orders timestamps within one millisecond.
 func (t Timestamp) Logical() uint32 { return uint32(t & (1<<LogicalBits - 1)) }
 
 // String returns milliseconds and counter, for logs.

@@ -47,7 +47,7 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	last, err := a.Read(ctx, latest)
 	switch fault.KindOf(err) {
 	case 0:
-	case fault.Corrupt, fault.Unimplemented, fault.NotFound: // make a full backup instead
+	case fault.Corrupt, fault.Unimplemented, fault.NotFound: // the latest backup is unusable, so make a full backup
 		return s, nil
 	default:
 		return nil, err
@@ -87,9 +87,9 @@ func sizes(files []file) map[string]int64 {
 	return all
 }
 
-// chunkKey returns the map key of a chunk. For the first chunk of a range, the map key is the range
-// ID. For any other chunk, it is the key of the chunk's first record. Because most map keys omit
-// the range ID, a range created by a split can reuse the chunks of the original range.
+// chunkKey returns the string under which a chunk is indexed in Saving.known. The first chunk of a
+// range is indexed by the range ID. Any other chunk is indexed only by the key of its first record.
+// This lets a range that a split has created reuse the chunks of the original range.
 func chunkKey(r uint64, from []byte) string {
 	if len(from) == 0 {
 		return strconv.FormatUint(r, 10)

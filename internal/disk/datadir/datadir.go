@@ -181,12 +181,14 @@ func (d *Dir) checkFormat() error {
 	return nil
 }
 
-// SaveInstance durably stores the node's instance ID.
+// SaveInstance durably stores the node's instance ID, a random number that changes whenever the
+// node's stores are replaced.
 func (d *Dir) SaveInstance(id base.InstanceID) error {
 	return d.writeFile(instanceFile, fmt.Sprintf("%016x\n", uint64(id)))
 }
 
-// Instance returns the saved instance ID, or 0 if there is none yet.
+// Instance returns the saved instance ID, or 0 if there is none yet. The instance ID is a random
+// number that changes whenever the node's stores are replaced.
 func (d *Dir) Instance() (base.InstanceID, error) {
 	text, ok, err := d.readFile(instanceFile)
 	if err != nil || !ok {

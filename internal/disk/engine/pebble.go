@@ -39,7 +39,7 @@ type Pebble struct {
 
 	sequences *sequences
 	// memFilter lets lookups of absent keys skip the memtables. It is nil in an engine with a
-	// write-ahead log, which does not serve such lookups often.
+	// write-ahead log, because such an engine rarely looks up absent keys.
 	memFilter *memtableFilter
 
 	// mu is read-locked while db is in use. Only Close takes the write lock, so a long flush does

@@ -12,25 +12,28 @@ import (
 
 // headName is the name of the HEAD file, which records where the journal ends. It holds the newest
 // segment's number, durable length and file size. Recovery needs this file to detect that the
-// newest segment was lost or cut short. No segment refers to its successor, so the remaining files
-// would look like an intact journal.
+// newest segment was lost or cut short. Without it, the remaining files would look like an intact
+// journal, because no segment refers to its successor.
 //
-// The file contains one frame, with the segment number headNumber. The frame's body is the file
-// size. The recorded values are lower bounds, and are written only after the data that they
-// describe is durable. The journal can therefore open safely if the HEAD file is missing or torn.
+// The HEAD file contains one frame, with the segment number headNumber. The frame's body is the
+// newest segment's file size. The recorded values are lower bounds, and are written only after the
+// data that they describe is durable. The journal can therefore open safely if the HEAD file is
+// missing or torn.
 const (
 	headName   = "HEAD"
 	headNumber = 0
 )
 
-// durableEnd is a position up to which the journal was durable. The zero value means unknown.
+// durableEnd is a position up to which the journal is known to have been synced. The zero value
+// means that no such position is known.
 type durableEnd struct {
 	segment  uint32
 	size     int64 // durable length of the segment's frames, in bytes
 	fileSize int64 // includes the space that was preallocated for later commits
 }
 
-// saveHead durably records the end of the journal in the HEAD file. The journal must be synced.
+// saveHead durably records the end of the journal in the HEAD file. The caller must have synced the
+// journal.
 func (j *Journal) saveHead() error {
 	if err := j.writeHead(); err != nil {
 		return err
@@ -39,7 +42,7 @@ func (j *Journal) saveHead() error {
 }
 
 // writeHead records the end of the journal in the HEAD file. Unlike saveHead, it does not sync the
-// file, so a commit waits for only one fsync.
+// HEAD file, which saves each commit a second fsync.
 func (j *Journal) writeHead() error {
 	record := binary.BigEndian.AppendUint32(make([]byte, headerBytes), uint32(j.fileSize))
 	header{length: 4, number: headNumber, synced: uint32(j.synced), first: j.active.number}.encode(record, 0)
@@ -137,9 +140,10 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		case n == durable.segment && int64(len(file)) < durable.fileSize:
 			err = fault.New(fault.Corrupt, "the file was truncated from %d bytes to %d", durable.fileSize, len(file))
 		case c.size > 0 || durable.segment == 0:
-			// Searching for later frames requires the checksum salt, which is in the segment's
-			// first frame. If that frame is missing, search only when there is no HEAD file. The
-			// journal may then have format 1, which uses neither salts nor a HEAD file.
+			// A search for later frames needs the checksum salt, which is stored in the segment's
+			// first frame. If that frame is missing, the search works only in a journal of format
+			// 1, which uses no salts. Format 1 has no HEAD file either, so search only if there is
+			// no HEAD file.
 			err = checkTail(file, n, c)
 		}
 		if err != nil {

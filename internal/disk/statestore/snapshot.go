@@ -74,9 +74,9 @@ func (r *SnapshotReader) State() []byte { return r.state }
 // Next returns the next file of the snapshot, which the caller owns. Calling Next after the last
 // file is an Internal error.
 //
-// Next ends a file between two key families if keys of other ranges lie between those families.
-// Otherwise the receiving engine would have to flush the other ranges' keys before ingesting the
-// file, which would stall all writes.
+// A file covers two key families only if no keys of other ranges lie between this range's keys in
+// those families. If the file overlapped other ranges' keys, the receiving engine would have to
+// flush those keys before ingesting the file, which would stall all writes.
 func (r *SnapshotReader) Next() (File, error) {
 	if r.finished {
 		return File{}, fault.New(fault.Internal, "cannot read past the last file of a snapshot")
@@ -101,9 +101,9 @@ func (r *SnapshotReader) Next() (File, error) {
 	return r.finish(w)
 }
 
-// nextFamilyIsAdjacent reports whether the current file can continue from the previous key family
-// into the current key family. It can if the store has no keys between this range's spans in the
-// two families.
+// nextFamilyIsAdjacent reports whether one snapshot file can hold keys of both the previous and the
+// current key family. That is possible if no other keys in the store lie between this range's keys
+// in the two families.
 func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 	_, from := keys.FamilySpan(keys.SpanFamilies[r.family-1], r.span)
 	to, _ := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
@@ -116,8 +116,8 @@ func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 }
 
 // fill adds the remaining records of the current key family to the file. It stops early and returns
-// true if the file becomes full. It closes its iterator each time, because an open iterator would
-// pin flushed memtables in memory during the whole transfer.
+// true if the file becomes full. Each call opens and closes its own iterator, because an iterator
+// that stayed open would pin flushed memtables in memory during the whole transfer.
 func (r *SnapshotReader) fill(w engine.SSTWriter) (full bool, err error) {
 	lower, upper := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
 	if r.from != nil {

@@ -133,7 +133,8 @@ func oracleState(leader base.NodeID, err error) (almanacv1.OracleState, []wire.P
 		"this node knows no leader of the system range, so writes are blocked and no events fall due: %v", err)}}
 }
 
-// Survey holds the placement service's summary of a set of ranges, and its reports about all nodes.
+// Survey combines two things from the placement service: its summary of a set of ranges, and its
+// reports about all nodes.
 type Survey struct {
 	allocator.Survey
 	Nodes []wire.NodeReport

@@ -126,7 +126,7 @@ type routeWatcher struct {
 	keyspace string                      // send only the routes of this keyspace; empty means all routes
 	known    map[uint64]*almanacv1.Route // routes that were sent to the client, by range ID
 	nodes    []*almanacv1.Node
-	routes   []*almanacv1.Route // the route table that sendChanges last processed
+	routes   []*almanacv1.Route // the routing table that sendChanges last processed
 }
 
 // sendChanges sends the difference between the current table and the routes that the client has.
@@ -145,8 +145,8 @@ func (f *routeWatcher) sendChanges(
 				continue
 			}
 			there[r.RangeId] = true
-			// A route that was narrowed to the client's permissions is a new object each time, so
-			// comparing pointers is not enough. Compare the contents too.
+			// Comparing pointers is not enough, so compare the contents too. A route that is
+			// trimmed to the keys that the client may access is a new object on every refresh.
 			if old := f.known[r.RangeId]; old == r || proto.Equal(old, r) {
 				continue
 			}

@@ -144,8 +144,8 @@ func (s *transactionsServer) spans(ctx context.Context, all []*almanacv1.RangeRe
 }
 
 // readSet returns the key spans that a transaction has read at its snapshot. It fails with a
-// conflict if a keyspace was recreated after the snapshot. Commit validation would otherwise check
-// the new keyspace, which the transaction never read.
+// conflict if a keyspace was deleted and recreated after the snapshot. Without this check, the
+// commit would be validated against the new keyspace, which the transaction never read.
 func (s *transactionsServer) readSet(
 	ctx context.Context, all []*almanacv1.RangeRequest, snapshot base.Timestamp,
 ) ([]base.Span, error) {

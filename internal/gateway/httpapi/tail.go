@@ -33,8 +33,9 @@ func (x *exchange) tail(topic string) error {
 		"after": after,
 		"from_ms": func(v string) (err error) {
 			q.Filter.FromMs, err = strconv.ParseInt(v, 10, 64)
-			// Accept values below minEpochSeconds, because clients commonly pass a number such as 1
-			// to start at the oldest event.
+			// checkMillis rejects times that look like seconds instead of milliseconds. Accept
+			// values below minEpochSeconds, because clients commonly pass a number such as 1 to
+			// start at the oldest event.
 			return cmp.Or(err, checkMillis("from_ms", q.Filter.FromMs, minEpochSeconds))
 		},
 		"count": func(v string) error {

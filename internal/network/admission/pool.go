@@ -19,8 +19,9 @@ func NewPool(limit int64) *Pool { return &Pool{limit: limit} }
 // Take reserves n bytes, and returns false if they are not available.
 //
 // As an exception, Take accepts any n while at most a quarter of the pool is in use. This lets a
-// request run even if it is larger than the pool. Waiting for a completely empty pool would starve
-// that request, because a node always has some small work of its own in progress.
+// request run even if it is larger than the pool. If such a request had to wait for a completely
+// empty pool, it would starve, because the node's own background work always uses a little of the
+// pool.
 func (p *Pool) Take(n int) bool {
 	if p == nil {
 		return true
@@ -39,7 +40,8 @@ func (p *Pool) Put(n int) {
 	}
 }
 
-// Hold reserves n bytes even if that exceeds the limit. Use it for memory that is already in use.
+// Hold reserves n bytes even if that exceeds the limit. Use it to account for memory that has
+// already been allocated.
 func (p *Pool) Hold(n int) { p.Put(-n) }
 
 // Full reports whether all bytes are reserved.

@@ -44,7 +44,7 @@ type Options struct {
 type Authorizer struct {
 	opts    Options
 	open    atomic.Bool   // set while access control is disabled
-	known   chan struct{} // closed once state holds records, even if they are only root's
+	known   chan struct{} // closed once the field state holds records, even if only those of root
 	state   atomic.Pointer[accessState]
 	watches watchSet
 }
@@ -52,7 +52,7 @@ type Authorizer struct {
 // accessState is this node's cached copy of the access control records.
 type accessState struct {
 	records *rbac.Snapshot
-	until   atomic.Int64 // the clock.Mono at which this copy becomes stale; then only root is served
+	until   atomic.Int64 // the clock.Mono at which this copy becomes stale; after that, only root may make calls
 	callers sync.Map     // cache of *rbac.Caller by callerKey
 	// rootOnly is set if this copy holds only the records of the user root, which the node saved
 	// before it restarted.
@@ -60,7 +60,7 @@ type accessState struct {
 }
 
 // New returns an Authorizer that allows every call until Install is called. If o.Closed is set,
-// calls wait for the records instead.
+// calls instead wait until the access control records are installed.
 func New(o Options) *Authorizer {
 	g := &Authorizer{opts: o, known: make(chan struct{})}
 	g.state.Store(&accessState{records: rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)})
@@ -91,9 +91,10 @@ func (g *Authorizer) hasRecords() bool {
 	}
 }
 
-// InstallRoot installs only the records of the user root, so that root can authenticate on a
-// restarted node that cannot reach a quorum. b must come from rbac.Snapshot.RootOnly. InstallRoot
-// does nothing if the Authorizer already has records. It must not run concurrently with Install.
+// InstallRoot installs only the access control records of the user root. This lets root
+// authenticate on a restarted node that cannot reach a quorum. The argument must come from
+// rbac.Snapshot.RootOnly. InstallRoot does nothing if the Authorizer already has records. It must
+// not run concurrently with Install.
 func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	if !g.hasRecords() {
 		g.state.Store(&accessState{records: b, rootOnly: true})
@@ -102,8 +103,8 @@ func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 }
 
 // Install replaces the access control records, and rechecks open streams against the new records.
-// requestedAt is when the node requested the records, and starts their validity period. The records
-// must have been current at some time after requestedAt.
+// requestedAt is when the node requested the records. Their validity period starts at that time, so
+// they must have been current at some time after it.
 func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	r := &accessState{records: b}
 	r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
@@ -115,9 +116,9 @@ func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	g.AuthorizeStreams()
 }
 
-// Confirm restarts the validity period of the installed records at requestedAt. The argument change
-// is a version of the records that was current at some time after requestedAt. Confirm does nothing
-// if the installed records have a different version.
+// Confirm extends the validity of the cached access control records: their validity period now
+// starts at requestedAt. The parameter `change` is a version of the records that was current at
+// some time after requestedAt. Confirm does nothing if the cached records have a different version.
 func (g *Authorizer) Confirm(change uint64, requestedAt clock.Mono) {
 	if r := g.state.Load(); r.records.Rules.Changes == change && !r.rootOnly {
 		r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
@@ -133,8 +134,8 @@ func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
 }
 
 // KeepsAdmin protects administrators from locking themselves out. It reports whether the caller
-// would still be an administrator under the records b, with credentials that never expire or can be
-// renewed.
+// would still be an administrator if b replaced the current access control records. The caller
+// counts as one only if its credentials never expire or can be renewed.
 func (g *Authorizer) KeepsAdmin(ctx context.Context, b *rbac.Snapshot) bool {
 	v := credentialsOf(ctx)
 	if isLogin(v.token) { // a login token expires, but a user with a password can log in again
@@ -186,7 +187,7 @@ func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	}
 	c, err := g.authenticate(r, v)
 	if err != nil {
-		return nil, cmp.Or(g.checkStale(r), err) // if the records are stale, newer ones may contain the credentials
+		return nil, cmp.Or(g.checkStale(r), err) // report staleness first; newer records may accept the credentials
 	}
 	v.cached.Store(&cachedAuth{r, c})
 	return c, g.checkCaller(r, c)
@@ -194,7 +195,7 @@ func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 
 // await returns the records, and waits for them if the node has just started.
 func (g *Authorizer) await(ctx context.Context) (*accessState, error) {
-	if !g.hasRecords() { // checked first, because waiting takes a lock that all calls would share
+	if !g.hasRecords() { // fast path: the select locks a channel that all calls share
 		select {
 		case <-g.known:
 		case <-ctx.Done():
@@ -264,7 +265,8 @@ func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, re
 }
 
 // authorize implements Authorize, and also returns the grants that the call needs. If access
-// control and the audit log are both disabled, it skips computing the grants and returns nil.
+// control and the audit log are both disabled, it does not compute the grants, and returns a nil
+// list.
 func (g *Authorizer) authorize(
 	ctx context.Context, method string, rule Rule, request any,
 ) (needs []rbac.Grant, err error) {

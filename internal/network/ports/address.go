@@ -40,7 +40,7 @@ func Local(addr string) bool {
 	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
 
-// listen binds the address of a flag.
+// listen listens on the address that a command-line flag specifies.
 func listen(flag, addr string) (*net.TCPListener, error) {
 	if err := CheckAddress(flag, addr, false); err != nil {
 		return nil, err
@@ -69,7 +69,7 @@ func advertisedAddress(flag, configured, listening string, bound net.Addr, joins
 	}
 	host, _, err := net.SplitHostPort(listening)
 	if err != nil {
-		return "", err // listen has already rejected such an address
+		return "", err // unreachable, because listen has validated the address
 	}
 	_, port, _ := net.SplitHostPort(bound.String())
 	if host == "" || net.ParseIP(host).IsUnspecified() {

@@ -15,8 +15,9 @@ import (
 
 // PermissionsValidity is how long a node may use its cached permissions after a heartbeat has
 // confirmed that they are current. The period starts when the node sends that heartbeat. Clocks may
-// run at different rates, so the node stops using the permissions after nine tenths of the period.
-// The placement service assumes that the node uses them for the full period.
+// run at different rates, so each side leaves a margin. The node stops using the permissions after
+// nine tenths of the period, and the placement service assumes that the node uses them for the full
+// period.
 var PermissionsValidity, _ = time.ParseDuration(permissionsValidity)
 
 // permissionsValidity can be overridden by the linker, so that tests with real processes need not
@@ -34,8 +35,8 @@ type ChangeAccess struct {
 // AddUser creates a user. Credentials that were issued to a deleted user of the same name stay
 // invalid.
 //
-// The user root exists even without a record. Adding a record for root therefore does not change
-// which of root's credentials are valid.
+// The user root is special, because it exists even without a record. Adding a record for root
+// therefore does not change which of root's credentials are valid.
 func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)

@@ -64,7 +64,7 @@ const (
 	MethodSessionClose     Method = 18 // body: SessionClose; reply: empty
 	MethodSessionEvents    Method = 19 // body: SessionEvents; leader to gateway; ID is the session; no reply
 	MethodSessionEnd       Method = 20 // body: SessionEnd; leader to gateway; ID is the session; no reply
-	MethodFence            Method = 21 // body: Fence; reply: empty if the replica has already persisted the fence
+	MethodFence            Method = 21 // body: Fence; reply: empty if the replica has persisted the fence's epoch
 	MethodSeal             Method = 22 // body: replication.Seal; reply: empty, once it is applied
 	// body: EndRanges; reply: RangesEnded. The node replies without waiting, so the caller repeats
 	// the call until the reply lists all ranges.

@@ -47,10 +47,10 @@ func (b *Backups) delete(ctx context.Context, o *Owner) error {
 	return err
 }
 
-// reopen aborts the restore of a keyspace that cannot be deleted. It empties each range that is
-// still being restored, and makes that range available again. A single Load command without records
-// does both. Ranges that are already available keep their keys, because clients may have written to
-// them.
+// reopen aborts the restore of a keyspace that cannot be deleted. For each range that is still
+// being restored, it proposes a Load command without records, which empties the range and makes it
+// available again. Ranges that are already available keep their keys, because clients may have
+// written to them.
 func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents) error {
 	name, err := b.opts.Router.FreshTimestamp(ctx)
 	if err != nil {
@@ -63,8 +63,9 @@ func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents
 		}
 	}
 	origin := catalogue.Origin{Keyspace: k.ID, Name: k.Name}
-	// Record the opening time only if the keyspace has never been written. Otherwise the next
-	// restore must detect the earlier writes, and report that it erases their history.
+	// origin.Opened is the time at which the keyspace was opened to clients. Record it only if the
+	// keyspace has never been written. If there were earlier writes, the next restore must still
+	// detect them, so that it can report that it erases their history.
 	if c.lastWrite == 0 {
 		origin.Opened = name
 	}

@@ -10,22 +10,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// errNotYet stops a listing at an event that cannot be returned yet, although it is due by the
-// oracle time. Either the range clock has not reached the event's due time, or the event's guard
-// has not been evaluated.
+// errNotYet stops a listing at an event that is due by the timestamp oracle's clock, but cannot be
+// returned yet. Either the range's own replicated clock has not reached the event's due time, or
+// the event's guard (its condition on keys) has not been evaluated.
 var errNotYet = errors.New(
 	"the next event cannot be returned yet: the range clock has not reached its due time, or its guard is undecided")
 
-// Follow tails a topic. It passes the matching events that have fallen due since the previous call
-// to the function found, in the order of their due times. The parameter from is the continuation
-// token that the previous call returned; a zero token starts at the current time. Successive calls
-// return each event exactly once.
+// Follow tails a topic. It finds the matching events that have fallen due since the previous call,
+// and passes them to the callback `found` in the order of their due times. The parameter `from` is
+// the continuation token that the previous call returned; a zero token starts at the current time.
+// Successive calls return each event exactly once.
 //
 // One token for the whole topic is enough, even though each range has its own clock and a publish
-// in flight may have a due time in the past. Follow reads at a fresh oracle timestamp, and each
-// range first raises its read watermark to that timestamp (K4). Any later publish gets a higher
-// timestamp, and so cannot be due earlier. The set of events that are due before the timestamp is
-// therefore final.
+// in flight may have a due time in the past. Follow reads at a fresh timestamp from the oracle.
+// Each range first raises its read watermark to that timestamp, which means that it writes nothing
+// more at or below the timestamp (K4). Any later publish gets a higher timestamp, and so cannot be
+// due earlier. The set of events that are due before the timestamp is therefore final.
 func (g *Gateway) Follow(
 	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
 ) (Mark, error) {

@@ -57,7 +57,7 @@ func (g *Gateway) EnsureGroup(
 	if group, err = g.complete(ctx, t, *reply.Group); err == nil && g.hasDeletedID(ctx, t, group) {
 		group.Deleted = true
 		if _, err = (Groups{g}).change(ctx, t, group); err == nil {
-			return g.EnsureGroup(ctx, t, name, as) // retry, which allocates the next ID
+			return g.EnsureGroup(ctx, t, name, as) // retry with the next group ID
 		}
 	}
 	return group, true, err
@@ -107,7 +107,8 @@ func groupDeleted(name string) *fault.Error {
 		name).WithRemedy("subscribe again to create a new group with that name")
 }
 
-// complete applies a group's last change to all partitions, and then marks its record as Ready.
+// complete applies the last change of a consumer group to all partitions, and then marks the
+// group's catalogue record as Ready.
 func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalogue.Group) (catalogue.Group, error) {
 	if group.Ready {
 		return group, nil
@@ -133,12 +134,12 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 	return *reply.Group, nil
 }
 
-// eachRange proposes a group command to each range that holds some of the given partitions. The
-// function body builds the command for the partitions of one range.
+// eachRange proposes a consumer group command to each range that holds some of the given
+// partitions. The callback `body` builds the command for the partitions of one range.
 //
-// Range clocks may be ahead of the oracle (E2), so eachRange then waits until the oracle has caught
-// up. A group that starts at the latest event therefore receives every event that falls due after
-// eachRange returns.
+// A range's replicated clock may be ahead of the timestamp oracle (E2), so eachRange then waits
+// until the oracle has caught up. This ensures that a group that starts at the latest event
+// receives every event that falls due after eachRange returns.
 func (g *Gateway) eachRange(
 	ctx context.Context, t *catalogue.Topic, whole part, body func([]base.PartitionID) (command.Header, any),
 ) error {
@@ -159,8 +160,8 @@ func (g *Gateway) eachRange(
 	return sleep(ctx, replica.MaxLeadMS*time.Millisecond)
 }
 
-// remedyIncomplete is the advice in the error for a group change that has not reached all
-// partitions.
+// remedyIncomplete is the advice that a user gets when a change to a consumer group has not reached
+// all partitions.
 const remedyIncomplete = "check `almanac cluster status`; the remaining partitions get the change when the group is " +
 	"next used"
 
@@ -268,8 +269,9 @@ func (g Groups) Reset(
 		if err != nil || dry {
 			return err
 		}
-		// The range rejects a start that is later than its clock, and the clock of an idle range
-		// does not advance. The command therefore carries the current oracle time.
+		// A range rejects a start position that is later than the range's own clock, and that clock
+		// stands still while the range is idle. The command therefore carries the timestamp
+		// oracle's current time, which brings the range's clock up to date.
 		h := command.Header{Kind: command.KindChangeGroup, Timed: true}
 		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
 			return h, &timeline.ChangeGroup{Group: group.ID, To: to, Partitions: partitions}

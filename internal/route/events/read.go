@@ -90,7 +90,7 @@ func (g *Gateway) Find(ctx context.Context, topic string, ref *Ref) (found *Foun
 	return found, err
 }
 
-// part is the partitions [from, to) of a topic.
+// part is an interval of a topic's partitions: [from, to).
 type part struct{ from, to base.Partition }
 
 func wholeTopic(t *catalogue.Topic) part { return part{0, base.Partition(t.Partitions)} }
@@ -184,8 +184,9 @@ type Mark struct {
 	GoneMS int64
 }
 
-// begin sets the operation's cutoff time, from.EndMS, to just after a fresh oracle timestamp. A
-// resumed operation already has a cutoff time, and keeps it.
+// begin sets from.EndMS, the cutoff time of a replay or a CancelWhere, to just after a fresh
+// timestamp from the oracle. An operation that resumes from a continuation token already has a
+// cutoff time, and keeps it.
 func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	if from.EndMS != 0 {
 		return nil
@@ -195,9 +196,9 @@ func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	return err
 }
 
-// List passes a topic's matching events to the function found, in batches in the order of their due
-// times. If the partition argument is not nil, List reads just that partition. l.Events limits the
-// total number of events; 0 means no limit.
+// List passes a topic's matching events to the callback `found`, in batches and in the order of
+// their due times. If the partition argument is not nil, List reads just that partition. l.Events
+// limits the total number of events; 0 means no limit.
 //
 // With each batch, the callback receives a continuation token. After the last batch, the token's
 // Place is timeline.EndOfList. Within a batch, the events of each range come from one snapshot of
@@ -209,9 +210,9 @@ func (g *Gateway) List(
 	return g.list(ctx, topic, only, from, l, 0, found)
 }
 
-// list implements List. If the timestamp argument is not 0, each range raises its read watermark to
-// that timestamp before it is read. From then on, the range accepts no new event with an earlier
-// due time.
+// list implements List. If the timestamp argument is not 0, each range first promises to write
+// nothing more at or below that timestamp, by raising its read watermark. From then on, the range
+// accepts no new event with an earlier due time.
 func (g *Gateway) list(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, at base.Timestamp,
 	found func([]timeline.Listed, Mark) error,
@@ -251,7 +252,7 @@ type listing struct {
 	gateway *Gateway
 	topic   *catalogue.Topic
 	list    timeline.List
-	at      base.Timestamp // see wire.EventRead
+	at      base.Timestamp // the read watermark for each range; see wire.EventRead.At
 	ranges  []*rangeListing
 }
 
@@ -260,7 +261,7 @@ type rangeListing struct {
 	part
 	events []timeline.Listed // events that have been read but not merged yet
 	next   timeline.Place    // where the next page begins
-	goneMS int64             // see Mark
+	goneMS int64             // see Mark.GoneMS
 }
 
 func (l *rangeListing) empty() bool { return len(l.events) == 0 && l.next != timeline.EndOfList }
@@ -324,9 +325,9 @@ func (s *listing) goneMS() (ms int64) {
 	return ms
 }
 
-// take merges the buffered events of all ranges, until a range needs its next page. It returns at
-// most one page of events. A positive limit also caps their number. The second result is the place
-// at which the listing continues.
+// take merges the buffered events of all ranges, and stops when a range must read its next page. It
+// returns at most one page of events, and at most `limit` events if that is positive. The second
+// result is the position at which the listing continues.
 func (s *listing) take(limit int) (events []timeline.Listed, next timeline.Place) {
 	for bytes := 0; ; {
 		var first *rangeListing

@@ -17,16 +17,16 @@ import (
 // Replay selects the events to replay and the replay speed. Only events that are due when the
 // replay starts are included.
 type Replay struct {
-	timeline.Filter                 // States is not used
+	timeline.Filter                 // the filter's States field is ignored
 	Partition       *base.Partition // the partition to replay; nil means all
 	Count           int             // maximum number of events; 0 means no limit
 	Speed           float64         // speed relative to the original due times; 0 means no delays
 	bare            bool            // omit ordering keys, headers and payloads
 }
 
-// Replay passes the selected events to the function found, in batches in the order of their due
-// times. Cancelled events are not replayed. With each batch, the callback receives a continuation
-// token. After the last batch, the token's Place is timeline.EndOfList.
+// Replay passes the selected events to the callback `found`, in batches and in the order of their
+// due times. Cancelled events are not replayed. With each batch, the callback receives a
+// continuation token. After the last batch, the token's Place is timeline.EndOfList.
 func (g *Gateway) Replay(
 	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
 ) error {
@@ -79,7 +79,8 @@ func (g Groups) Replay(
 	})
 }
 
-// replay puts events into a group's retry lists, one partition at a time.
+// replay adds events to a consumer group's retry lists, so that they are delivered again. It
+// handles one partition at a time.
 func (o *deadLetterProposer) replay(
 	ctx context.Context, topic base.TopicID, group base.GroupID, events []timeline.Listed,
 ) error {
@@ -137,5 +138,6 @@ func (p *pace) until(e *timeline.Listed) time.Duration {
 	return time.Duration(min(after, float64(maxPause))) - p.clock.Mono().Sub(p.began)
 }
 
-// maxPause is the longest time between the first event of a replay and a later one: 100 years.
+// maxPause caps how long after the first event of a replay a later event is sent. The cap is 100
+// years.
 const maxPause = 100 * 365 * 24 * time.Hour

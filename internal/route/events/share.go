@@ -12,17 +12,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Publishes are batched as in group commit: those that arrive while a command to their range is in
-// flight wait, and share the next command. Each caller gets only the results of its own events, and
-// cancelling one caller does not affect the others.
+// Publishes are batched as in group commit. While a command to a range is in flight, new publishes
+// to that range wait, and then share the next command. Each caller gets only the results of its own
+// events, and cancelling one caller does not affect the others.
 
 // commandBytes is the approximate size of the events in one command. It is large enough to amortize
 // the cost of a command, and small enough not to delay other requests.
 const commandBytes = 512 << 10
 
-// sendNextAfter is how long a range's next command waits at most for the previous command to
-// complete. The limit is needed because the previous command may never complete if its target node
-// fails.
+// sendNextAfter is the longest time that a command waits for the previous command to the same range
+// to complete. The limit is needed because the previous command may never complete if the node that
+// it was sent to fails.
 const sendNextAfter = 100 * time.Millisecond
 
 // publishPart holds the events of one publish that go to one range in one command.
@@ -42,7 +42,7 @@ type publishPart struct {
 type plannedEvent struct {
 	id     base.PartitionID
 	index  int
-	begins bool // the event is the first of a timeline.Part
+	begins bool // the event starts a new timeline.Part (the unit of deduplication)
 	event  *timeline.NewEvent
 }
 
@@ -62,9 +62,9 @@ func (p *publishPart) Send(*router.Request) {
 // Done implements router.Task.
 func (p *publishPart) Done(err error) { p.done(err) }
 
-// storeResults copies the results of this part's events into the results of the whole request. The
-// last argument is the part's error, or nil. That error is reported for each event that has no
-// result of its own.
+// storeResults copies the results of p's events into the results of the whole publish request. The
+// parameter `failed` is the error with which p failed, or nil. That error is reported for each
+// event that has no result of its own.
 func (p *publishPart) storeResults(results []Published, failed error) {
 	for i := range p.events {
 		to := &results[p.events[i].index]
@@ -79,9 +79,9 @@ func (p *publishPart) storeResults(results []Published, failed error) {
 	}
 }
 
-// decided reports whether event i has a valid result even though its publishPart failed. This can
-// happen when an attempt runs into a lock in one partition. That attempt still publishes the events
-// of the other partitions, even if the retry then fails.
+// decided reports whether event i has a valid result even though p as a whole failed. This can
+// happen when an attempt runs into a lock in one partition. The attempt still publishes its events
+// in the other partitions, and those events stay published even if the retry fails.
 func (p *publishPart) decided(i int, failed error) bool {
 	switch kind := fault.KindOf(failed); {
 	case p.results == nil:
@@ -89,13 +89,13 @@ func (p *publishPart) decided(i int, failed error) bool {
 	case kind == fault.Locked:
 		return true
 	case kind == fault.NotFound:
-		return false // the topic was deleted, and its events with it
+		return false // the topic was deleted, so the published events are gone too
 	}
 	rejection := p.results[i].Rejection
 	return rejection == nil || rejection.Kind != fault.Locked
 }
 
-// sharer is a request that shares commands with others.
+// sharer is a request that can be batched with other requests into one command.
 type sharer interface{ request() *router.Request }
 
 func (p *publishPart) request() *router.Request { return &p.Request }
@@ -131,7 +131,8 @@ func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.Rang
 	}
 }
 
-// proposeShared proposes one command on behalf of several requests, and waits for its result.
+// proposeShared proposes one command on behalf of several requests, and waits for the command's
+// result.
 func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (res command.Result, err error) {
 	newest, left := parts[0].request(), time.Duration(0)
 	for _, p := range parts {
@@ -174,9 +175,9 @@ func (g *Gateway) proposePublishes(parts []*publishPart) {
 	}
 }
 
-// locked returns a fault.Locked error if a transaction's lock has blocked one of the part's events.
-// This error makes the router retry the part. A part without a request ID cannot be retried, so its
-// result is always nil.
+// locked returns a fault.Locked error if a transaction's lock has blocked one of p's events. This
+// error makes the router retry p. If p has no request ID, it cannot be retried, and locked always
+// returns nil.
 func (p *publishPart) locked() error {
 	for i := range p.results {
 		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Idempotent {
@@ -196,18 +197,19 @@ func isContentRejection(err error) bool {
 	return false
 }
 
-// sharedCommand is one publish command that combines several parts.
+// sharedCommand is one publish command that carries the events of several publishParts.
 type sharedCommand struct {
 	body  timeline.Publish
 	parts []*publishPart
 	from  [][]origin // from[i][j] is the origin of event j in batch i of body
 }
 
-// origin identifies an event by the index of its part and its index within that part.
+// origin identifies where an event in a sharedCommand came from: the index of its publishPart, and
+// its index within that publishPart.
 type origin struct{ part, event int }
 
-// compose combines parts into one command, with one batch per partition and the events in arrival
-// order.
+// compose combines the events of several publishParts into one command. The command has one batch
+// per partition, and each batch keeps its events in arrival order.
 func compose(parts []*publishPart) *sharedCommand {
 	c := &sharedCommand{parts: parts}
 	batches := make(map[base.PartitionID]int)
@@ -234,7 +236,7 @@ func compose(parts []*publishPart) *sharedCommand {
 	return c
 }
 
-// deliver distributes the command's results to the parts that the events came from.
+// deliver gives each publishPart in the command the results of its own events.
 func (c *sharedCommand) deliver(results []timeline.Published) error {
 	n := 0
 	for _, from := range c.from {

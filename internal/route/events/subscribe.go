@@ -27,20 +27,21 @@ type Subscription struct {
 	mu     sync.Mutex
 	ranges []*rangeSubscription // one per range; grows when a range is split
 	credit int                  // deliveries that the client has requested but not received
-	// owed has one entry for each delivery passed to the client: the range that the delivery came
-	// from. Grant replenishes the credits of these ranges first, in order.
+	// owed lists the ranges that are owed a credit. Each delivery that is passed to the client adds
+	// the range that it came from. Grant gives credits to these ranges first, in order.
 	owed []*rangeSubscription
-	// starved counts the ranges at the front of owed that have priority for new credits. An event
-	// from each of them was returned to the group because the client had no credit.
+	// starved is the number of entries at the front of the list `owed` that have priority for new
+	// credits. Each entry is a range whose event was returned to the group because the client had
+	// no credit.
 	starved     int
 	queue       []queued      // received from a leader, not yet passed to the client
-	passed      []run         // passed to the client, not yet taken by its application
+	passed      []run         // deliveries sent to the client that its application has not started to process
 	sending     int           // bytes reserved for the deliveries that Next last returned
 	average     int           // moving average of the size of a delivery, in bytes
 	err         error         // set once the subscription has ended
 	pause       wire.Pause    // the pause state that Next last reported
-	assumeTaken bool          // the client does not report which events its application takes
-	heartbeat   uint64        // increases when the application takes an event or extends a deadline
+	assumeTaken bool          // the client does not report when its application starts on an event
+	heartbeat   uint64        // increases when the application starts on an event or extends a deadline
 	changed     chan struct{} // wakes up Next; capacity 1
 }
 
@@ -65,8 +66,8 @@ const (
 	// prefetchHold is how long a delivery is buffered for a client that has no credit. After that
 	// time, the delivery is returned to the group, so that another member can process the event.
 	prefetchHold = 20 * time.Millisecond
-	// refreshTimeout is how long a session is kept while its leader does not respond. It is well
-	// below the timeout after which the leader ends the session.
+	// refreshTimeout is how long the gateway keeps a delivery session while the range's leader does
+	// not respond. It is well below the timeout after which the leader ends the session.
 	refreshTimeout = 3 * time.Second
 	// firstAverage is the initial estimate of a delivery's size in bytes, used until a delivery has
 	// arrived.
@@ -112,8 +113,8 @@ func (g *Gateway) subscribeTo(
 	return g.subscribe(t, joined, ranges), nil
 }
 
-// subscribe starts a rangeSubscription for each range of a topic. ranges lists the partitions of
-// each range.
+// subscribe starts a rangeSubscription for each range of a topic. The last parameter has one
+// element per range, which lists that range's partitions.
 func (g *Gateway) subscribe(t catalogue.Topic, group catalogue.Group, ranges [][]base.Partition) *Subscription {
 	s := &Subscription{gateway: g, topic: t, group: group, average: firstAverage, changed: make(chan struct{}, 1)}
 	s.running, s.cancel = context.WithCancel(context.Background())
@@ -143,7 +144,8 @@ func (s *Subscription) Grant(n int) {
 	defer s.mu.Unlock()
 	s.credit += n
 	starved := s.starved > 0
-	// First replace the credits that each range has used, and then divide the rest evenly.
+	// First give each range one credit for each delivery that it has supplied. Then divide the
+	// remaining credits evenly among the ranges.
 	for n > 0 && len(s.owed) > 0 {
 		s.owed[0].grant(1)
 		s.owed = s.owed[1:]
@@ -159,7 +161,7 @@ func (s *Subscription) Grant(n int) {
 	}
 	if !starved {
 		s.offer()
-	} else { // let the starved ranges deliver first, or lower-latency ranges would always win
+	} else { // delay the other ranges, or the fastest ranges would always use up the credits
 		time.AfterFunc(prefetchHold, func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
@@ -187,8 +189,9 @@ func (s *Subscription) SetDemand(n int) {
 }
 
 // offer ensures that every range has at least one credit, so that a client with few credits still
-// receives events from every partition. This overcommits the client's credits: a surplus delivery
-// is buffered for prefetchHold and then returned to the group. The caller holds mu.
+// receives events from every partition. The ranges may then send more deliveries than the client
+// has requested. A surplus delivery is buffered for prefetchHold, and then returned to the group.
+// The caller must hold mu.
 func (s *Subscription) offer() {
 	if s.credit <= len(s.queue) {
 		return // the client has no spare credit, so leave the events to other members
@@ -279,8 +282,8 @@ func (s *Subscription) pass(q *queued) {
 	s.passed = append(s.passed, run{q.from, q.from.id, wire.Numbers{From: q.number, To: q.number + 1}})
 }
 
-// AssumeTaken declares that the client does not report which events its application takes. The ack
-// deadline of a delivery then starts as soon as Next returns it.
+// AssumeTaken declares that the client does not report when its application starts to process an
+// event. The ack deadline of a delivery then starts as soon as Next returns the delivery.
 func (s *Subscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -329,8 +332,9 @@ func (s *Subscription) release() {
 	s.sending = 0
 }
 
-// giveBack returns buffered deliveries to the group if the client has had no credit for them for
-// prefetchHold. The ranges that sent those deliveries are the first to get new credits.
+// giveBack returns a buffered delivery to the consumer group once it has waited for prefetchHold
+// without the client granting a credit for it. The ranges that sent the returned deliveries are the
+// first to get new credits.
 func (s *Subscription) giveBack() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -363,7 +367,7 @@ func (s *Subscription) fail(err error) {
 }
 
 // Close ends the subscription and immediately returns all unacked deliveries to the group.
-// Deliveries that the application has not taken do not count as attempts.
+// Deliveries that the application has not started to process do not count as attempts.
 func (s *Subscription) Close() {
 	s.fail(fault.New(fault.Cancelled, "the subscription was closed"))
 	s.cancel()

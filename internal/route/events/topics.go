@@ -28,7 +28,7 @@ type topicCache struct {
 
 type cachedTopic struct {
 	topic catalogue.Topic
-	gone  bool // tombstone, so that a late lookup response cannot restore the topic
+	gone  bool // the topic was deleted; keeps a late lookup response from caching it again
 	until clock.Mono
 }
 
@@ -92,13 +92,14 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 		return t, catalogue.UnknownTopic(name)
 	}
 	g.topics.put(t, g.store.Clock().Mono())
-	// the node that changed the limits may have crashed before propagating them
+	// Send the limits to the ranges again, because the node that changed the limits may have
+	// crashed before it sent them.
 	if t.Known == catalogue.LimitsOutdated {
 		behind := t
 		go func() {
 			ctx, cancel := g.router.WithTimeout(context.WithoutCancel(ctx))
 			defer cancel()
-			_ = g.spreadLimits(ctx, &behind) // on failure, the next reader of the record retries
+			_ = g.spreadLimits(ctx, &behind) // on failure, the next lookup of the topic retries
 		}()
 	}
 	return t, nil
@@ -133,7 +134,7 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (c
 	case fault.KindOf(err) == fault.NotFound:
 		g.forget(*t)
 		return now, catalogue.UnknownTopic(t.Name)
-	case err != nil && fault.KindOf(cause) == fault.NotFound: // t is deleted, and looking up its name failed
+	case err != nil && fault.KindOf(cause) == fault.NotFound: // t was deleted; the lookup of a replacement failed
 		return *t, err
 	case err != nil || now.ID <= t.ID:
 		return *t, cause
@@ -193,9 +194,9 @@ func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogu
 		"check `almanac cluster status`; the remaining ranges get the new limits when they are available again")
 }
 
-// spreadLimits propagates a topic's limits to its ranges. It does nothing if the catalogue records
-// that all ranges have the current limits. For a new topic, publishes wait until the propagation is
-// complete. When the limits of an existing topic change, publishes do not wait.
+// spreadLimits sends a topic's limits to its ranges. It does nothing if the catalogue shows that
+// all ranges already have the current limits. Publishes to a new topic wait until all ranges have
+// the limits. When the limits of an existing topic change, publishes do not wait.
 func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 	if t.Known == catalogue.LimitsKnown {
 		return nil

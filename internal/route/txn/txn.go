@@ -38,8 +38,9 @@ type Options struct {
 	// Number returns 64 random bits, from which the ID of an attempt is made.
 	Number  func() uint64
 	Observe *observe.Listener // receives metrics events; may be nil
-	// Waiting runs the function work, which may block on ranges, in the background. If Waiting is
-	// nil, work runs on a new goroutine. The simulator supplies its own implementation.
+	// Waiting runs the function `work` in the background, where it may block while it waits for
+	// ranges to respond. If Waiting is nil, `work` runs on a new goroutine. The simulator supplies
+	// its own implementation.
 	Waiting func(work func(Ranges))
 }
 
@@ -52,7 +53,8 @@ type Transactions struct {
 	number   func() uint64
 	listener *observe.Listener
 	wait     func(work func(Ranges)) // see Options.Waiting
-	// resolutions queues outcomes by range, so that they are batched into Resolve commands.
+	// resolutions queues the outcomes of transactions for each range, so that one Resolve command
+	// can carry several outcomes.
 	resolutions coalesce.Queue[base.RangeID, *resolution]
 
 	recovered atomic.Uint64 // number of recoveries that committed or aborted a transaction
@@ -61,7 +63,7 @@ type Transactions struct {
 	recoveries   map[base.Attempt]struct{} // recoveries in progress
 	coordinating map[base.Attempt]struct{} // attempts that this node is coordinating
 	deciding     map[base.RangeID]bool     // ranges whose event guards are being evaluated; see Decide
-	stalled      map[base.RangeID]error    // for each range, the last error that delayed guard evaluation
+	stalled      map[base.RangeID]error    // for each range, the last error that delayed evaluating its event guards
 }
 
 // New returns the transaction service of a node.
@@ -132,8 +134,9 @@ func (t *Transactions) Commit(
 	if g, unknown := x.group(); len(items) == 0 && (g.singleRange || unknown != nil) {
 		at, err = t.router.Commit(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
-		// The range was split after an attempt with an unknown outcome. Continuing with a two-phase
-		// commit is safe only under the same request ID, so the caller must have supplied one.
+		// A single-range attempt had an unknown outcome, and the range was then split. The
+		// transaction now needs a two-phase commit. That commit must use the same request ID, or
+		// the update could be applied twice. So continue only if the caller supplied a request ID.
 		if err != nil && !several && by.Request != (base.RequestID{}) &&
 			errors.Is(err, fault.New(fault.CrossRange, "")) {
 			several, x.by.IsRetry, x.ambiguous = true, true, true
@@ -152,16 +155,16 @@ var errTooOld = fault.New(fault.Unimplemented,
 	"some nodes run a version that does not support events in transactions").
 	WithRemedy("upgrade all nodes")
 
-// commit commits an update that spans several ranges. The transaction passes admission control
-// once, before it takes any lock. Queueing for admission later could deadlock, because already
-// admitted requests may be waiting for the transaction's locks.
+// commit commits an update that spans several ranges. The transaction passes admission control only
+// once, before it takes any lock. Waiting for admission while holding locks could deadlock, because
+// requests that are already admitted may be waiting for those locks.
 func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
 	if !t.router.AssignRequestID(&x.by.Request) {
 		if err := t.router.CheckRequest(ctx, x.by.Request); err != nil {
 			return 0, err
 		}
-		t.router.AssignRequestID(&x.by.Request) // succeeds, because CheckRequest fetched a timestamp
+		t.router.AssignRequestID(&x.by.Request) // succeeds now, because CheckRequest fetched the oracle's time
 	}
 	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
@@ -296,7 +299,7 @@ func (x *transaction) group() (g grouped, unknown []byte) {
 	return g, nil
 }
 
-// groupBy splits a sorted list at range boundaries.
+// groupBy splits a list that is sorted by key into one sublist per range.
 func groupBy[T any](x *transaction, list []T, key func(*T) []byte) (groups [][]T, unknown []byte) {
 	var rt *router.Route
 	from := 0
@@ -392,7 +395,7 @@ func (x *transaction) commitTwoPhase(g grouped) {
 	})
 }
 
-// markInFlight records that an attempt is in progress.
+// markInFlight records that a commit attempt is in progress.
 func (x *transaction) markInFlight() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -414,7 +417,7 @@ func (x *transaction) failed(v twophase.Verdict) {
 		return
 	}
 	if h := cause.Holder; h != nil && h.Request == x.by.Request {
-		x.Recover(h) // the lock is from an earlier attempt, whose coordinator may have died
+		x.Recover(h) // the lock is from an earlier attempt of this request, whose coordinator may have died
 	}
 	d = max(d/4+x.run.Random(d), time.Duration(cause.RetryAfterMS)*time.Millisecond)
 	if x.ctx.Err() != nil || x.deadline.Sub(x.store.Clock().Mono()) <= d {

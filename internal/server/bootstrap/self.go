@@ -35,8 +35,8 @@ func NewSelf(advertised base.NodeDescriptor, logger *slog.Logger) *Self {
 }
 
 // Load reads the node's identity from the log store. If the stores are new, it reads the copy in
-// the data directory instead. It then counts this process start and saves the identity in both
-// places. A node that has not joined a cluster has no identity.
+// the data directory instead. It then increments the identity's count of process starts, and saves
+// the identity in both places. A node that has not joined a cluster has no identity.
 //
 // If Load reports a corrupt store, the caller may quarantine the stores, call Renew, and call Load
 // again.
@@ -106,7 +106,7 @@ func (s *Self) FormAlone() error {
 	return s.join(&membership{Node: 1, Bootstrap: b, Closed: s.FormsWithAccessControl})
 }
 
-// join makes the node a founder of a cluster.
+// join makes the node one of the initial members of a new cluster.
 func (s *Self) join(m *membership) error {
 	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
 	id.AccessControl, id.FormedWithAccessControl = m.Closed, m.Closed

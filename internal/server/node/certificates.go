@@ -155,8 +155,9 @@ func (n *Node) watchCerts(ctx context.Context) {
 	})
 }
 
-// reloadCerts renews the node's certificate if necessary, and reloads the files. It reloads them
-// even if the renewal fails, because a CA may have been removed from ca.crt.
+// reloadCerts renews the node's certificate if necessary, and reloads the certificate files. It
+// reloads them even if the renewal fails, so that the node stops trusting any CA that was removed
+// from ca.crt.
 func (n *Node) reloadCerts() {
 	renewErr := n.renew(n.certs())
 	n.reportCerts(renewErr, n.tls.Reload())
@@ -183,7 +184,7 @@ func (n *Node) reportCerts(errs ...error) {
 // certExpiryWarning is how long before a certificate expires the node starts to warn about it.
 const certExpiryWarning = 30 * 24 * time.Hour
 
-// warnings returns messages for the operator about the node's certificate and TLS settings.
+// warnings returns messages for the administrator about the node's certificate and TLS settings.
 func (n *Node) warnings(now time.Time) (list []string) {
 	if n.tls == nil {
 		return nil

@@ -15,7 +15,8 @@ import (
 
 // A corrupt store is fatal (S6): the node records the corruption in its data directory and exits.
 // At the next start, the node quarantines both stores and creates empty stores. It keeps its node
-// ID but gets a new instance ID. The cluster then replaces the replicas that the node held.
+// ID but gets a new instance ID, which tells the cluster that the node's data is gone. The cluster
+// then replaces the replicas that the node held.
 //
 // If the node finds the corruption while opening its stores, it quarantines them immediately
 // instead of exiting.
@@ -52,7 +53,8 @@ func (s *stores) open(path string) (err error) {
 	return err
 }
 
-// repair quarantines the corrupt stores and opens empty ones. The node continues as a new instance.
+// repair quarantines the corrupt stores and opens empty ones. The node keeps its node ID, but gets
+// a new instance ID because its data is gone.
 func (s *stores) repair(cause error) error {
 	if err := s.repairable(cause); err != nil {
 		return err

@@ -33,14 +33,15 @@ type stores struct {
 	fail     func(error) // reports a fatal error
 
 	mu sync.Mutex
-	// opening is true while the stores are being opened. During that time, a corruption error from
-	// a background operation is saved in the field corruption, for openEngines to return.
+	// opening is true while the stores are being opened. If a background operation detects
+	// corruption during that time, its error is saved in the field `corruption`, and openEngines
+	// returns it.
 	opening    bool
 	corruption error
 }
 
-// openEngines opens both stores and loads the node's identity. It also fails if a store reports
-// corruption in the background in the meantime.
+// openEngines opens both stores and loads the node's identity. It also fails if a background
+// operation of a store reports corruption while openEngines is running.
 func (s *stores) openEngines() (err error) {
 	s.mu.Lock()
 	s.opening, s.corruption = true, nil

@@ -12,8 +12,9 @@ import (
 type ChainOrder struct {
 	Range base.RangeID
 	Do    ChainVerb
-	// Nodes lists the nodes that the change applies to. For ReorderChain, it is the whole write
-	// path in the new order, head first. For every other verb, it is a single node.
+	// Nodes lists the nodes that the change applies to. For ReorderChain, it lists all members that
+	// accept writes, in their new order and head first. For every other ChainVerb, it has a single
+	// node.
 	Nodes []base.NodeID
 	// At is used only by ExtendChain. It is the position in the chain that the new replica takes
 	// once it has caught up. Position 1 is the head, and 0 selects the tail.
@@ -27,15 +28,15 @@ type ChainOrder struct {
 type ChainVerb uint8
 
 const (
-	ReorderChain ChainVerb = iota + 1 // change the order of the write path
+	ReorderChain ChainVerb = iota + 1 // reorder the members that accept writes
 	RecoverChain                      // restart the chain from the data of a single replica
-	DiscardChain                      // destroy a replica that a recovery left out of the chain
+	DiscardChain                      // destroy a replica that was dropped from the chain by RecoverChain
 	ExtendChain                       // add a replica on a node
-	ShortenChain                      // remove the replica on a node
+	ShortenChain                      // remove the chain's replica from a node
 )
 
 // Order returns the next step for a user's request to change a chain. If the step can lose data,
-// the result loses describes that loss to the user. The step's Reason is empty if nothing is left
+// the second result describes that loss to the user. The step's Reason is empty if nothing is left
 // to do.
 func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	d, err := chainRange(p.View, o.Range)
@@ -87,7 +88,8 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	return s, loses, nil
 }
 
-// reordered returns the step that puts the write path in the order given by nodes.
+// reordered returns the configuration change that reorders the members that accept writes, into the
+// order given by nodes.
 func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	to, err := c.inOrder(nodes)
 	if err != nil || slices.Equal(to, c.replicas()) {
@@ -97,8 +99,8 @@ func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	return next, c.Allows(next.Record)
 }
 
-// inOrder returns the chain's members with the write path in the order given by nodes, followed by
-// the other members.
+// inOrder returns the chain's members in a new order. The members that accept writes come first, in
+// the order given by nodes. The other members follow.
 func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err error) {
 	var path []base.NodeID
 	rest := c.replicas()

@@ -22,7 +22,7 @@ const (
 	Removed  State = "removed"  // the node is no longer part of the cluster
 )
 
-// Status describes a node for display to operators.
+// Status describes a node for display to administrators.
 type Status struct {
 	State    State
 	Ranges   uint32 // ranges that have a member on the node
@@ -78,8 +78,8 @@ func (v *View) hasReplicas(id base.NodeID, s Status) bool {
 	return s.Ranges > 0 || n != nil && len(n.holds) > 0
 }
 
-// drained reports whether a drain request is moving all replicas off a node. It returns false for a
-// drain that moves only leaders.
+// drained reports whether a user has asked to move all replicas off a node. It returns false if the
+// drain request moves only leaders.
 func (v *View) drained(id base.NodeID) bool {
 	d := v.drain(id)
 	return d != nil && !d.OnlyLeaders
@@ -132,7 +132,7 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 		}
 		n := p.wanted(d)
 		if d.Range == base.SystemRange {
-			n = min(n, 3) // the system range can do without a fourth and fifth replica
+			n = min(n, 3) // the drain may shrink the system range to three replicas
 		}
 		if label := v.domains(d).In; n-others[label] > missing {
 			missing, where, in = n-others[label], d.Range, label

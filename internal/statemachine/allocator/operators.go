@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Operator describes a running or queued change to one range, for display to users. It is derived
-// from the state of the range and its nodes, and is never stored. A range has at most one operator,
-// which is identified by the range ID.
+// Operator describes a running or queued placement task on one range, such as a replica move, for
+// display to users. It is derived from the state of the range and its nodes, and is never stored. A
+// range has at most one operator, which is identified by the range ID.
 type Operator struct {
 	Range   base.RangeID
 	Kind    string // one of the Kind constants, such as KindAdd
@@ -22,7 +22,7 @@ type Operator struct {
 	Percent int // progress of the current step; set only while data is being copied
 }
 
-// The kinds of operators.
+// These are the kinds of operators (placement tasks).
 const (
 	KindAdd      = "add"      // add replicas
 	KindReplace  = "replace"  // replace replicas whose nodes are leaving
@@ -31,7 +31,7 @@ const (
 	KindTransfer = "transfer" // transfer leadership to another replica
 )
 
-// Steps returns the names of the operator's steps, in order.
+// Steps returns the names of the steps of this placement task, in order.
 func (o *Operator) Steps() []string {
 	switch o.Kind {
 	case KindReduce:
@@ -42,7 +42,8 @@ func (o *Operator) Steps() []string {
 	return []string{"add a replica", "copy the data", "change the members"}
 }
 
-// Operators returns the operators of the ranges visited in this pass.
+// Operators returns the running and queued placement tasks, such as replica moves, of the ranges
+// that this planning pass has visited.
 func (p *Pass) Operators() (list []Operator) {
 	for _, d := range p.busy {
 		list = append(list, p.raftOperator(d.RangeDescriptor, d.leader.Replica))
@@ -55,8 +56,8 @@ func (p *Pass) Operators() (list []Operator) {
 	return list
 }
 
-// chainOperator returns the operator of a chain that is adding or moving a replica. Step is 0 if
-// the chain is doing neither.
+// chainOperator returns the operator (placement task) of a chain that is adding or moving a
+// replica. The result's Step is 0 if the chain is doing neither.
 func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Ordered: d.Target > 0, Runs: true}
 	serve, has, all := 0, uint64(0), uint64(0)

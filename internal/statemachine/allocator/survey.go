@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Survey summarizes the health and size of many ranges for display to operators.
+// Survey summarizes the health and size of many ranges for display to administrators.
 type Survey struct {
 	Ranges  uint32
 	Touched uint32 // number of ranges with a replica on an unreachable node
@@ -20,7 +20,7 @@ type Survey struct {
 	LostOn          []base.NodeID
 	Waiting         RangeSample // chains with no reachable serving replica
 	LostChains      RangeSample // chains whose serving replicas are all permanently lost
-	Orphaned        RangeSample // chains that still have replicas left out by a recovery
+	Orphaned        RangeSample // chains that still have replicas whose data a chain recovery abandoned
 
 	Sums []Sum
 	Next []byte // catalogue key at which the next page starts; nil on the last page
@@ -74,8 +74,8 @@ func (s *Survey) lostOn(nodes ...base.NodeID) {
 	s.LostOn = slices.Compact(slices.Sorted(slices.Values(append(s.LostOn, nodes...))))
 }
 
-// sum adds to the totals of a keyspace or topic. It checks only the last entry of Sums, because the
-// ranges of one keyspace or topic are surveyed consecutively.
+// sum adds the argument to the totals of its keyspace or topic. Only the last entry of Sums can
+// hold those totals, because the survey visits the ranges of one keyspace or topic consecutively.
 func (s *Survey) sum(more Sum) {
 	if n := len(s.Sums); n > 0 && s.Sums[n-1].Keyspace == more.Keyspace && s.Sums[n-1].Topic == more.Topic {
 		s.Sums[n-1].Ranges += more.Ranges
@@ -96,9 +96,9 @@ func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 	return s.Sums[i]
 }
 
-// FindLost checks a range for replicas that were lost with their nodes' stores. The range is added
-// to Replaced if it still has a quorum, and to Lost otherwise. In a joint configuration, both the
-// old and the new voters need a quorum.
+// FindLost checks whether a range has replicas on nodes that have lost their stores. If so, it adds
+// the range to s.Replaced if the range still has a quorum, and to s.Lost otherwise. In a joint
+// configuration, both the old and the new voters need a quorum.
 func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (base.InstanceID, bool)) {
 	some, half := false, false
 	for _, votes := range [...]func(base.Role) bool{base.Role.IsOldVoter, base.Role.IsNewVoter} {
@@ -108,7 +108,9 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 				continue
 			}
 			all++
-			// An instance ID of 0 means that the replica was never created, so it is not lost.
+			// The instance ID identifies the node's stores at the time when the replica was
+			// created. An ID of 0 means that the replica was never created, so it cannot have been
+			// lost.
 			if now, known := instance(r.Node); known && now != r.Instance && r.Instance != 0 {
 				lost++
 				s.lostOn(r.Node)
@@ -123,11 +125,12 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 	}
 }
 
-// maxRangesPerPage limits the ranges visited for one page of a survey or of ChainStates, so that a
-// page takes only milliseconds.
+// maxRangesPerPage limits how many ranges are visited to build one page of a survey or of
+// ChainStates, so that building a page takes only milliseconds.
 const maxRangesPerPage = 8 << 10
 
-// Survey returns the first page of a survey of the ranges whose catalogue records lie in a span.
+// Survey summarizes the health and size of the ranges whose catalogue records lie in a span. It
+// returns only the first page of that summary.
 func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 	s := &Survey{}
 	target := catalogue.DefaultReplicas(v.Catalogue.Nodes.Len())
@@ -162,7 +165,8 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 	return s
 }
 
-// chain adds the problems of a chain to the survey.
+// chain adds a chain-replicated range to the survey's LostChains, Waiting and Orphaned sets, where
+// they apply.
 func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 	returns, responds := false, false
 	for _, r := range d.Replicas {

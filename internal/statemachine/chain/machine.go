@@ -25,8 +25,8 @@ type Machine struct {
 	now  clock.Mono
 	log  entries
 
-	epoch     uint64 // the epoch of the latest installed configuration or fence request
-	place     place  // the replica's state in that epoch
+	epoch     uint64 // the latest configuration epoch that the replica has installed or was fenced at
+	place     place  // the replica's state in the current epoch
 	termStart uint64 // at the head, the index of the term's first entry
 
 	commit     uint64
@@ -40,8 +40,8 @@ type Machine struct {
 }
 
 // New returns the Machine for a replica, initialized from its persisted state. The replica stays
-// inactive until it receives a configuration with a higher epoch than the persisted epoch. It
-// cannot resume the persisted epoch, because it does not know what it did in that epoch before the
+// inactive until it receives a configuration whose epoch is higher than the persisted one. It
+// cannot rejoin the persisted epoch, because it does not know what it did in that epoch before the
 // restart.
 func New(o Options) (*Machine, error) {
 	if err := o.Validate(); err != nil {
@@ -63,10 +63,10 @@ func New(o Options) (*Machine, error) {
 		saving: saving{submitted: last, saved: last, epoch: o.HardState.Term, submittedEpoch: o.HardState.Term},
 		state:  applied{mark: base.LogMark{Index: o.Applied, Term: appliedTerm}, config: o.Config},
 	}
-	// A new log is created with a persisted epoch one below its first real epoch. If the replica
-	// has restarted in that state, it may have been entering the first epoch, so it treats that
-	// epoch as already used. This does not affect a range created by a split or from a snapshot,
-	// which has nothing persisted yet.
+	// A new log is created with a persisted epoch that is one below the chain's first epoch. If a
+	// replica restarts in that state, it may already have started to take part in the first epoch,
+	// so it must not use that epoch again. This does not affect a range created by a split or from
+	// a snapshot, which has nothing persisted yet.
 	if o.Restarted && o.HardState.Term+1 == o.Config.Epoch {
 		m.epoch = o.Config.Epoch
 	}
@@ -111,7 +111,8 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	return m.order(t, data), nil
 }
 
-// order appends an entry in the head's term.
+// order appends an entry to the head's log in the current term, and returns the entry's index and
+// term.
 func (m *Machine) order(t base.EntryType, data []byte) base.LogMark {
 	e := base.Entry{Index: m.log.last.Index + 1, Term: m.place.config.Term, Type: t, Data: data}
 	m.log.append(e)

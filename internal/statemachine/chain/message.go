@@ -25,22 +25,24 @@ const (
 type body struct {
 	kind  kind
 	reply bool // the receiver must acknowledge even if its state has not changed
-	// saved is set only in an append. Every replica from the head to the sender has persisted the
-	// log up to this index.
+	// saved is a log index that is set only in kindAppend messages. Every replica from the head to
+	// the sender has persisted the log up to this index.
 	saved  uint64
 	commit uint64 // the sender's commit index
 	rounds
 }
 
 // rounds carries the state of the confirmation rounds. In a round, the head or the tail confirms
-// its role by sending a timestamp to the other end of the chain, which echoes it back. The
-// timestamp is the start time of the round, and identifies the round.
+// that it still has its role. It sends the round's start time to the other end of the chain, which
+// echoes it back. The start time identifies the round.
 //
-// A message toward the tail carries the head's latest round and the echo of the tail's round. A
-// message toward the head carries the tail's latest round and the echo of the head's round.
+// In a message toward the tail, the field `round` identifies the head's latest round, and `echo`
+// repeats the tail's round. In a message toward the head, `round` identifies the tail's latest
+// round, and `echo` repeats the head's round.
 type rounds struct{ round, echo clock.Mono }
 
-// merge raises r.round and r.echo to the values in the argument, and reports whether r changed.
+// merge sets each of r.round and r.echo to the maximum of its own value and the argument's value.
+// It reports whether r changed.
 func (r *rounds) merge(by rounds) bool {
 	was := *r
 	r.round, r.echo = max(r.round, by.round), max(r.echo, by.echo)

@@ -11,12 +11,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// application holds the arguments that the apply function of every command kind receives.
+// application holds the arguments for applying one command. The apply function of every command
+// kind receives it.
 type application struct {
 	Header // the header of the command
 	Local
 	view  storage.View
-	state *State      // the range's state; the command has already advanced its clock
+	state *State      // the range's state; its Clock has already been advanced for this command
 	spans []base.Span // the spans that the command may touch; nil if the range has no locks
 }
 
@@ -43,11 +44,11 @@ type Local struct {
 	Effects    *Effects             // if not nil, Apply adds the command's effects to it
 	RequestLog mvcc.RangeRequestLog // recently applied request IDs, which speed up deduplication
 	TxnTable   *twophase.TxnTable   // if not nil, Apply keeps it up to date
-	Loader     Loader               // stores the records of a backup; if nil, they are written through the view
+	Loader     Loader               // stores the records of a backup; if nil, Apply writes them to its storage view
 }
 
-// Loader stores the records of a backup directly in the engine, bypassing the view to which the
-// command is applied. The records are sorted by key.
+// Loader stores the records of a backup directly in the engine, bypassing the storage batch that
+// commands normally write to. The caller must pass the records sorted by key.
 type Loader interface{ Load([]Record) error }
 
 // Apply applies one command to a range. It changes the range's keys and events through v, and the
@@ -103,8 +104,9 @@ func reject(st *State, f *fault.Error) Result {
 	return Result{Rejection: own.OnRange(st.Descriptor.Range), Clock: st.Clock}
 }
 
-// fence runs the checks that must pass before a command may change any state, including the range
-// clock. It returns the rejection, or nil if the command may be applied.
+// fence runs the checks that must pass before a command may change any state, even the range clock
+// (the range's replicated current time). It returns the rejection, or nil if the command may be
+// applied.
 func fence(st *State, c *Command) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
 		return fault.New(fault.Invalid, "a command's timestamp (%d) or leader time (%d) exceeds the maximum timestamp",
@@ -121,8 +123,8 @@ func fence(st *State, c *Command) *fault.Error {
 		if c.Timestamp != 0 {
 			return fault.New(fault.Invalid, "a command of kind %v must not have a timestamp", c.Kind)
 		}
-		// A cancel has no commit timestamp, so the age of its request is measured against the range
-		// clock.
+		// A command that cancels events has no commit timestamp. Measure the age of its request
+		// against the range clock (the range's replicated current time) instead.
 		if c.Kind == KindCancel {
 			return expired(c.Request, st.Clock)
 		}
@@ -135,8 +137,9 @@ func fence(st *State, c *Command) *fault.Error {
 	return checkRequestTime(c.Request, c.Timestamp)
 }
 
-// checkSpan returns a WrongRange error if a command touches keys outside the range. It also does so
-// if the command was built for different range boundaries, as shown by its span epoch.
+// checkSpan returns a WrongRange error if a command touches keys outside the range. It returns the
+// same error if the command's span epoch shows that the command was built for different range
+// boundaries.
 func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().internal) {
 		return fault.New(fault.WrongRange,
@@ -153,8 +156,9 @@ func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	return nil
 }
 
-// isRejection reports whether an error of kind k is a rejection: the command's body had no effect,
-// and all replicas get the same error. Any other kind of error is a failure of this replica alone.
+// isRejection reports whether an error of kind k is a rejection of a command. In a rejection, the
+// command's body has no effect, and all replicas get the same error. Any other kind of error is a
+// failure of this replica alone.
 func isRejection(k fault.Kind) bool {
 	switch k {
 	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,

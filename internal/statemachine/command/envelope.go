@@ -131,8 +131,8 @@ func Touches(env []byte) (reads, writes []base.Span, err error) {
 	return reads, writes, nil
 }
 
-// Changes returns the keys and spans whose contents the encoded command may change. The result all
-// is true if the command may affect reads anywhere in the range.
+// Changes returns the keys and spans whose contents the encoded command may change. The result
+// `all` is true if the command may affect reads anywhere in the range.
 func Changes(env []byte) (writes []base.Span, all bool) {
 	h, err := DecodeHeader(env)
 	if err != nil || h.Kind == KindSplit {

@@ -21,11 +21,12 @@ type Reads func([]Op) ([]RangeResult, error)
 type Evaluation struct {
 	Result  *TxnResult
 	steps   []step
-	readSet []base.Span // the spans whose contents decided the branches
+	readSet []base.Span // the spans that the compares read to choose the branches
 	seen    map[*Compare][]KeyValue
 }
 
-// step is an operation in a chosen branch, with the place for its result.
+// step is one operation that the transaction will run, together with a pointer to where its result
+// is stored.
 type step struct {
 	*Op
 	result *OpResult
@@ -101,7 +102,7 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 			}
 			return nil
 		})
-		if !ok { // one failed compare decides the branch, so only its span must be validated
+		if !ok { // this compare alone decides the branch, so only its span joins the read set
 			e.readSet = append(e.readSet, c.Span)
 			return false
 		}
@@ -116,8 +117,8 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 // transaction has no writes.
 //
 // If a write depends on existing data, Update reads that data at the same snapshot as the compares.
-// Update also executes the read operations that specify their own revision. They can fail, and the
-// transaction must then be rejected before anything is written.
+// Update also executes the read operations that specify their own revision. It does so now because
+// such a read can fail, and the transaction must then be rejected before anything is written.
 func (e *Evaluation) Update(read Reads) (*Update, error) {
 	u := &Update{Reads: e.readSet}
 	found, err := e.find(read)
@@ -172,8 +173,8 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 	return u, nil
 }
 
-// find reads the existing keys that each step needs to compute its writes. An entry is nil if the
-// step needs none.
+// find reads the existing keys that each step needs in order to compute its writes. The result has
+// one entry per step, which is nil if the step needs no keys.
 func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 	found := make([]*RangeResult, len(e.steps))
 	var reads, counts []Op
@@ -222,7 +223,7 @@ func errTooMany(keys int64) error {
 // therefore read at the timestamp `before`, which is just below the commit timestamp.
 func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	var ops []Op
-	ends := make([]int, len(e.steps)) // for each step, the end index of its reads in ops
+	ends := make([]int, len(e.steps)) // for each step, the index in ops just after the step's reads
 	for i := range e.steps {
 		if s := &e.steps[i]; s.Kind == OpRange && !s.done {
 			ops = e.appendRead(ops, i, before)
@@ -250,11 +251,11 @@ func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	return nil
 }
 
-// appendRead appends to ops the reads that execute e.steps[at]. That step must see the writes of
-// earlier steps, but not the writes of later steps. If its span contains both kinds of writes, the
-// read is divided. Keys that earlier steps write are read at the commit timestamp, and all other
-// keys at the timestamp `before`. This is correct because a transaction writes each key at most
-// once.
+// appendRead appends to ops the reads that execute the step e.steps[at]. The step must see the
+// writes of earlier steps, but not the writes of later steps. If both earlier and later steps write
+// to its span, appendRead splits the read into several. It reads the keys that earlier steps write
+// at the commit timestamp, and all other keys at the timestamp `before`. This is correct because a
+// transaction writes each key at most once.
 func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	read := *e.steps[at].Op
 	if read.Range.At != 0 || len(e.written(e.steps[at+1:], read.Span)) == 0 {

@@ -91,7 +91,8 @@ func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error
 }
 
 // Locked returns an error of kind Locked if the spans contain a lock whose transaction may commit
-// at or below the timestamp `at`. The error identifies the holder of the first such lock.
+// at or below the timestamp `at`. The error identifies the transaction that holds the first such
+// lock.
 func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var by *base.Holder
@@ -151,9 +152,9 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 // Unlock releases the locks that a commit attempt holds in a span, and returns how many it
 // released.
 //
-// If committed is true, the write in each lock becomes a version at c.At. As with ApplyUpdate, the
-// version carries the request ID. A commit does not release locks with a timestamp above c.At,
-// because an attempt cannot commit below the timestamp of its own locks.
+// If committed is true, the write in each lock becomes a version at the commit timestamp, c.At. As
+// with ApplyUpdate, the version carries the request ID. Locks with a timestamp above c.At then stay
+// in place, because an attempt cannot commit below the timestamp of its own locks.
 func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c Commit) (n uint64, err error) {
 	var locks []Lock
 	err = VisitLocks(v, span, func(l *Lock) bool {

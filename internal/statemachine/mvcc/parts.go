@@ -7,17 +7,18 @@ package mvcc
 // spans several ranges and reaches its limit, the remaining ranges only have to count their keys.
 func (o *RangeOptions) InOrder() bool { return o.Limit > 0 && !o.CountOnly && !o.sorted() }
 
-// Part returns the options for reading the part of the span that lies in one range. If o.InOrder()
-// is true, the parameter found is the number of keys that the preceding ranges have returned.
+// Part returns the options for one range's share of a read that spans several ranges. If
+// o.InOrder() is true, the parameter `found` is the number of keys that the preceding ranges have
+// returned.
 func (o *RangeOptions) Part(found int64) RangeOptions {
 	part := *o
 	switch {
 	case !o.InOrder():
-		part.KeysOnly = o.KeysOnly && !(o.sorted() && o.Sort == SortValue) // Merge needs the values to sort
+		part.KeysOnly = o.KeysOnly && !(o.sorted() && o.Sort == SortValue) // Merge needs the values to sort by them
 	case found < o.Limit:
 		part.Limit -= found
 	default:
-		part.Limit, part.KeysOnly = 1, true // one key is enough to set More
+		part.Limit, part.KeysOnly = 1, true // the limit is reached; one more key is enough to set More
 	}
 	return part
 }

@@ -13,20 +13,21 @@ import (
 type reader struct {
 	r            storage.Reader
 	buf          []byte
-	reserveBytes func(bytes int) error // see Range
+	reserveBytes func(bytes int) error // accounts for the result's memory; see Range
 
 	shared []byte // backing memory for the copies that clone makes
 
 	// redo is the commit timestamp of a transaction that is being replayed to recompute its result,
-	// or 0 if there is no replay. The versions that the transaction wrote are hidden until the
-	// replay reaches the operation that wrote them. redone lists the spans of the writes replayed
-	// so far.
+	// or 0 if there is no replay. The reader ignores each version that the transaction wrote until
+	// the replay reaches the operation that wrote it. The field redone lists the spans of the
+	// writes replayed so far.
 	redo   base.Timestamp
 	redone []base.Span
 }
 
-// hides reports whether a key's version at ts must be hidden from the transaction that is being
-// replayed, because a later operation of that transaction wrote it.
+// hides reports whether the reader must ignore a key's version at timestamp ts. This happens only
+// while a committed transaction is replayed to recompute its result. A version is ignored if that
+// transaction wrote it in an operation that the replay has not reached yet.
 func (r *reader) hides(key []byte, ts base.Timestamp) bool {
 	return r.redo != 0 && ts == r.redo && !covered(key, r.redone)
 }
@@ -99,7 +100,7 @@ func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it s
 	}
 	first := seek
 	if ticket != (storage.HeadTicket{}) {
-		first = seek[:prefix] // seek to the newest version first, to fill the cache
+		first = seek[:prefix] // seek to the key's newest version first, to fill the version cache
 	}
 	it, err = r.r.NewIter(first, upper)
 	if err != nil {
@@ -120,7 +121,7 @@ func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it s
 		if len(first) < n {
 			heads.Learn(ticket, seek[:prefix], k[prefix:], value)
 			if first = seek; bytes.Compare(k, seek) < 0 {
-				continue // that version is too new for this read; seek again
+				continue // the newest version is above the read timestamp; seek to an older one
 			}
 		}
 		return k[prefix:], value, it, nil
@@ -230,9 +231,9 @@ func closeIter(it storage.Iterator, err *error) {
 	}
 }
 
-// get reads one key. If the parameter value is false, kv.Value is nil; otherwise it is a copy.
-// kv.Key aliases the key argument. size is the combined length of the key and its value, or 0 if
-// the key does not exist.
+// get reads one key. If the parameter `value` is true, kv.Value is a copy of the stored value;
+// otherwise it is nil. kv.Key aliases the key argument. The result `size` is the combined length of
+// the key and its value, or 0 if the key does not exist.
 func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, size int, err error) {
 	err = r.visitPoint(key, at, func(k *KeyValue) bool {
 		kv, size = *k, k.size()
@@ -251,8 +252,9 @@ func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, si
 const maxSharedBuffer = 32 << 10
 
 // clone copies a version, so that it stays valid after the visit callback returns. kv.Value is
-// copied only if the parameter value is true. The copies for one result share buffers. These start
-// small and double in size, so that a small result wastes little memory.
+// copied only if the parameter `value` is true. The copies for one read result are allocated from
+// shared buffers. The first buffer is small and each further one is twice as large, so that a small
+// result wastes little memory.
 func (r *reader) clone(kv *KeyValue, value bool) KeyValue {
 	c, n := *kv, len(kv.Key)
 	size := n

@@ -9,18 +9,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Membership changes. A change is a log entry, and takes effect on a replica when that replica
-// applies it. replication.Configuration.After defines which changes are valid and which are
-// ignored. The range's state machine calls the same function, so it always agrees with this package
-// on the members.
+// This file handles membership changes. A change is a log entry, and takes effect on a replica when
+// that replica applies it. replication.Configuration.After defines which changes are valid and
+// which are ignored. The range's state machine calls the same function, so it always agrees with
+// this package on the members.
 
 // members is a replica's current configuration, together with the membership changes in progress.
 type members struct {
 	replication.Configuration
-	changed   uint64       // on the leader, the log index of the latest change in this term
+	changed   uint64       // on the leader, the log index of the latest membership change in this term
 	committed []base.Entry // changes that are committed but not applied yet
-	// unknownSender is the most recent sender that is not in the configuration. The sender may be a
-	// new member, so its node is remembered in order to route responses to it.
+	// unknownSender is the most recent replica that sent a message without being in the
+	// configuration. It may be a new member, so this replica remembers its node in order to send
+	// responses there.
 	unknownSender base.ReplicaDescriptor
 }
 
@@ -32,15 +33,17 @@ func (s *members) nodeOf(id base.ReplicaID) base.NodeID {
 	return s.unknownSender.Node
 }
 
-// stays reports whether a replica will be a voter once the change in progress has completed.
+// stays reports whether a replica will be a voter once the membership change in progress has
+// completed.
 func (s *members) stays(id base.ReplicaID) bool {
 	r, _ := s.Member(id)
 	return r.Role.IsNewVoter()
 }
 
 // check rejects a membership change that is invalid or that the leader must not propose now. Only
-// one change may be in progress at a time. The leader must therefore have applied the log up to the
-// index idle. That index covers the previous change and all entries of earlier leaders.
+// one change may be in progress at a time, so the leader's applied index must have reached the
+// parameter `idle`. That parameter is a log index that is at or after the previous membership
+// change and all entries of earlier leaders.
 func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64) *fault.Error {
 	var change replication.Change
 	err := change.Decode(data)
@@ -51,8 +54,8 @@ func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64
 		return fault.New(fault.Busy, "another membership change of the range is in progress").
 			WithRemedy("retry when that change has finished")
 	case s.Joint() && !s.stays(leader):
-		// The other replicas may lack the end of the leader's log. If the leader left the Raft
-		// group now, they might need its vote and never get it.
+		// The leader must not remove itself now, because the other replicas may lack its latest log
+		// entries. They might then need its vote in an election, and would never get that vote.
 		return fault.New(fault.Busy, "replica %d must transfer leadership before it leaves the Raft group", leader)
 	case !ok:
 		return fault.New(fault.Invalid,

@@ -81,7 +81,7 @@ func readGrants(d *codec.Reader) []Grant {
 	list := codec.List(d, 3, func(d *codec.Reader, g *Grant) {
 		if g.Action = Action(d.Byte()); g.Action == 0 || g.Action >= See {
 			d.Fail("a grant has the unknown action %d", g.Action)
-			g.Action = Read // any valid action, so that String does not panic
+			g.Action = Read // use a valid action, so that String does not panic
 		}
 		g.Keyspace, g.Span = d.Text(), d.Span()
 	})

@@ -52,8 +52,8 @@ type User struct {
 	Name   string
 	Grants []Grant
 	Roles  []string
-	// Since revokes the user's older tokens. It is a value of Rules.Changes, and tokens that were
-	// created at a lower value are invalid.
+	// Since is the version of the access control records (Rules.Changes) at which the user's tokens
+	// were revoked. Tokens that were created at an earlier version are invalid.
 	Since uint64
 	// Password is a bcrypt hash. It is empty if the user has no password.
 	Password []byte
@@ -93,7 +93,7 @@ func (u *User) Check() error {
 		return fault.New(fault.TooLarge, "the user has too many roles (%d)",
 			len(u.Roles)).WithRemedy("assign at most %d roles", MaxRoles)
 	}
-	if u.Name == Root && len(u.Grants) > 0 { // roles are allowed, because etcd's clients assign roles to root
+	if u.Name == Root && len(u.Grants) > 0 { // root may have roles, because etcd's clients assign them
 		return fault.New(fault.Invalid, "root must not have grants, because it already has all permissions").
 			WithRemedy("omit the grants, or give them to another user")
 	}
@@ -180,8 +180,8 @@ func (b *Snapshot) User(name string) (User, bool) {
 	return root, true
 }
 
-// Taken reports whether a user with this name already exists, so that the name cannot be added. The
-// user root counts as existing only if it has a password or roles.
+// Taken reports whether a user with this name already exists, so that a new user cannot have the
+// name. The user root counts as existing only if it has a password or roles.
 func (b *Snapshot) Taken(name string) bool {
 	u := b.Users[name]
 	return u != nil && (name != Root || len(u.Password) > 0 || len(u.Roles) > 0)
@@ -296,8 +296,8 @@ func (c *Caller) May(needs ...Grant) error {
 	return nil
 }
 
-// Admitted returns an error if the caller has no credentials. As an exception, it accepts such a
-// caller if the user "anonymous" has any grant.
+// Admitted returns an error if the caller has no credentials. As an exception, a caller without
+// credentials is accepted if the user "anonymous" has at least one grant.
 func (c *Caller) Admitted() error {
 	if c.User != Anonymous || !c.Permissions.empty() {
 		return nil
@@ -306,7 +306,8 @@ func (c *Caller) Admitted() error {
 		WithRemedy("send a token: --token-file FILE, or the header Authorization: Bearer TOKEN")
 }
 
-// Part is like Permissions.Part, but also applies the restrictions of the caller's token.
+// Part trims the keys that the caller may not access from both ends of need.Span. It works like
+// Permissions.Part, but also applies the restrictions of the caller's token.
 func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 	if need.Span, ok = c.Permissions.Part(need); ok && c.Restriction != nil {
 		return c.Restriction.Part(need)

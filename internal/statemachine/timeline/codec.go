@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Format versions of a partition's records. They are stored on disk and only increase. A higher
-// version is written only after the range's feature level allows it.
+// Format versions of a partition's records. They are stored on disk and only increase. A range
+// writes a higher version only once its feature level shows that all nodes can read that version.
 const (
 	eventFormat = 1
 	metaFormat  = 1
@@ -22,7 +22,7 @@ const (
 	deadFormat  = 1
 
 	copiesFormat       = 1
-	retryFormatUntaken = 2 // adds the number of deliveries that no application took
+	retryFormatUntaken = 2 // also stores how many deliveries no application started to process
 
 	checkpointFormat = 1
 
@@ -34,9 +34,9 @@ const (
 	changesFormat = 1
 )
 
-// appendEvent appends the encoded value of an event: format version, flags, handle, revision,
-// message ID, ordering key, headers, payload, and the guard if there is one. The position is part
-// of the key, not of the value.
+// appendEvent appends the encoded value of an event: format version, flags, handle (the event's
+// original position), revision, message ID, ordering key, headers, payload, and the guard if there
+// is one. The current position is part of the key, not of the value.
 func appendEvent(b []byte, e *Event) []byte {
 	b = AppendHandle(append(b, eventFormat, byte(e.Flags)), e.Handle, e.Position)
 	b = binary.AppendUvarint(b, uint64(e.Revision))
@@ -56,7 +56,8 @@ func AppendHandle(b []byte, handle, at base.Position) []byte {
 	return codec.AppendPosition(b, handle)
 }
 
-// ReadHandle is the inverse of AppendHandle. The parameter at is the event's current position.
+// ReadHandle decodes the output of AppendHandle, and returns the position at which the event was
+// first published. The parameter `at` is the event's current position.
 func ReadHandle(r *codec.Reader, at base.Position) base.Position {
 	if !r.Bool() {
 		return at
@@ -115,9 +116,9 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	return e, nil
 }
 
-// corruptRecord wraps the error of a record that cannot be decoded as fault.Corrupt. An unknown
-// format version also counts as corruption, because no node writes a newer format before the
-// feature level allows it (K12).
+// corruptRecord wraps a record's decoding error as fault.Corrupt. An unknown format version also
+// counts as corruption, because no node writes a new format until the feature level shows that all
+// nodes can read it (K12).
 func corruptRecord(err error, format string, args ...any) error {
 	return fault.Wrap(fault.Corrupt, err, format, args...)
 }
@@ -196,8 +197,8 @@ func ReadPublished(r *codec.Reader, p *Published) {
 	}
 }
 
-// appendPublishResults appends the deduplication record of one Part of a request, which holds the
-// result for each of its events.
+// appendPublishResults appends the deduplication record of one Part of a request. The record holds
+// the result for each event in the Part.
 func appendPublishResults(b []byte, results []Published) []byte {
 	b = append(b, partFormat)
 	for i := range results {
@@ -231,8 +232,9 @@ func readPosition(r *codec.Reader) base.Position {
 	return pos
 }
 
-// appendGroup appends a group's record. The group ID is omitted because it is part of the key. A
-// deleted group is encoded as a tombstone, which ends after a Start field of 0.
+// appendGroup appends a consumer group's record. The group ID is omitted because it is part of the
+// key. A deleted group is encoded as a tombstone: its Start field is 0, and no further fields
+// follow.
 func appendGroup(b []byte, g *Group) []byte {
 	b = append(b, groupFormat, byte(g.Start))
 	if g.Deleted() {

@@ -15,28 +15,29 @@ import (
 // due. This package stores the guard as opaque bytes.
 //
 // Until that transaction commits its Decision, the event is undecided. An undecided event is not
-// delivered, and group cursors, count checkpoints and retention all stop before it. The event can
-// still be cancelled, moved or replaced as if it were pending. The leader finds undecided events
-// through an index.
+// delivered. Consumer group cursors, count checkpoints and retention do not move past it. The event
+// can still be cancelled, moved or replaced as if it were pending. The leader finds undecided
+// events through an index.
 
 // MaxGuard is the maximum size of an encoded guard in bytes.
 const MaxGuard = 16 << 10
 
-// Decision is the result of evaluating the guard of the event at Position.
+// Decision is the result of evaluating the guard (the condition on keys) of the event at Position.
 type Decision struct {
 	Position base.Position
 	Skip     bool // the guard is false, so the event is not delivered to any group
 }
 
-// Undecided reports whether the event has a guard that has not been evaluated yet.
+// Undecided reports whether the event has a guard (a condition on keys) that has not been evaluated
+// yet.
 func (e *Event) Undecided() bool { return len(e.OnlyIf) > 0 && e.Decided == 0 }
 
 // mutable reports whether the event can still be cancelled, moved or replaced.
 func (e *Event) mutable(clockMS int64) bool { return e.Position.DueMS > clockMS || e.Undecided() }
 
-// AppendOnlyIf appends an event's guard and the timestamp of its evaluation. It appends nothing
-// unless the event has FlagGuarded. The caller must encode the flags first, because ReadOnlyIf
-// needs them.
+// AppendOnlyIf appends an event's guard (its condition on keys) and the timestamp at which the
+// guard was evaluated. It appends nothing unless the event has FlagGuarded. The caller must encode
+// the flags first, because ReadOnlyIf needs them.
 func AppendOnlyIf(b []byte, e *Event) []byte {
 	if e.Flags&FlagGuarded == 0 {
 		return b
@@ -67,14 +68,14 @@ func (p *partition) guardKey(pos base.Position) []byte {
 	return p.buf
 }
 
-// guards iterates over the events with after < position ≤ upTo whose guard has not been evaluated
-// yet.
+// guards iterates over the events whose guard (their condition on keys) has not been evaluated yet.
+// It covers the positions in the interval (after, upTo].
 func (p *partition) guards(r storage.Reader, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.prefix(keys.FamilyGuard), after, upTo)
 }
 
 // UndecidedEvents calls fn, in order, for each event of a partition that is due at clockMS and
-// whose guard is undecided. It stops when fn returns false.
+// whose guard (its condition on keys) has not been evaluated. It stops when fn returns false.
 func UndecidedEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*Event) bool) (err error) {
 	p := newPartition(id)
 	w, err := p.guards(r, base.Position{}, endOf(clockMS))
@@ -94,8 +95,8 @@ func UndecidedEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn fu
 	return nil
 }
 
-// NextGuard returns the due time of the first guarded event that is not yet due at clockMS. ok is
-// false if there is no such event.
+// NextGuard returns the due time of the first event that has a guard (a condition on keys) and is
+// not yet due at clockMS. ok is false if there is no such event.
 func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int64, ok bool, err error) {
 	w, err := newPartition(id).guards(r, endOf(max(clockMS, 0)), endOf(math.MaxInt64))
 	if err != nil {
@@ -105,9 +106,9 @@ func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int6
 	return w.at.DueMS, w.ok, nil
 }
 
-// validateDecision checks a transaction item that records the result of an event's guard. It
-// returns a rejection if the event does not exist, is not due or already has a result. This ensures
-// that each guard is decided only once.
+// validateDecision checks a transaction item that records the result of an event's guard (its
+// condition on keys). It returns a rejection if the event does not exist, is not due or already has
+// a result. This ensures that each guard gets only one result.
 func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	ev, _, ok, err := a.read(it.Decide.Position)
 	switch {
@@ -121,8 +122,8 @@ func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	return nil, nil
 }
 
-// decide records the result of an event's guard. If skip is set, the guard was false and the event
-// gets FlagSkipped. Otherwise the event becomes deliverable.
+// decide records the result of an event's guard (its condition on keys). If skip is set, the guard
+// was false and the event gets FlagSkipped. Otherwise the event becomes deliverable.
 func (a *publisher) decide(ev *Event, size int, skip bool) error {
 	if err := a.v.Delete(a.p.guardKey(ev.Position)); err != nil {
 		return err

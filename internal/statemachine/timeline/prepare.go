@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Preparation is the prewrite of a transaction's items in the partitions of one range. Call
-// AlreadyApplied, Locked, Rejected and Mark, in that order.
+// Preparation is the prewrite phase of a transaction's event operations (items) in the partitions
+// of one range. Call AlreadyApplied, Locked, Rejected and Mark, in that order.
 type Preparation struct {
 	view    storage.View
 	clock   base.Timestamp
@@ -24,11 +24,12 @@ type Preparation struct {
 type target struct {
 	event    base.Position // the existing event, pending or due; zero if there is none
 	mutable  bool          // the event can still be cancelled, moved or replaced
-	lockKeys [][]byte      // locks other than the event's: message IDs, ordering keys, acks
+	lockKeys [][]byte      // keys of the other locks: on message IDs, ordering keys and acks
 }
 
-// Prepare looks up the targets of items, which must be sorted by partition. It writes nothing.
-// clock is the range clock. Every error is fatal.
+// Prepare looks up the events and locks that a transaction's items need. The caller must sort the
+// items by partition. Prepare writes nothing. The parameter `clock` is the range clock (the range's
+// replicated current time). Every error is fatal.
 func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, items []Item) (*Preparation, error) {
 	t := &Preparation{view: v, clock: clock, policy: policy, items: items, targets: make([]target, len(items))}
 	var p *partition
@@ -97,7 +98,7 @@ func (t *Preparation) Locked(id base.RequestID) error {
 }
 
 // lockedFor is the lock check for non-transactional commands. It returns a fault.Locked error if a
-// transaction has locked the target of one of the items. Every other error is fatal.
+// transaction holds a lock that one of the items needs. Every other error is fatal.
 func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
 	t, err := Prepare(v, clock, nil, items)
 	if err != nil {
@@ -160,8 +161,8 @@ func (it *Item) ref() (ref *Ref, key []byte) {
 }
 
 // Rejected validates the items, and returns a fault.ItemRefused error for the first one that cannot
-// be applied. It records that rejection under the request ID, so that later attempts get the same
-// result.
+// be applied. It records that rejection under the request ID, so that retries of the request get
+// the same result.
 func (t *Preparation) Rejected(id base.RequestID) error {
 	named := id != (base.RequestID{})
 	return t.each(func(p *partition, items []Item, targets []target) error {
@@ -198,8 +199,8 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 }
 
 // validatePartition validates a transaction's items in one partition, and returns the first
-// rejection or nil. It reuses the validation of the non-transactional commands, on a storage view
-// that discards writes.
+// rejection or nil. To do so, it runs the checks of the equivalent non-transactional commands
+// against a storage view that discards writes.
 func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
 	if err := a.open(p.id); err != nil {
@@ -357,7 +358,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
 			if !targets[i].mutable {
-				continue // no pending event to lock: the item only adds an event, acks one or does nothing
+				continue // the item has no pending event to lock; it adds an event, acks an event or does nothing
 			}
 			in.items[i].at = at
 			marks = append(marks, p.eventLockKey(at))

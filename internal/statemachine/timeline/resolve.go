@@ -11,17 +11,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ending commits or aborts the intents that one transaction attempt has left in a range.
+// Ending commits or aborts the write intents that one attempt of a transaction has prewritten in a
+// range.
 type Ending struct {
 	View      storage.View
-	Clock     base.Timestamp // the range clock
+	Clock     base.Timestamp // the range clock (the range's replicated current time)
 	Policy    *base.TopicPolicy
 	Attempt   base.Attempt
 	Committed base.Timestamp // the commit timestamp; 0 if the attempt was aborted
 }
 
-// Ended describes the effects of committing or aborting one intent. The range's leader uses it to
-// update its in-memory state.
+// Ended describes the effects of committing or aborting one write intent. The range's leader uses
+// it to update its in-memory state.
 type Ended struct {
 	Partition base.PartitionID
 	Placed    []base.Position // positions of the events that were published or moved
@@ -31,8 +32,8 @@ type Ended struct {
 	Guarded   bool            // some of the events in Placed may have guards
 }
 
-// In commits or aborts the attempt's intents in span. It returns their effects, and the number of
-// intent and lock records that it deleted.
+// In commits or aborts the transaction attempt's write intents that lie in span. It returns their
+// effects, and the number of intent and lock records that it deleted.
 //
 // A commit cannot be rejected here. The prewrite has validated the intent's items, and the locks
 // have prevented conflicting changes since then. Every error is fatal.
@@ -81,14 +82,15 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
 }
 
-// unlock deletes an intent and its locks, and returns the intent's acks. It omits the acks of
-// groups that have been reset or deleted since the prewrite.
+// unlock deletes a transaction's write intent and its locks, and returns the acks that the intent
+// contains. It omits the acks of consumer groups that have been reset or deleted since the
+// prewrite.
 //
-// After a group reset, another transaction may have taken over the lock on one of those acks.
+// After a group reset, another transaction may have taken over the lock on one of the omitted acks.
 // unlock does not delete the other transaction's lock.
 func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	var acks []Item
-	var others map[string]bool // keys of the locks that other attempts have taken over
+	var others map[string]bool // keys of the locks that other transaction attempts now hold
 	for i := range in.items {
 		it := &in.items[i].Item
 		if it.Ack == nil {
@@ -121,8 +123,8 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	return acksOf(p.id, acks), e.View.Delete(p.intentKey(in.by.Attempt))
 }
 
-// changes applies all items of a committed intent except its acks. It records the published and
-// moved events in *done.
+// changes applies all event operations of a committed write intent, except its acks. It records the
+// published and moved events in *done.
 func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	old, sizes := make([]Event, len(items)), make([]int, len(items)) // the existing events, by item
 	var named []NewEvent
@@ -203,7 +205,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	if err := a.close(); err != nil || len(due) == 0 && !decided {
 		return err
 	}
-	return a.releaseGroups(due) // cursors may be waiting at the removed or decided events
+	return a.releaseGroups(due) // group cursors may be blocked at events that were just removed or decided
 }
 
 // place writes an event that a transaction publishes or moves. If the due time is given as a delay,
@@ -253,7 +255,8 @@ func appendEnded(b []byte, at base.Timestamp, cause *fault.Error) []byte {
 	return codec.AppendFault(codec.AppendNumbers(append(b, endedFormat), uint64(at)), cause)
 }
 
-// decodeEnded decodes the record of appendEnded into either the commit timestamp or the rejection.
+// decodeEnded decodes a transaction's deduplication record, as written by appendEnded. The record
+// holds either the commit timestamp or the error that rejected the transaction.
 func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, cause *fault.Error, err error) {
 	r := codec.NewReader(value)
 	r.Format(endedFormat, "the record of a transaction's request")

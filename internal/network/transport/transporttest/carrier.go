@@ -113,7 +113,7 @@ func testAnotherProcess(t *testing.T, p *Peers) {
 	second := p.start(2, func(o *transport.Options) { o.Self.Incarnation.Process = 2 })
 	noticed := false
 	for end := time.Now().Add(waitTimeout); !noticed && time.Now().Before(end); {
-		first.Send(1, calls, call(1, "")) // the first process counts as active only if it has sent data recently
+		first.Send(1, calls, call(1, "")) // keep the first process active by sending data from it
 		second.Send(1, calls, call(2, ""))
 		select {
 		case noticed = <-met:
@@ -215,7 +215,7 @@ func testForgottenNode(t *testing.T, p *Peers) {
 	gone.Store(true)
 	b.stop()
 	await(t, a.disconnected)
-	for a.Send(2, calls, call(2, "")) { // until the link has ended
+	for a.Send(2, calls, call(2, "")) { // repeat until the link has shut down and Send fails
 		a.Kick(2)
 	}
 	if a.Send(3, calls, call(2, "")) {
@@ -279,7 +279,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	a.Send(2, calls, call(1, text))
 	await(t, b.inbox)
 	garbage.Store(true)
-	for ended := false; !ended; { // a few bytes of garbage may look like the start of a valid frame
+	for ended := false; !ended; { // repeat, because a little garbage may pass for an incomplete frame
 		a.Send(2, calls, call(2, text))
 		select {
 		case <-a.disconnected:
@@ -291,7 +291,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	for again := false; !again; {
 		a.Send(2, calls, call(3, text))
 		select {
-		case got := <-b.inbox: // may also be an earlier message that waited for the new connection
+		case got := <-b.inbox: // this can be an earlier message that was queued during the reconnect
 			if again = got.msg.Call.ID == 3; string(got.msg.Call.Body) != text {
 				t.Errorf("got call %d: %q", got.msg.Call.ID, got.msg.Call.Body)
 			}
@@ -336,7 +336,7 @@ func testKickReopensQueue(t *testing.T, p *Peers) {
 		o.Rand = func() float64 { return 1 }
 		o.Dial = func(context.Context, string) (net.Conn, error) {
 			if !failed.CompareAndSwap(false, true) {
-				<-p.flows // later dials block
+				<-p.flows // every dial after the first blocks here
 			}
 			return nil, errRefused
 		}
