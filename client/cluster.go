@@ -21,9 +21,9 @@ func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
 }
 
-// Join adds the node at the current endpoint to an existing cluster. The node must not belong to a
-// cluster yet. The argument peers lists the peer addresses of nodes in the existing cluster, and
-// the node joins through the first peer that responds.
+// Join adds the node that the client is currently connected to, which must not belong to a cluster
+// yet, to an existing cluster. The argument peers lists the peer addresses of nodes in that
+// cluster. The node joins through the first peer that responds.
 func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResponse, error) {
 	response := new(almanacv1.JoinResponse)
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName,
@@ -121,7 +121,7 @@ type Route struct {
 // first returns the start of the range as a sort key for the ranges of one keyspace or topic.
 func (r *Route) first() string {
 	if r.GetTopic() != "" {
-		return fmt.Sprintf("%10s", r.GetStart()) // pads the decimal partition number so that it sorts
+		return fmt.Sprintf("%10s", r.GetStart()) // pad the partition number, so that string order matches numeric order
 	}
 	return string(r.GetStart())
 }

@@ -22,9 +22,10 @@ type reached struct {
 	err    *Error
 }
 
-// reach returns a connected server. It tries the server given as first, and if that connection
-// fails or is slow, it also tries the other servers, with staggered starts. The server that
-// connects soonest becomes the default server.
+// reach returns a server to which the client is connected. It starts with the server in the
+// argument `first`. If that connection fails or is slow, reach also tries the other servers,
+// starting them one after another with a short delay. The server that connects soonest becomes the
+// default server.
 func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if first.conn.GetState() == connectivity.Ready {
 		return first, nil

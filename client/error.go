@@ -90,7 +90,7 @@ func ReasonOf(err error) Reason {
 	if !errors.As(err, &e) {
 		return ReasonInternal
 	}
-	if e == nil { // err wraps a nil *Error, as Published.Err can be
+	if e == nil { // err holds a nil *Error, for example the Published.Err of a successful publish
 		return ""
 	}
 	return e.Reason
@@ -174,9 +174,9 @@ func withDetail(code codes.Code, message string, d *almanacv1.ErrorDetail) *Erro
 }
 
 // attributeToDeadline makes an unknown-outcome error match context.DeadlineExceeded if the caller's
-// deadline is about to expire. A server abandons a write slightly before that deadline, so that its
-// response still arrives in time. The server's margin is a tenth of the caller's timeout, up to 100
-// ms.
+// deadline is about to expire. This is needed because a server abandons a write slightly before the
+// deadline, so that its response still arrives in time. The server's margin is a tenth of the
+// caller's timeout, up to 100 ms.
 func (e *Error) attributeToDeadline(started, deadline time.Time) {
 	if e == nil || e.Reason != ReasonUnknownOutcome || e.ended != nil || deadline.IsZero() {
 		return
@@ -225,7 +225,8 @@ func fromContext(err error) *Error {
 // call's most recent failure, or nil. Its message is appended to the error.
 func contextError(err error, last *Error) *Error {
 	e := fromContext(err)
-	if last != nil && last.cause == context.Canceled { // last only reports this same cancellation
+	// that failure is only the cancellation itself; use the one before it
+	if last != nil && last.cause == context.Canceled {
 		last = last.before
 	}
 	if last != nil {

@@ -80,8 +80,8 @@ func (p *authenticator) loginToken(ctx context.Context, conn *grpc.ClientConn) (
 	return p.login, nil
 }
 
-// onRenewal schedules f for the time at which the current login is due for renewal. f receives the
-// token's remaining lifetime.
+// onRenewal arranges for f to be called when the current login token is due for renewal. f receives
+// the token's remaining lifetime.
 func (p *authenticator) onRenewal(f func(left time.Duration)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -91,10 +91,10 @@ func (p *authenticator) onRenewal(f func(left time.Duration)) {
 	}
 }
 
-// shouldRelogin reports whether a stream that failed with e should be reopened with a new login.
-// That helps if the login token has expired or was revoked. The argument failures counts the
-// preceding consecutive stream failures. After several of those, a recent login was rejected too,
-// so another login will not help.
+// shouldRelogin reports whether a stream that failed with e should be reopened with a new login. A
+// new login helps if the login token has expired or was revoked. The argument `failures` is the
+// number of consecutive stream failures so far. If there were several and the client has logged in
+// recently, even a fresh token is being rejected, so shouldRelogin returns false.
 func (p *authenticator) shouldRelogin(e *Error, failures int) bool {
 	if e.Reason != ReasonUnauthenticated || p.user == "" {
 		return false
@@ -126,7 +126,7 @@ func (p *authenticator) forget() {
 	p.login = ""
 }
 
-// watch wraps a stream so that observe sees the error that ends it.
+// watch wraps a stream, so that the error that ends the stream is passed to p.observe.
 func (p *authenticator) watch(method string, s grpc.ClientStream) grpc.ClientStream {
 	if p.user == "" {
 		return s
@@ -134,7 +134,7 @@ func (p *authenticator) watch(method string, s grpc.ClientStream) grpc.ClientStr
 	return &loginStream{s, p, method}
 }
 
-// loginStream is a stream that was opened with a login.
+// loginStream is a stream that is authenticated with a login token.
 type loginStream struct {
 	grpc.ClientStream
 	auth   *authenticator
@@ -146,8 +146,9 @@ func (s *loginStream) RecvMsg(m any) error {
 	return s.auth.observe(s.method, s.ClientStream.RecvMsg(m))
 }
 
-// loginRejected retires the shared stream m after the node has rejected the stream's login token.
-// The next call logs in again and opens a new stream. Calls in flight on m get a minute to finish.
+// loginRejected stops using the shared stream m for new calls, because the node has rejected the
+// stream's login token. The next call logs in again and opens a new stream. Calls in flight on m
+// get a minute to finish.
 func (s *server) loginRejected(m *mux) {
 	if s.auth.user != "" && s.mux.CompareAndSwap(m, nil) {
 		s.auth.forget()

@@ -123,7 +123,8 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	now := time.Now()
 	for _, e := range events {
 		id := e.id()
-		if d := s.inbox.held[id]; d != nil && !d.takenAt.IsZero() { // a queued delivery has no deadline yet
+		// the deadline starts only when the application takes the event
+		if d := s.inbox.held[id]; d != nil && !d.takenAt.IsZero() {
 			d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
 			s.extended = append(s.extended, extension{id, by})
 		}

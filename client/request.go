@@ -33,9 +33,9 @@ const counterBits = 20
 // observeTime records the cluster's time, as reported by a server.
 //
 // Request numbers contain a timestamp and must increase. The reported time can be earlier than the
-// timestamp in the last number, for example if a different node reports it. The next requests would
-// then have future timestamps, and would have to wait. To avoid that, the client restarts its
-// numbering under a new client ID.
+// timestamp in the last number, for example if a different node reports it. To keep increasing, the
+// next numbers would need timestamps in the future, and those requests would have to wait. In that
+// case, the client instead picks a new client ID and restarts its numbering.
 func (r *requestIDs) observeTime(ms int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -51,7 +51,7 @@ func (r *requestIDs) observeTime(ms int64) {
 // now returns a lower bound on the cluster's current time, in milliseconds. mu is held.
 func (r *requestIDs) now() int64 {
 	age := time.Since(r.at)
-	return r.ms + (age - age/500).Milliseconds() // the local clock may run faster than the cluster's
+	return r.ms + (age - age/500).Milliseconds() // subtract 0.2%, in case the local clock runs fast
 }
 
 // assign fills in the request ID, unless an earlier attempt has already done so. A request ID

@@ -38,26 +38,27 @@ type SubscribeOptions struct {
 	Prefetch int
 }
 
-// Event is one delivery of an event to a subscription.
+// Event is an event as a subscription receives it. Each redelivery produces a new Event.
 type Event struct {
 	Topic       string
 	Partition   uint32
-	Position    Position // DueMS is the due time
+	Position    Position // the event's position in its partition; Position.DueMS is its due time
 	MessageID   string
 	OrderingKey []byte
 	Headers     []Header
 	Payload     []byte
-	// Attempt is the number of this delivery to the group, as far as the cluster knows. A value of
-	// 1 does not guarantee that the event was never delivered before.
+	// Attempt counts the deliveries of this event to the group, including this one. The cluster may
+	// not have recorded every delivery, so a value of 1 does not guarantee that this is the first
+	// delivery.
 	Attempt    uint32
-	Replayed   bool      // a replay or redrive delivered this already processed event again
+	Replayed   bool      // the group had already processed this event, and a replay or redrive sent it again
 	Failures   uint32    // number of earlier deliveries that were nacked or missed their deadline
 	ReceivedAt time.Time // arrival time, by this machine's clock
 
 	group      string
 	groupID    uint64 // 0 if the node did not report it
 	generation uint64 // the group's generation, which increases with each reset
-	taken      uint64 // number of events that the application took before this one
+	taken      uint64 // number of events that the subscription returned to the application before this one
 }
 
 // Lateness returns the time between the event's due time and its arrival at the client. It is
@@ -106,7 +107,7 @@ type Subscription struct {
 	groupID   uint64              // ID of the joined group; 0 if no node has reported it
 	extended  []extension         // deadline extensions that are waiting to be sent
 	inFlight  map[uint64]ackBatch // acks and nacks that were sent, by ack ID
-	busy      map[ackKey]int      // number of acks in flight
+	busy      map[ackKey]int      // number of acks in flight for each partition and generation
 	lastAck   uint64
 	ackPause  bool // acks are paused for backoff after a failure
 	pauses    int  // number of consecutive backoff pauses
@@ -114,10 +115,10 @@ type Subscription struct {
 	started   bool // the application has called Next, so the server may deliver
 	closing   bool
 	err       *Error // why the subscription ended; nil while it runs or after Close
-	streamErr *Error // why there is currently no stream
-	notice    *Error // the server's latest notice; cleared by a delivery
+	streamErr *Error // the error that explains why the subscription currently has no stream
+	notice    *Error // the server's latest reason for not delivering events; cleared by the next delivery
 
-	unfinished [][]*Event // batches that Consume had not finished when it returned or panicked
+	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
 }
 
 // settling is an ack or a nack of one event.

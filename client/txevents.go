@@ -14,8 +14,9 @@ import (
 
 // Refusal identifies the event operation that caused a transaction to be rejected.
 type Refusal struct {
-	// Call is the zero-based index of the operation among the transaction's calls of Publish,
-	// Cancel, CancelIfPending, Reschedule and Ack. Calls without events are not counted.
+	// Call identifies the rejected operation. It is a zero-based index into the transaction's calls
+	// of Publish, Cancel, CancelIfPending, Reschedule and Ack, in the order in which they were
+	// made. Calls without events are not counted.
 	Call  int
 	Event int // zero-based index of the event within that call
 	// Answer is the result that the operation would have had outside a transaction:
@@ -55,10 +56,11 @@ type txEventOp struct {
 
 // Publish copies the events and buffers them, to be published when the transaction commits. To
 // cancel an event later, give it a MessageID. A duplicate message ID does not fail the transaction.
-// If an event's guard names no keyspace, the guard uses the keyspace of tx.
+// If an event has a guard (a delivery condition on keys) that names no keyspace, the guard uses the
+// keyspace of tx.
 //
-// You need not check the error, because Update returns it too. The same is true of all methods of
-// Tx that change events. The exception is a call after the transaction has ended.
+// You need not check the error of Publish or of any other method of Tx that changes events, because
+// Update returns the same error. This does not hold for a call after the transaction has ended.
 func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 	r := &almanacv1.PublishRequest{Topic: topic, Events: make([]*almanacv1.NewEvent, len(events))}
 	for i := range events {
@@ -71,9 +73,9 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 
-// Cancel cancels events when the transaction commits. If any of the events is not pending, Update
-// fails with ReasonItemRefused. Use Cancel if the transaction must not commit once an event is due;
-// otherwise see [Tx.CancelIfPending].
+// Cancel cancels events when the transaction commits. If any of the events is no longer pending,
+// Update fails with ReasonItemRefused. The transaction therefore cannot commit once one of the
+// events is due. To commit in that case too, use [Tx.CancelIfPending].
 func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(topic, refs, false) }
 
 // CancelIfPending cancels events when the transaction commits, but skips events that are not
@@ -198,9 +200,9 @@ func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	return stop
 }
 
-// release removes events from the inbox without sending an ack on this subscription. Pass true for
-// settled if a transaction has acked the events. The inbox then drops any duplicates of the events
-// that arrive later.
+// release removes events from the subscription's inbox without sending an ack. Set the argument
+// settled if a transaction has already acked the events. The inbox then also drops duplicates of
+// these events that arrive later.
 func (s *Subscription) release(settled bool, events ...*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -18,9 +18,9 @@ import (
 // event is an event of a topic.
 type event struct {
 	*almanacv1.Delivery                     // the fields that are specific to one delivery are unset
-	handle              *almanacv1.Position // its original position
-	// freeMS is when the deduplication window of the message ID ends. The ID also stays in use
-	// until the event is due.
+	handle              *almanacv1.Position // the position at which the event was first published
+	// freeMS is when the deduplication window of the event's message ID ends. If the event is not
+	// due by then, the ID stays reserved until it is.
 	freeMS    int64
 	cancelled bool
 	gone      bool // it was cancelled or replaced before it was due
@@ -76,7 +76,8 @@ func (s *Server) Publish(_ context.Context, r *almanacv1.PublishRequest) (*alman
 		if err := t.checkSinglePartition(r); err != nil {
 			return nil, err
 		}
-		// A retry must not be validated again, because it would conflict with its own events.
+		// Validate a request only on its first attempt. A retry would conflict with the events that
+		// the first attempt published.
 		out.Results = once(s, r.GetRequestId(), len(r.GetEvents()), func() []*almanacv1.Published {
 			return t.checkAtomic(r)
 		})
@@ -110,8 +111,8 @@ func (t *topic) checkSinglePartition(r *almanacv1.PublishRequest) error {
 	return nil
 }
 
-// checkAtomic returns the results of an atomic request if one of its events cannot be published,
-// and otherwise nil.
+// checkAtomic returns nil if all events of an atomic request can be published. Otherwise it returns
+// the results to send, which reject every event.
 func (t *topic) checkAtomic(r *almanacv1.PublishRequest) (results []*almanacv1.Published) {
 	for i, e := range r.GetEvents() {
 		bad := t.check(e, t.partitionOf(e, r.GetPartition()), true)
@@ -133,8 +134,8 @@ func rejected(cause *almanacv1.Error) *almanacv1.Published {
 	return &almanacv1.Published{Outcome: almanacv1.PublishOutcome_PUBLISH_OUTCOME_REFUSED, Error: cause}
 }
 
-// check returns nil if an event can be published, and otherwise the result that explains why not.
-// It checks the event's expect_last only if the argument expects is true.
+// check returns nil if an event can be published. Otherwise it returns the result that explains why
+// not. It checks the event's expect_last field only if the argument `expects` is true.
 func (t *topic) check(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
 	if cause := t.validate(e); cause != nil {
 		return rejected(cause)

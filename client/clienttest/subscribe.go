@@ -166,7 +166,7 @@ func (x *session) send(r *almanacv1.SubscribeResponse) error {
 	return x.stream.Send(r)
 }
 
-// release returns all events of the session to the group.
+// release gives the session's unacked events back to the group, for redelivery.
 func (x *session) release() {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
@@ -195,10 +195,10 @@ func (g *group) uncount(p *progress) {
 	}
 }
 
-// reclaimStalled takes a prefetched event away from a stalled member, provided that x can receive
-// the event instead. A member is stalled if it has been inactive for a whole ack deadline. Taking
-// an event and extending a deadline both count as activity. The result is the time at which to
-// check again, or 0.
+// reclaimStalled takes a prefetched event away from a stalled group member, provided that the
+// session x can receive the event instead. A member is stalled if it has been inactive for a whole
+// ack deadline. A member is active when it passes an event to its application or extends a
+// deadline. reclaimStalled returns the time at which to check again, or 0.
 func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	h := p.holder
 	if h == nil || h == x || p.untilMS > 0 {
@@ -209,7 +209,8 @@ func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	}
 	if x.credits > 0 && !x.stalled {
 		h.stalled, p.holder = true, nil
-		// h may still process its copy, so the next delivery needs a new attempt number.
+		// The stalled member h may still process its prefetched copy of the event, so the next
+		// delivery needs a new attempt number.
 		p.untaken++
 	}
 	return 0
@@ -252,7 +253,7 @@ func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int6
 		soonest = x.t.events[len(due)].GetPosition().GetDueMs()
 	}
 	policy := x.g.info.GetPolicy()
-	earlier := map[string]bool{} // ordering keys that have an earlier unsettled event
+	earlier := map[string]bool{} // ordering keys for which an earlier event is not yet acked or dead-lettered
 	for _, e := range due {
 		p, key := x.g.at(e), string(e.GetOrderingKey())
 		if p.holder != nil && p.untilMS > 0 && p.untilMS <= now {
@@ -282,7 +283,7 @@ func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int6
 	return out, soonest
 }
 
-// deliver gives the session an event.
+// deliver assigns an event to the session, and returns the delivery to send to the client.
 func (x *session) deliver(e *event, p *progress, now int64) *almanacv1.Delivery {
 	if x.credits--; len(x.claimed) == 0 {
 		x.movedMS = now

@@ -125,8 +125,9 @@ func (d *demo) killDuringOrders(ctx context.Context, address string, kill func()
 	stop()
 	<-ended
 	d.printf("   The node was committing orders, each with a receipt and a cancelled reminder. The last one:")
-	// checkOrder makes several reads, and another node may complete the transaction between them. A
-	// partially visible order is therefore an error only if it stays partial.
+	// checkOrder makes several separate reads. If another node completes the transaction between
+	// two of them, the order briefly appears to be partly committed. Report an error only if it
+	// stays that way.
 	for end := time.Now().Add(5 * time.Second); ; {
 		if _, err = d.checkOrder(ctx, order); !errors.Is(err, errPartialOrder) || time.Now().After(end) {
 			return err

@@ -32,11 +32,11 @@ type guardedKeyspace struct {
 	owner    *archive.Owner
 	omitted  bool    // the keyspace was excluded from the backup
 	restored *target // nil if this restore does not include the keyspace
-	existing uint64  // ID of the cluster's keyspace of the same name; 0 if there is none
+	existing uint64  // ID of the keyspace with the same name in the target cluster; 0 if there is none
 }
 
-// id returns the keyspace ID to write into restored event guards. Call it only after the restore
-// has created its keyspaces.
+// id returns the ID by which restored event guards (delivery conditions on keys) must refer to this
+// keyspace. Call it only after the restore has created its keyspaces.
 func (k *guardedKeyspace) id() uint64 {
 	switch {
 	case k.restored != nil:
@@ -48,7 +48,8 @@ func (k *guardedKeyspace) id() uint64 {
 }
 
 // guardedKeyspaces returns all keyspaces of the backed-up cluster, including those excluded from
-// the backup. The map has an entry for every ID by which an event guard may refer to a keyspace.
+// the backup. An event guard (a delivery condition on keys) can refer to one keyspace by several
+// IDs, and the map has an entry for each of them.
 func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
 	list, err := w.client.Keyspaces.List(ctx)
 	if err != nil {
@@ -64,8 +65,9 @@ func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedK
 			continue
 		}
 		omitted := n >= len(w.backup.Owners)
-		// The keyspace may have been in the middle of a restore, under a temporary name. Guards
-		// must wait for its final name.
+		// When the backup was taken, another restore may have been filling this keyspace under a
+		// temporary name. Strip the temporary suffix, so that event guards wait for a keyspace with
+		// the final name.
 		if omitted {
 			o.Keyspace = strings.TrimSuffix(o.Keyspace, catalogue.InterimSuffix)
 		}
@@ -84,8 +86,9 @@ func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedK
 	return byID, nil
 }
 
-// mapKeyspaces gives each restored topic the mapping from old to new keyspace IDs, which is needed
-// to rewrite the topic's event guards.
+// mapKeyspaces gives each restored topic the mapping from old to new keyspace IDs. The restore
+// needs this mapping to rewrite the topic's event guards (delivery conditions on keys), which refer
+// to keyspaces by ID.
 func (w *restoreRun) mapKeyspaces() {
 	ids := make(map[uint64]uint64, len(w.keyspaces))
 	for old, k := range w.keyspaces {
@@ -98,8 +101,8 @@ func (w *restoreRun) mapKeyspaces() {
 	}
 }
 
-// checkGuards warns about unevaluated event guards that will read a different keyspace after the
-// restore.
+// checkGuards prints a warning if event guards (delivery conditions on keys) that are not evaluated
+// yet will read a different keyspace after the restore.
 func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	if w.keyspaces, err = w.guardedKeyspaces(ctx); err != nil {
 		return err
@@ -131,9 +134,9 @@ func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	return nil
 }
 
-// checkGuarded checks a keyspace that is read by unevaluated event guards of a topic. It prints a
-// warning if the guards may behave differently after the restore, and returns an error if they
-// could not work.
+// checkGuarded checks a keyspace that a topic's event guards (delivery conditions on keys) will
+// read when they are evaluated. It prints a warning if the guards may behave differently after the
+// restore, and returns an error if they could not work.
 func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64) error {
 	switch k := w.keyspaces[id]; {
 	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
@@ -167,10 +170,11 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 	return nil
 }
 
-// checkFilled rejects the restore of a topic whose event guards would read a wrongly empty
-// keyspace. That is a keyspace that is empty in this cluster, but had keys or may have had keys at
-// the time of the backup. Guards wait only for a keyspace that does not exist, so they would be
-// evaluated immediately against the empty keyspace.
+// checkFilled rejects the restore of a topic if its event guards (delivery conditions on keys)
+// would read a keyspace whose data is missing. This means that the keyspace is empty in this
+// cluster, but had keys or may have had keys at the time of the backup. A guard waits if its
+// keyspace does not exist, but not if the keyspace is empty. The guards would therefore be
+// evaluated immediately, against the wrong data.
 func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
 	name := k.owner.Keyspace
 	if !k.omitted && !slices.ContainsFunc(w.backup.RangesOf(k.owner), func(r *archive.Range) bool {
@@ -182,7 +186,7 @@ func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedK
 		return err
 	}
 	for _, err := range w.client.WithKeyspace(name).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true}) {
-		return err // nil if the keyspace has a key
+		return err // the first result decides: err is nil if the keyspace is not empty
 	}
 	problem := fmt.Sprintf("topic %q has event guards (delivery conditions) on keyspace %q, which is empty in this "+
 		"cluster; the guards may therefore deliver or skip the wrong events", topic.Name, name)
@@ -206,11 +210,12 @@ func (w *restoreRun) sameCluster(ctx context.Context) (bool, error) {
 	return status.GetClusterId() == w.backup.Cluster, err
 }
 
-// scanGuards finds the unevaluated event guards in one range of a topic. It adds the IDs of the
-// keyspaces that those guards read to the map used.
+// scanGuards finds the event guards (delivery conditions on keys) in one range of a topic that are
+// not evaluated yet. It adds the ID of each keyspace that they read to the map `used`.
 func (w *restoreRun) scanGuards(ctx context.Context, r *archive.Range, used map[uint64]bool) error {
-	// The index of unevaluated guards sorts after all other records of a range. For most ranges,
-	// reading the last chunk is therefore enough to show that the index is empty.
+	// Each range has an index of its unevaluated guards, which sorts after all its other records.
+	// Read the chunks backwards. Most ranges have an empty index, and the last chunk is enough to
+	// show that.
 	indexed := false
 	for i := range slices.Backward(r.Chunks) {
 		chunk, err := w.from.Get(ctx, &r.Chunks[i])

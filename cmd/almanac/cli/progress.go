@@ -36,9 +36,10 @@ func (e partialError) Unwrap() error { return e.error }
 // complete the operation. An empty remedy means that the user can run the same command again.
 func Partial(err error, remedy string) error { return partialError{err, remedy} }
 
-// RunWithCount calls the work function and displays a live count of the events that it has changed.
-// Afterwards it prints r with the final count. The argument done names the count, such as "purged".
-// The count is also printed if the function fails after making some progress.
+// RunWithCount calls the work function, and displays a live count of the events that the function
+// has changed. Afterwards it prints the record r with the final count. The argument `done` is the
+// label of the count, such as "purged". The count is also printed if the function fails after
+// making some progress.
 func (a *App) RunWithCount(done string, r *Record, work func(progress func(uint64)) error) error {
 	n, m := uint64(0), NewMeter(a)
 	err := work(func(so uint64) {

@@ -27,8 +27,8 @@ const (
 )
 
 // execute runs the --exec command for each event, one at a time. It returns after f.count events or
-// when the context timed ends, but always lets a running command finish. A signal cancels both
-// contexts, and --timeout cancels only the context timed.
+// when the context `timed` ends, but always lets a running command finish. A signal cancels both
+// ctx and `timed`. The --timeout flag cancels only `timed`.
 func (f *subscribeFlags) execute(
 	ctx, timed context.Context, a *cli.App, s *client.Subscription,
 ) (received int, _ error) {
@@ -64,7 +64,7 @@ func (f *subscribeFlags) execute(
 // command failed. It waits briefly, because a signal to the process group can kill the command
 // before ctx is cancelled.
 func signalled(ctx context.Context, status int) bool {
-	grace := 20 * time.Millisecond // the command may have caught the signal
+	grace := 20 * time.Millisecond // even after a normal exit, the command may have caught a signal
 	if status < 0 || status > 128 {
 		grace = time.Second
 	}
@@ -86,7 +86,8 @@ func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 		ticker := time.NewTicker(extendInterval)
 		defer ticker.Stop()
 		for {
-			// Ignore the error: if the subscription has ended, the later ack reports it.
+			// Ignore the error. If the subscription has ended, acking the event will fail too and
+			// report it.
 			_ = s.Extend(max(3*extendInterval, s.AckDeadline()), e)
 			select {
 			case <-ticker.C:
@@ -197,8 +198,9 @@ func checkCommand(command string) error {
 			return cli.Usagef("--exec is not a valid shell command: %s", bytes.TrimSpace(out))
 		}
 	}
-	// Every delivery counts towards an event's delivery limit. If a supervisor kept restarting a
-	// subscriber with a mistyped command, valid events would end up in the dead-letter queue.
+	// Check the command before receiving any event, because every delivery counts towards an
+	// event's delivery limit. If a supervisor kept restarting a subscriber with a mistyped command,
+	// valid events would end up in the dead-letter queue.
 	if program := missingProgram(command); program != "" {
 		return errCannotRun(program + " is not found or not executable")
 	}

@@ -194,8 +194,8 @@ func createGroup(
 	if err != nil {
 		return nil, err
 	}
-	// To find out whether any of those events were deleted, do a dry-run reset to the same start
-	// position.
+	// To find out whether retention has deleted events after the requested start position, do a
+	// dry-run reset to that position.
 	reset := &almanacv1.GroupsResetRequest{Topic: r.Topic, Group: r.Group, To: r.Start, DryRun: true}
 	if r.Start.GetPosition() != nil {
 		// Create accepts a position only if the topic has a single partition.

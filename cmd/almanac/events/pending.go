@@ -95,7 +95,8 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 	}
 	filter = client.EventFilter{IDPrefix: f.idPrefix, OrderingKey: []byte(f.key)}
 	y, m, d := time.Now().In(zone).Date()
-	// Parse relative to midnight, so that times earlier today are accepted.
+	// Parse relative to today's midnight instead of the current time, so that a time of day that
+	// has already passed is still accepted.
 	today := time.Date(y, m, d, 0, 0, 0, 0, zone)
 	if f.from != "" {
 		if filter.From, err = parse(f.from, today, zone); err != nil {

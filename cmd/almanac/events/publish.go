@@ -195,7 +195,7 @@ type publisher struct {
 	atomic        bool
 	printRejected bool // print a result line for rejected events too
 
-	keyspace string // keyspace that the guards of events in a file refer to
+	keyspace string // keyspace for the guards (delivery conditions on keys) of events that come from a file
 
 	batch           []client.NewEvent
 	lineNumbers     []int // the line in the file of each event in batch
@@ -203,7 +203,7 @@ type publisher struct {
 	published       int       // number of events that the topic has accepted so far
 	firstRejection  error     // error of the first rejected event
 	rateNotice      sync.Once // prints the notice about the topic's rate limit
-	cancelledNotice sync.Once // prints the notice about the ID of a cancelled event
+	cancelledNotice sync.Once // warns once that an event reuses the message ID of a cancelled event
 }
 
 // add appends an event to the batch. If the batch is full, add sends the batch first. The argument
@@ -237,9 +237,10 @@ func (p *publisher) send(ctx context.Context) error {
 	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
-	// The variable next is the line number of the first event that failed. The variable twice is
-	// set if resuming at that line could publish an event twice. That can happen to an event
-	// without a message ID that may already have been published.
+	// The variable `next` is the line number of the first event that failed, where the user can
+	// resume. The variable `twice` is set if resuming there could publish an event twice. That is
+	// the case if an event at or after that line has no message ID and may already have been
+	// published.
 	next, twice := 0, false
 	for i := range results {
 		r := &results[i]
@@ -293,7 +294,8 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 			return results
 		}
 		if len(late) > 1 {
-			// After a second, the rate limit admits a full second's worth of events in one request.
+			// Wait at least a second. The rate limit has then built up enough allowance to admit a
+			// full second's worth of events in one request.
 			wait = max(wait, time.Second)
 		}
 		p.rateNotice.Do(func() {
@@ -310,8 +312,9 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 	}
 }
 
-// cancelled reports, for each event of the batch, whether the event is a duplicate of a cancelled
-// event. Such an event is not published, so neither it nor the original is ever delivered.
+// cancelled reports, for each event of the batch, whether the event has the same message ID as an
+// earlier event that was cancelled. The new event is then dropped as a duplicate, so neither of the
+// two events is ever delivered.
 func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
 	var lookups errgroup.Group
 	lookups.SetLimit(64)
@@ -430,7 +433,7 @@ func (p *publisher) stopAtBadLine(ctx context.Context, err error, line int) erro
 }
 
 // partialError extends err with the number of events that were published, and with the line at
-// which to resume. Pass true for twice if resuming there may publish an event twice.
+// which to resume. Set the argument `twice` if resuming at that line may publish an event twice.
 func (p *publisher) partialError(err error, line int, twice bool) error {
 	if line == 0 || p.published == 0 && !twice {
 		return err

@@ -27,7 +27,7 @@ type Reporter struct {
 	Stopping bool // the node is shutting down
 
 	describe      map[base.RangeID]bool // ranges whose descriptors the placement service has requested
-	catalogueAsOf base.Timestamp        // catalogue timestamp of the last response
+	catalogueAsOf base.Timestamp        // the timestamp as of which the last heartbeat response reflected the catalogue
 	number        uint64                // sequence number of the last heartbeat
 	sent          clock.Mono            // when Report began building the last heartbeat
 	// reported holds the state of each replica as last reported to the placement service. If the
@@ -48,8 +48,9 @@ type reportedReplica struct {
 // only the replicas that have changed, so idle ranges add no cost.
 func (r *Reporter) Report() *wire.Heartbeat {
 	r.number++
-	// Read the clock before examining the replicas. A lease granted for this heartbeat starts at
-	// this time, so the heartbeat must reflect every replica change up to this time.
+	// Read the clock before examining the replicas. If the response grants a read lease, the lease
+	// counts from r.sent. The heartbeat must therefore include every change to a replica that
+	// happened before r.sent.
 	r.sent = r.Store.Clock().Mono()
 	b := &wire.Heartbeat{
 		Node:      catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
@@ -170,9 +171,9 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }
 
-// excepted returns the ranges that are not covered by the lease in a heartbeat response. Older
-// versions of the placement service do not list these ranges. For those versions, excepted returns
-// every range that the response asks the node to describe, create or remove.
+// excepted returns the ranges to which the read lease in a heartbeat response does not apply. Older
+// versions of the placement service do not list these ranges. To be safe with those versions,
+// excepted returns every range that the response asks the node to describe, create or remove.
 func excepted(reply *wire.HeartbeatReply) []base.RangeID {
 	if reply.Level >= command.ExceptLevel {
 		return reply.Except

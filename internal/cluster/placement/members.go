@@ -8,9 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// planInterval is the time between planning passes. It equals the heartbeat interval, so that
-// passes keep up with the nodes' reports. This matters because a node is assigned its next new
-// replica only when a pass sees that the previous replica has caught up.
+// planInterval is the time between planning passes. It equals the heartbeat interval, so that each
+// new report from a node is soon followed by a pass. A longer interval would slow down the addition
+// of replicas. A node gets its next new replica only after a pass has seen that its previous new
+// replica has caught up.
 const planInterval = 300 * time.Millisecond
 
 // minPlanInterval is the minimum time between two planning passes.
@@ -23,8 +24,8 @@ type planner struct {
 	last clock.Mono // time of the previous pass
 }
 
-// scheduleAt moves the next planning pass forward to the given time. Use it when blocked requests
-// are waiting for a decision that can be made at that time.
+// scheduleAt makes the next planning pass run earlier, at the given time. Use it when requests are
+// blocked on a decision that the planner can make at that time.
 func (t *planner) scheduleAt(at clock.Mono) {
 	at = max(at, t.last.Add(minPlanInterval))
 	if at >= t.due && t.due > t.now {
@@ -58,8 +59,9 @@ func (t *planner) plan() {
 	t.scheduleAt(pass.NextTimeout())
 }
 
-// changeMembers sends Raft membership changes to the range leaders. A change has no effect if the
-// range's configuration has changed in the meantime, and the next pass then decides again.
+// changeMembers sends Raft membership changes to the range leaders. If a range's configuration is
+// no longer the one that the planner saw, the request has no effect. The next planning pass then
+// decides again.
 func (t *planner) changeMembers(changes []allocator.Change) {
 	for _, x := range changes {
 		if t.changing[x.Range] {

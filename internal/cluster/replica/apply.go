@@ -16,15 +16,16 @@ import (
 
 // applier applies a replica's committed entries to the state store in log order. A split or a
 // membership change sometimes cannot be applied immediately. The applier then stops at that entry,
-// and resumes in a later worker iteration.
+// and tries again in a later iteration of the worker loop.
 type applier struct {
 	r          *Replica
 	queue      []base.Entry // committed entries that have not been applied yet
 	split      split        // the split that the current batch applies, if any
 	requestLog mvcc.RangeRequestLog
 
-	// savesBegun is nonzero while the applier waits at a membership change. It is the number of log
-	// writes that must have completed before the change is applied. See commitIndexDurable.
+	// savesBegun is nonzero while the applier waits to apply a membership change. It is the number
+	// of log writes that the replica had started when the wait began. All of them must complete
+	// before the change is applied. See commitIndexDurable.
 	savesBegun uint64
 	// restoreStart is the index of the log entry that began a restore from a backup. It is reset to
 	// 0 once the effects of that entry are known to be flushed to the state store. See Load.
@@ -36,11 +37,13 @@ func (a *applier) add(committed []base.Entry) {
 		a.queue = committed
 		return
 	}
-	// Clip forces a copy, because the slice's spare capacity belongs to the replication protocol.
+	// Clip makes append copy the slice. Appending in place would write into spare capacity that the
+	// replication protocol still owns.
 	a.queue = append(slices.Clip(a.queue), committed...)
 }
 
-// drop discards the queued entries and cancels any wait for a log write.
+// drop discards the queued entries. If the applier was waiting for a log write to complete, it
+// stops waiting.
 func (a *applier) drop() { a.queue, a.savesBegun = nil, 0 }
 
 // response pairs a proposal with its result. The proposer receives the result only after the batch
@@ -61,7 +64,7 @@ func needsOwnBatch(e base.Entry) bool {
 // run applies queued entries until the queue is empty or an entry has to wait.
 func (a *applier) run(now clock.Mono) {
 	if a.r.state.Next != 0 {
-		a.drop() // entries after the seal (the log's final entry) are never applied
+		a.drop() // the log is sealed by a final entry, and later entries are never applied
 	}
 	for len(a.queue) > 0 && !a.r.broken {
 		n := slices.IndexFunc(a.queue, needsOwnBatch)
@@ -71,7 +74,7 @@ func (a *applier) run(now clock.Mono) {
 		case n == 0:
 			if e := &a.queue[0]; e.Type == base.EntryConfiguration && !a.commitIndexDurable() ||
 				isSplit(*e) && !a.claimSplit(e) {
-				return // retry this entry in a later iteration
+				return // retry this entry in a later iteration of the worker loop
 			}
 			n = 1
 		}
@@ -211,15 +214,18 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 	return nil
 }
 
-// Load implements command.Loader. It ingests a backup's records as SSTables, bypassing the batch
-// and the memtables, so compactions have nothing to merge. This is safe because the range serves no
-// reads during a restore. The backup's records become durable before the range's updated state
-// does. After a crash between the two, log replay ingests the records again.
+// Load implements command.Loader. It ingests a backup's records directly as SSTables, so that
+// compactions have nothing to merge. The records thus bypass the batch and the memtables, which is
+// safe because the range serves no reads during a restore.
+//
+// The records become durable before the range's applied index does. If the node crashes in between,
+// it replays the log entry and ingests the records again.
 func (a *applier) Load(records []command.Record) error {
 	r := a.r
-	// Before ingesting anything, flush the effects of the entry that began the restore. Otherwise
-	// that entry could be replayed after a crash. It would then find the ingested records and
-	// wrongly conclude that the range is already in use.
+	// Before ingesting any records, make sure that the effects of the log entry that began the
+	// restore are on disk. Otherwise a restart after a crash could apply that entry again. The
+	// entry would then find the ingested records, and wrongly conclude that the range is already in
+	// use.
 	if a.restoreStart > 0 {
 		durable, err := r.env.DurableApplied(r.id)
 		if err == nil && durable < a.restoreStart {

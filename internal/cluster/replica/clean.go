@@ -13,18 +13,18 @@ import (
 )
 
 // Clean tracks which keys are clean, in the sense of CRAQ (chain replication with apportioned
-// queries): a replica can serve the newest version of a clean key from its local store without
+// queries). A replica can serve the newest version of a clean key from its local store, without
 // contacting another node.
 //
-// A chain replica accepts every entry before the entry can commit, so it knows all entries that
-// might be committed. Those that it has accepted but not applied form its suffix. The keys that the
-// suffix writes are dirty, and all others are clean.
+// In a chain, an entry can commit only after every replica has accepted it. Each replica therefore
+// knows all entries that might be committed. The entries that it has accepted but not applied are
+// called its suffix. Keys that these entries write are dirty, and all other keys are clean.
 //
 // Clean also records when the replica was last known to be up to date, for bounded-staleness reads.
 // It is safe for concurrent use.
 type Clean struct {
-	// lease returns the node's current lease as two times: when the node sent the heartbeat that
-	// earned the lease, and when the lease expires.
+	// lease returns the node's current lease as two times. The first is when the node sent the
+	// heartbeat whose response granted the lease. The second is when the lease expires.
 	lease  func() (sent, until clock.Mono)
 	steady clock.Steady
 	suffix atomic.Pointer[suffix] // written only by the replica's worker
@@ -37,8 +37,9 @@ type Clean struct {
 	missed atomic.Pointer[base.LogMark]
 }
 
-// suffix describes the entries that a replica has accepted but not applied. It is immutable. A
-// replica that cannot serve clean reads has a nil suffix.
+// suffix describes the end of a replica's log: the entries that the replica has accepted but not
+// applied. It is immutable. The suffix is nil if the replica is not allowed to serve reads of clean
+// keys (see Clean).
 type suffix struct {
 	// leaseAfter restricts which leases are usable. A lease is usable only if it was granted for a
 	// heartbeat sent after this time. If leaseAfter is 0, no lease is usable.
@@ -46,7 +47,7 @@ type suffix struct {
 	// unknownUpTo is the index of the last unapplied entry whose write set is unknown, or 0 if
 	// there is no such entry. Such entries must be assumed to write every key.
 	unknownUpTo uint64
-	// dirty holds the write sets of the remaining unapplied entries, in log order.
+	// dirty holds the write sets of the unapplied entries after unknownUpTo, in log order.
 	dirty []dirty
 }
 
@@ -58,22 +59,23 @@ type dirty struct {
 }
 
 // Allows reports whether the replica may currently serve a read of a span from its local store. The
-// argument behind is the number of recent writes that the read may miss. The function now reads the
-// node's clock.
+// argument `behind` is the number of recent writes that the read is allowed to miss. The argument
+// `now` is a function that reads the node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.MissingWrites(now, read)
 	return known && writes <= behind
 }
 
-// MissingWrites returns the number of writes to a span that might be committed but have not been
-// applied here. The result known is false if the replica cannot determine that number, for example
-// because the node has no valid lease.
+// MissingWrites returns the number of writes to a span that might be committed but that this
+// replica has not applied. The result `known` is false if the replica cannot determine that number,
+// for example because the node has no valid lease.
 func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
 	// Read the clock before the lease: reading the clock detects pauses, which invalidate the
 	// lease.
 	at := now()
-	// Load the lease before the list of unapplied entries. In the opposite order, the lease could
-	// belong to a later chain configuration than the list.
+	// Load the lease before the list of unapplied entries. If the list were loaded first, the chain
+	// could be reconfigured between the two loads. A lease for the new configuration would then be
+	// paired with an outdated list.
 	sent, until := c.lease()
 	s := c.suffix.Load()
 	if s == nil || s.leaseAfter == 0 || sent <= s.leaseAfter || at >= until || s.unknownUpTo != 0 {
@@ -82,7 +84,7 @@ func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uin
 	for i := range s.dirty {
 		d := &s.dirty[i]
 		if d.all {
-			return 0, false // the range's span may already have changed
+			return 0, false // this unapplied entry may affect any read, for example by changing the range's span
 		}
 		if slices.ContainsFunc(d.writes, read.Overlaps) {
 			writes++
@@ -131,15 +133,15 @@ func (c *Clean) Dirty() int {
 
 // accept marks the keys of newly accepted entries as dirty. It must run before the entries are
 // written to the log, because other replicas may commit the entries as soon as that write
-// completes. As in the log, the new entries replace all entries from index entries[0].Index
-// onwards.
+// completes. The new entries replace any tracked entries at or above entries[0].Index, just as they
+// do in the log.
 func (c *Clean) accept(st *replication.Status, applied uint64, entries []base.Entry) {
 	s := c.suffix.Load()
 	switch {
-	case !st.Active && s == nil: // always the case for protocols without clean reads
+	case !st.Active && s == nil: // nothing to track; Raft replicas always take this branch
 	case !st.Active:
 		c.suffix.Store(nil)
-	case s == nil: // the write sets of the entries already in the log are unknown
+	case s == nil: // tracking starts now, so the write sets of the entries already in the log are unknown
 		next := suffix{leaseAfter: st.LeaseAfter, unknownUpTo: st.LastIndex}
 		if len(entries) > 0 {
 			next.unknownUpTo = max(next.unknownUpTo, entries[len(entries)-1].Index)
@@ -208,8 +210,8 @@ func (c *Clean) prune(applied uint64) {
 }
 
 // LocalPath returns the read path by which the replica can serve a read from its local store,
-// without contacting another replica. It returns 0 if there is no such path. The function now reads
-// the node's clock.
+// without contacting another replica. It returns 0 if there is no such path. The argument `now` is
+// a function that reads the node's clock.
 func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
 	switch {
 	case m.Local:

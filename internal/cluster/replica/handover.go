@@ -37,14 +37,15 @@ func (p PeerGone) deliver(r *Replica, now clock.Mono) {
 }
 
 // Transfer asks the leader to transfer leadership to a replica that can take over immediately. If
-// there is no such replica, nothing happens and the sender must retry.
+// there is no such replica, nothing happens, and the caller must send another Transfer later.
 type Transfer struct {
 	notice
 	To base.ReplicaID // the new leader; 0 means any suitable replica
-	// Prepared applies only to the system range. It delays the transfer until the oracle's
-	// persisted upper bound on timestamps is close to the current time. The next oracle must wait
-	// until that bound has passed (T3), so this shortens its wait. The delay is at most one
-	// election timeout.
+	// Prepared applies only to the system range, whose leader runs the timestamp oracle. The oracle
+	// persists an upper bound on the timestamps that it may issue, and the next leader's oracle
+	// must wait until that bound has passed (T3). To shorten that wait, Prepared delays the
+	// transfer until the bound is close to the current time. The delay is at most one election
+	// timeout.
 	Prepared bool
 }
 
@@ -57,5 +58,6 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	r.machine.Notice(now, replication.HandOver{To: t.To})
-	r.status.Successor = r.machine.Status().Successor // start queueing writes immediately
+	// a nonzero Successor makes this replica queue new writes, starting now
+	r.status.Successor = r.machine.Status().Successor
 }

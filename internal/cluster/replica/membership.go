@@ -15,7 +15,7 @@ import (
 type ChangeMembers struct {
 	Change replication.Change
 	Until  clock.Mono  // deadline; 0 means none
-	Done   func(error) // called once, on the worker; it must not block
+	Done   func(error) // called once, on the replica's worker goroutine; it must not block
 }
 
 // Reject implements Item.
@@ -87,9 +87,10 @@ func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 }
 
 // commitIndexDurable reports whether the log store durably records that the next queued membership
-// change is committed. The change must not be applied before then. The reason is that the placement
-// service destroys a removed replica once the other replicas have applied the change. If a crash
-// made those replicas forget the change, they would wait for a vote from the destroyed replica.
+// change is committed. The change must not be applied before then. Once the remaining replicas have
+// applied the change, the placement service destroys the removed replica. If the remaining replicas
+// then crashed and forgot that the change was committed, they would return to the old membership.
+// They would then wait for a vote from the destroyed replica.
 func (a *applier) commitIndexDurable() bool {
 	if a.savesBegun == 0 {
 		a.savesBegun = a.r.savesBegun

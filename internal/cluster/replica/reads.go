@@ -19,13 +19,13 @@ type ReadIndex struct {
 	At base.Timestamp
 	// Newest requests a read of the newest versions in one range, which needs no timestamp.
 	Newest bool
-	// Spans lists the keys that a read at a timestamp will access. The read does not wait for
-	// writes to other keys. An empty list means all keys.
+	// Spans lists the keys that the read will access, if the read has a timestamp. The read does
+	// not wait for writes to other keys. An empty list means all keys.
 	Spans []base.Span
 	// Apply delays Done until this replica has applied up to the read index.
 	Apply bool
 	Until clock.Mono // deadline; 0 means none
-	// Done is called once, on the worker; it must not block.
+	// Done is called once, on the replica's worker goroutine. It must not block.
 	Done func(wire.ReadIndexReply, error)
 
 	since clock.Mono
@@ -76,9 +76,9 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 		b.reply.Mark = base.LogMark{Index: reads.Index, Term: r.status.Term}
 		r.completeReadIndex(b)
 	case replication.ReadElsewhere, replication.ReadClean:
-		// In a chain, the tail provides the read index. Callers find the tail in
-		// Visible.CommitNode. Do not name the tail in the error, because callers would mistake it
-		// for the leader.
+		// In a chain, the tail provides the read index. Do not redirect to the tail in the
+		// NotLeader error, because callers would mistake the tail for the leader. Callers find the
+		// tail in Visible.CommitNode instead.
 		if r.status.Commits != 0 {
 			b.Reject(r.notLeader())
 			return true
@@ -92,16 +92,17 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	return true
 }
 
-// readNewest retries the queued read index requests for the newest versions.
+// readNewest tries again to serve the queued read index requests that belong to reads of the newest
+// versions.
 func (r *Replica) readNewest(now clock.Mono) {
 	r.newest = slices.DeleteFunc(r.newest, func(b *ReadIndex) bool { return r.serveNewest(now, b) })
 }
 
 // pendingReads holds the read index requests that are queued at the leader.
 type pendingReads struct {
-	awaitingTimestamp []*ReadIndex // need a fresh timestamp
-	blocked           []*ReadIndex // waiting for writes that must first retry with a new timestamp
-	unconfirmed       []*ReadIndex // admitted, but waiting for leadership confirmation
+	awaitingTimestamp []*ReadIndex // waiting for a fresh timestamp from the oracle
+	blocked           []*ReadIndex // waiting until the writes that are retrying with a new timestamp have been appended
+	unconfirmed       []*ReadIndex // have a read index, and wait for the leader to confirm its leadership
 }
 
 func (q *pendingReads) len() int {
@@ -114,9 +115,10 @@ func (q *pendingReads) len() int {
 //
 // The request completes once leadership is confirmed.
 func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
-	// Writes that are retrying with a new timestamp go first, so that reads cannot starve them.
-	// This does not apply while the range's writes are paused. Paused writes get their timestamps
-	// only after the pause, and open transactions need reads in order to finish.
+	// If writes are retrying with a new timestamp, make the read wait for them, so that reads
+	// cannot starve those writes. Do not wait while the range's writes are paused. Paused writes
+	// get their timestamps only after the pause, and open transactions would be unable to read and
+	// finish in the meantime.
 	if l.timestampRetries > 0 && !l.r.holds() {
 		l.reads.blocked = append(l.reads.blocked, b)
 		return
@@ -135,7 +137,8 @@ func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
 	l.reads.unconfirmed = append(l.reads.unconfirmed, b)
 }
 
-// resumeReads admits or completes the queued reads that this iteration has unblocked.
+// resumeReads continues the queued reads that can now proceed. It admits the reads that were
+// waiting for writes, and completes the reads for which leadership has been confirmed.
 func (l *leaderState) resumeReads(now clock.Mono) {
 	if len(l.reads.blocked) > 0 && (l.timestampRetries == 0 || l.r.holds()) {
 		blocked := l.reads.blocked
@@ -156,7 +159,7 @@ func (l *leaderState) resumeReads(now clock.Mono) {
 // completeReadIndex responds to a confirmed read index request. If b.Apply is set, it first waits
 // until this replica has applied up to the read index.
 func (r *Replica) completeReadIndex(b *ReadIndex) {
-	if !b.Apply { // another replica serves the read, and needs the commit index soon
+	if !b.Apply { // the read runs on another replica, so ask the protocol to send the commit index soon
 		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
 	}
 	if !b.Apply || r.state.Applied.Index >= b.reply.Mark.Index {
@@ -173,8 +176,9 @@ func (r *Replica) completeReadIndex(b *ReadIndex) {
 type Wait struct {
 	Mark  base.LogMark
 	Until clock.Mono // deadline; 0 means none
-	// Done is called once, on the worker; it must not block. A NotLeader error means that a higher
-	// term has begun, and the caller must request a new read index from the leader.
+	// Done is called once, on the replica's worker goroutine. It must not block. A NotLeader error
+	// means that a higher term has begun, and the caller must request a new read index from the
+	// leader.
 	Done func(error)
 }
 

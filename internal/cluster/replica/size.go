@@ -17,8 +17,8 @@ type Size struct {
 	// Live is the size of the range's current data in bytes, or 0 while unknown. For a keyspace, it
 	// counts the keys and their newest values. For a topic, it counts the events.
 	Live uint64
-	// Until is when the estimate expires. After that the size may change even if the replica's
-	// Visible has not.
+	// Until is when the estimate expires. A new estimate may then differ, even if the replica's
+	// published state (Visible) has not changed.
 	Until clock.Mono
 }
 

@@ -21,16 +21,16 @@ type Proposal struct {
 	// Done receives an error and the command has no effect. If the deadline passes after the
 	// append, the outcome is unknown.
 	Until clock.Mono
-	// Done is called once, on the worker; it must not block. A Result with a Rejection means that
-	// the command had no effect.
+	// Done is called once, on the replica's worker goroutine. It must not block. A Result with a
+	// Rejection means that the command had no effect.
 	Done func(command.Result, error)
 
 	needsTimestamp    bool
-	needsTime         bool // the command needs the oracle's time, but no write timestamp
+	needsTime         bool // the command needs the current time from the timestamp oracle, but no write timestamp
 	isSplit           bool
 	isPrewrite        bool
 	retryingTimestamp bool
-	savesBegun        uint64 // the value of Replica.savesBegun when the proposal arrived
+	savesBegun        uint64 // number of log writes that the replica had started when the proposal arrived
 }
 
 // Reject implements Item.
@@ -53,8 +53,9 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case l == nil:
 	case r.state.Restoring() && !h.Kind.Loads():
-		// Reject the write instead of queueing it. A restore can outlast any deadline, and a write
-		// that timed out here would have an unknown outcome.
+		// Reject the write instead of queueing it until the restore ends. A restore can take longer
+		// than any request deadline. A queued write would then time out, and its client could not
+		// tell whether it had taken effect.
 		p.Reject(command.RestoringError(r.id))
 	case r.holds() && !r.bypassesHold(h.Kind):
 		if !l.rejectPrewrite(p) {
@@ -84,8 +85,8 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// raiseFeatureLevel raises the range's feature level to the one that p needs (K12), and then
-// delivers p again.
+// raiseFeatureLevel raises the range's feature level to the level that the proposal p needs (K12),
+// and then resubmits p to the replica.
 func (l *leaderState) raiseFeatureLevel(now clock.Mono, level uint32, p *Proposal) {
 	r := l.r
 	if all := r.opts.Features.Level(); all < level {
@@ -112,9 +113,10 @@ func (r *Replica) busy() *fault.Error {
 		OnRange(r.id).WithRemedy("back off and retry")
 }
 
-// append appends a proposal to the log with timestamp ts. The caller must have checked, in this
-// iteration, that ts is above the read watermark and above every timestamp appended so far (K4). If
-// the command needs only the current time and no write timestamp, ts serves as the current time.
+// append appends a proposal to the log with timestamp ts. The timestamp must be above the read
+// watermark (the highest timestamp of any admitted read), and above every timestamp appended so far
+// (K4). The caller must check both in the same iteration of the worker loop. If the command needs
+// only the current time and no write timestamp, ts serves as the current time.
 func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.endTimestampRetry(p)
 	if p.needsTimestamp {
@@ -162,17 +164,21 @@ func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mo
 }
 
 // timestampUsable reports whether a write may be appended with timestamp ts. The timestamp must be
-// above both the read watermark and the last write's timestamp (K4). It must also not be far below
-// the range clock. The write may be a retry, and garbage collection may already have removed the
-// old versions that are needed to detect the duplicate (K8).
+// above the last write's timestamp, and above the read watermark, which is the highest timestamp of
+// any admitted read (K4).
+//
+// The timestamp must also not be far below the range clock (the range's replicated current time).
+// Such an old write may be a retry of a write that took effect. Garbage collection may already have
+// removed the versions that are needed to detect that (K8).
 func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
 	late := max(l.lastTime, l.r.state.Clock).Millis() - ts.Millis()
 	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
 		ts > l.readWatermark && ts > l.lastTimestamp
 }
 
-// retryTimestamp queues a write for a new timestamp. New reads wait until the write is appended, so
-// that they cannot starve it by raising the read watermark again and again.
+// retryTimestamp queues a write to get a new timestamp. New reads wait until the write has been
+// appended. Otherwise reads with ever higher timestamps could keep making the write's new timestamp
+// too old, and starve the write.
 func (l *leaderState) retryTimestamp(p *Proposal) {
 	if !p.retryingTimestamp {
 		p.retryingTimestamp = true
@@ -232,8 +238,8 @@ func (a *appendedWrites) upTo(index uint64) bool {
 }
 
 // take removes and returns the proposal that was appended at the given log position, or nil if
-// there is none. It also rejects the proposals that precede that proposal in the list, because
-// other entries have replaced them in the log.
+// there is none. It also rejects the proposals that come before that position in the list. Those
+// can no longer commit, because other entries have replaced them in the log.
 func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Proposal {
 	for a.upTo(mark.Index) {
 		w := a.list[0]
@@ -247,10 +253,12 @@ func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Pro
 	return nil
 }
 
-// rejectOlderTerms rejects all writes that were appended before the given term. Call it after an
-// entry of that term has committed. Every future leader has that entry, and no entry of an earlier
-// term can follow it, so the older writes can never commit. The alternative, waiting for other
-// entries to commit at their indexes, would never end if the range got no more writes.
+// rejectOlderTerms rejects all waiting writes that were appended in a term before the given term.
+// Call it after an entry of the given term has committed. The older writes can then never commit:
+// every future leader has that entry, and no entry of an earlier term can follow it.
+//
+// Without this function, each write would wait until another entry commits at its log index. If the
+// range got no more writes, that would never happen.
 func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term
@@ -297,8 +305,9 @@ func (r *Replica) respond(now clock.Mono, a response) {
 		}
 		a.result.Rejection = f
 	case f.Kind == fault.Restamp:
-		// The rejected entry changed only the applied index, so the write can be retried as a new
-		// entry (K3). Copy it first, because the rejected entry may still be sent to followers.
+		// Applying the rejected entry changed nothing but the applied index, so the write can be
+		// retried as a new entry (K3). Copy the encoded command before it gets a new timestamp,
+		// because the rejected entry shares those bytes and may still be sent to followers.
 		a.p.Envelope = bytes.Clone(a.p.Envelope)
 		l.retryTimestamp(a.p)
 		return

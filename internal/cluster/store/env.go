@@ -38,8 +38,8 @@ func (e env) Samples(r base.RangeID, nodes []base.NodeID) {
 
 func (e env) SendSession(r base.RangeID, out dispatch.Batch) {
 	if back := e.store.sessions.Send(r, out); back != nil {
-		// If the mailbox is full, the gateway notices the gap in delivery numbers and requests the
-		// missing deliveries.
+		// Ignore the error. If the mailbox is full, the gateway later sees that some delivery
+		// numbers are missing, and requests those deliveries.
 		_ = e.store.Post(r, back)
 	}
 }

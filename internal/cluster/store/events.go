@@ -64,7 +64,7 @@ func readEvents(
 	if req.From >= req.To || !st.Descriptor.Span.Contains(req.Span()) {
 		return nil, fault.New(fault.WrongRange, "range %d does not own all of the requested partitions", r).OnRange(r)
 	}
-	if st.Locks > 0 { // a committed transaction may not have been resolved here yet
+	if st.Locks > 0 { // a lock may belong to a committed transaction whose events are not visible yet
 		if err := timeline.Intended(snapshot, []base.Span{req.Span()}, cmp.Or(req.At, base.MaxTimestamp)); err != nil {
 			return nil, err
 		}

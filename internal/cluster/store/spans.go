@@ -16,23 +16,23 @@ import (
 type spanTable struct {
 	mu     sync.RWMutex
 	ranges map[base.RangeID]*replica.Replica
-	// ordered holds the same replicas, sorted by start key. The order is stable, because only the
-	// end of a range's span can change.
+	// ordered holds the same replicas as the map ranges, sorted by start key. It never needs
+	// re-sorting, because a range's start key never changes.
 	ordered []*replica.Replica
 	claims  map[base.RangeID]claim
-	// replays holds, for each replica that is replaying its log after a restart, the index at which
-	// the replay ends.
+	// replays has an entry for each replica that is replaying its log after a restart. The value is
+	// the log index at which the replay ends.
 	replays map[base.RangeID]uint64
-	closed  bool // no further claims are accepted
+	closed  bool // if set, all further attempts to claim a range fail
 	changes ChangeSet
 }
 
 // claim reserves a range on this node.
 type claim struct {
 	spans []base.Span
-	// begins is set only for a range that a split has just created and whose replica is about to
-	// start. It is that range's descriptor. The range's worker already accepts mailbox items for
-	// the replica.
+	// begins is the descriptor of a range that a split has just created, and is set only while that
+	// range's replica is about to start. It is nil for all other claims. While it is set, the
+	// range's worker already accepts mailbox items for the replica.
 	begins *base.RangeDescriptor
 }
 
@@ -94,8 +94,8 @@ func (t *spanTable) claim(r base.RangeID, spans ...base.Span) error {
 	return t.claimFrom(r, r, spans...)
 }
 
-// claimFrom is like claim, but for a range r that a split is creating. The argument owner is the
-// range that is being split, and the spans may overlap its keys.
+// claimFrom is like claim, but for a new range r that a split is creating. The argument `owner` is
+// the range that is being split. Unlike with claim, the spans may overlap the keys of that range.
 func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -161,8 +161,9 @@ func (t *spanTable) add(rep *replica.Replica) {
 	t.changes.add(rep.Range(), false)
 }
 
-// replaying reports whether a replica is still replaying its log after a restart. If so, its span
-// may not yet reflect a split that it had applied before.
+// replaying reports whether a replica is still replaying its log after a restart. During the
+// replay, the replica's span may be out of date, because a split that it applied before the restart
+// may not have been replayed yet.
 func (t *spanTable) replaying(rep *replica.Replica) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

@@ -39,8 +39,9 @@ import (
 // Options configure a Store. Tick and ElectionTicks must be the same on every node of a
 // cluster.
 type Options struct {
-	Node          base.NodeID
-	Instance      base.InstanceID // the node's instance ID; replicas of other instances are rejected
+	Node base.NodeID
+	// identifies this incarnation of the node; replicas of other incarnations are rejected
+	Instance      base.InstanceID
 	Clock         clock.Clock
 	Steady        clock.Steady  // detects pauses of Clock, which invalidate leases
 	Tick          time.Duration // default 100 ms
@@ -53,10 +54,12 @@ type Options struct {
 	Oracle        oracle.Options
 	Dispatch      dispatch.Options
 	Machines      Machines
-	KeepEntries   uint64 // see replica.Options; 0 selects 4096, or fewer above 256 replicas per node
-	// Proposals is the memory pool for commands, from their arrival until their response. The Reads
-	// field below limits the memory of reads that are served for other nodes. For both fields, nil
-	// means no limit.
+	// applied entries kept for slow followers; 0 means 4096, or fewer if a node has over 256
+	// replicas
+	KeepEntries uint64
+	// Proposals is the memory pool for commands. A command uses it from its arrival until its
+	// response. The field Reads, below, is the corresponding limit for reads that this node serves
+	// for other nodes. For both fields, nil means no limit.
 	Proposals *admission.Pool
 	// Unsaved is the memory pool for entries that have not been written to the log store yet; see
 	// replica.Options. The system range is exempt.
@@ -71,8 +74,8 @@ type Options struct {
 	// Recover finishes a transaction whose coordinator is unresponsive. It must not block. Nil
 	// disables recovery.
 	Recover func(*base.Holder)
-	// Decide evaluates the guards of a range's due events. It must not block. Nil disables the
-	// evaluation.
+	// Decide evaluates the guards (delivery conditions on keys) of a range's due events. It must
+	// not block. If Decide is nil, guards are not evaluated.
 	Decide func(base.RangeID)
 	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
@@ -247,10 +250,10 @@ func (s *Store) Start() {
 	}
 }
 
-// Workers returns the workers, so that the simulator can run their iterations.
+// Workers returns the workers, so that the simulator can run their loops one iteration at a time.
 func (s *Store) Workers() []*scheduler.Worker { return s.workers }
 
-// Committer returns the committer, so that the simulator can run its commits.
+// Committer returns the committer, so that the simulator can drive it step by step.
 func (s *Store) Committer() *scheduler.Committer { return s.commits }
 
 // Cluster holds the cluster-wide settings that a node learns from the placement service.
@@ -282,7 +285,8 @@ func (s *Store) Disk() *Disk { return s.disk }
 // Sessions returns the delivery sessions of this node's gateways.
 func (s *Store) Sessions() *sessions.Sessions { return s.sessions }
 
-// Close stops the workers after their current iterations, and flushes the applied state to disk.
+// Close stops each worker at the end of the current iteration of its loop, and flushes the applied
+// state to disk.
 func (s *Store) Close() error {
 	if !s.spans.close() {
 		return nil
@@ -344,8 +348,8 @@ func (s *Store) Submit(r base.RangeID, item replica.Item) {
 	}
 }
 
-// Respond queues the response to one of a replica's own requests, even if the worker's mailbox is
-// full. If the replica no longer exists, the item is dropped.
+// Respond queues the response to a request that the replica itself sent. Unlike Post, it succeeds
+// even if the worker's mailbox is full. If the replica no longer exists, the item is dropped.
 func (s *Store) Respond(r base.RangeID, item replica.Item) { s.worker(r).Respond(r, item) }
 
 // Replica returns the published state of a range's local replica, or nil if there is none.
@@ -368,18 +372,20 @@ func (s *Store) Replicas() []*replica.Visible {
 	return list
 }
 
-// Size returns the size of a range on this node, possibly from a cached estimate. If the live bytes
-// are unknown and this node leads the range, Size starts counting them in the background.
+// Size returns the size of a range on this node, possibly from a cached estimate. If the size of
+// the range's live data is unknown and this node leads the range, Size starts a background scan to
+// measure it.
 func (s *Store) Size(r base.RangeID) replica.Size {
 	rep := s.spans.get(r)
 	if rep == nil {
 		return replica.Size{}
 	}
 	size := rep.Size(s.opts.Clock.Coarse())
-	// A range that is being restored would reject the result of the count.
+	// Do not count the live bytes of a range that is being restored, because the range would reject
+	// the result.
 	if v := rep.Visible(); v.Serving && !v.Counted && !v.Loading && v.Descriptor.Topic == 0 {
 		s.liveCounter.begin(s, r)
-		size.Until = 0 // check again soon: begin does nothing while another count runs
+		size.Until = 0 // make the caller ask again soon: begin does nothing if another range is being counted
 	}
 	return size
 }
@@ -415,9 +421,9 @@ func (s *Store) HandOver(attempt int) int {
 			n++
 		}
 	}
-	// Keep the leadership of the system range, and with it the placement service, while this node
-	// is still in a chain. After a move, the placement service would first wait for heartbeats from
-	// all nodes, which would delay this node's removal from its chains.
+	// The leader of the system range runs the placement service. Keep that leadership while this
+	// node is still in a chain. A new placement leader would first wait for heartbeats from all
+	// nodes, which would delay this node's removal from its chains.
 	keepPlacement := n > 0 && attempt < oraclePrepareAttempts
 	for _, v := range replicas {
 		if !elsewhere(v, s.opts.Node, base.RoleVoter) {
@@ -435,12 +441,13 @@ func (s *Store) HandOver(attempt int) int {
 	return n
 }
 
-// inChain reports whether a chain's writes pass through the node's replica although another replica
-// could serve without it. Two kinds of inactive replica also count:
+// inChain reports whether the node should leave a chain before it stops. That is the case if the
+// chain's writes pass through the node's replica, and another replica could serve the range without
+// it. Two kinds of inactive replica also count as part of the chain:
 //   - A replica that is still saving a new chain configuration.
-//   - A replica that has been fenced (asked to stop participating), until it sees the configuration
-//     that excludes it. If the placement service moves before writing that configuration, its new
-//     leader needs this node's heartbeat.
+//   - A replica that has been fenced (asked to stop participating), but has not yet seen the
+//     configuration that excludes it. The placement service may change leaders before it writes
+//     that configuration, and the new leader then needs a heartbeat from this node.
 func inChain(v *replica.Visible, node base.NodeID) bool {
 	own, _ := v.Descriptor.ReplicaOn(node)
 	return own.Role.Writes() && (!v.Fenced || v.Place.Role.Writes()) && elsewhere(v, node, base.RoleServing)

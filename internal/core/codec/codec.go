@@ -91,8 +91,8 @@ func (r *Reader) End(what string) error {
 	return &f
 }
 
-// Format reads the format version of a record, and fails unless the version equals the first
-// argument. The second argument describes the record in the error message, for example "a command".
+// Format reads the format version of a record, and fails unless that version is the expected one
+// (known). The string `what` names the record in the error message, for example "a command".
 func (r *Reader) Format(known byte, what string) {
 	if f := r.Byte(); r.err == nil && f != known {
 		r.b, r.err = nil, UnknownFormat(f, known, what)
@@ -185,9 +185,9 @@ func (r *Reader) Bytes() []byte {
 // Text reads a length-prefixed string.
 func (r *Reader) Text() string { return string(r.Bytes()) }
 
-// Count reads the number of elements of a list. The argument size is the minimum encoded size of an
-// element, in bytes. Count fails if the remaining input is too short for the list, so a corrupt
-// number cannot cause a huge allocation.
+// Count reads the length of a list. The argument size is the minimum encoded size of one element,
+// in bytes. Count fails if the remaining input is too short to hold that many elements. A corrupt
+// length therefore cannot cause a huge allocation.
 func (r *Reader) Count(size int) int {
 	n := r.Uvarint()
 	if n > uint64(len(r.b)/size) {

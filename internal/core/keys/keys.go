@@ -43,17 +43,19 @@ const (
 	FamilyRetry  Family = 0x26 // events awaiting redelivery; the key suffix is group ID and event position
 	FamilyDead   Family = 0x27 // dead-letter queues; the key suffix is group ID and entry number
 	FamilyIntent Family = 0x29 // event operations that transactions have prewritten, and their locks
-	FamilyTimer  Family = 0x2a // † timers
-	// FamilyRequest records publish requests, to deduplicate their retries. The key suffix consists
-	// of the request's time in minutes, the request ID, the request's first event and its number of
-	// events.
+	FamilyTimer  Family = 0x2a // † reserved for timers
+	// FamilyRequest records publish requests, to deduplicate their retries. The key suffix has four
+	// parts: the request's time in minutes, the request ID, the first event that the record covers,
+	// and the number of events.
 	FamilyRequest Family = 0x2b
-	// FamilyCountCheckpoint holds count checkpoints. Each stores the number of a partition's events
-	// up to some position, and the key suffix is that position. Only positions that are already due
-	// by the range clock get a checkpoint.
+	// FamilyCountCheckpoint holds checkpoints for counting events. A checkpoint stores how many
+	// events a partition has up to a certain position. The key suffix is that position. A position
+	// gets a checkpoint only after the range clock (the range's replicated current time) has
+	// reached its due time.
 	FamilyCountCheckpoint Family = 0x2c
 	FamilyKeyIndex        Family = 0x2d // index of events by ordering key and sequence, if the topic enables it
-	FamilyGuard           Family = 0x2e // events with a guard that is not evaluated yet; the key suffix is the position
+	// events whose guard (delivery condition) is not evaluated yet; the key suffix is the position
+	FamilyGuard Family = 0x2e
 )
 
 // SpanFamilies lists, in key order, the key families whose keys contain a logical key. A range owns
@@ -89,7 +91,7 @@ func AppendOrdered(b []byte, n uint64) []byte {
 	return append(b, buf[i:]...)
 }
 
-// DecodeOrdered decodes a number from AppendOrdered and returns the rest of b.
+// DecodeOrdered decodes a number that AppendOrdered encoded, and returns the rest of b.
 func DecodeOrdered(b []byte) (n uint64, rest []byte, err error) {
 	if len(b) == 0 || b[0] > 8 || len(b) < 1+int(b[0]) {
 		return 0, nil, fmt.Errorf("order-preserving number %x is truncated or has an invalid length byte", b)
@@ -160,7 +162,7 @@ func AppendPartition(b []byte, p base.PartitionID) []byte {
 	return AppendOrdered(AppendOrdered(append(b, tagTopic), uint64(p.Topic)), uint64(p.Partition))
 }
 
-// DecodePartition decodes a logical key from Partition.
+// DecodePartition is the inverse of Partition: it decodes the logical key of a partition.
 func DecodePartition(logical []byte) (base.PartitionID, error) {
 	if len(logical) == 0 || logical[0] != tagTopic {
 		return base.PartitionID{}, fmt.Errorf("logical key %x is not the key of a topic partition", logical)
@@ -249,9 +251,9 @@ func OfOneKey(lower, upper []byte) bool {
 	return n > 0 && len(upper) == n && bytes.Equal(lower[:n-1], upper[:n-1]) && upper[n-1] == lower[n-1]+1
 }
 
-// Sequence identifies groups of keys that are mostly written in ascending order. The events of one
-// partition are such a group. Sequence returns the length of the prefix that k shares with the rest
-// of its group, or 0 if k is in no group.
+// Sequence identifies series of keys that are mostly written in ascending order, such as the events
+// of one partition. It returns the length of the prefix that k shares with all other keys of its
+// series, or 0 if k belongs to no series.
 func Sequence(k []byte) int {
 	if len(k) == 0 || Family(k[0]) != FamilyTimeline {
 		return 0
@@ -323,7 +325,7 @@ func AppendPosition(b []byte, p base.Position) []byte {
 	return binary.BigEndian.AppendUint64(b, p.Seq)
 }
 
-// DecodePosition decodes a position from AppendPosition and returns the rest of b.
+// DecodePosition decodes a position that AppendPosition encoded, and returns the rest of b.
 func DecodePosition(b []byte) (base.Position, []byte, error) {
 	if len(b) < 16 {
 		return base.Position{}, nil, fmt.Errorf(

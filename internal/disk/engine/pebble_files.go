@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	unlimitedFiles = 1 << 20 // stands for no limit on open files
+	unlimitedFiles = 1 << 20 // the value to use if the process has no limit on open files
 	maxOpenTables  = 1024    // SSTables that an engine keeps open, if the process's limit allows
 	otherOpenFiles = 50      // allowance for logs, manifests and files that are being written
 )

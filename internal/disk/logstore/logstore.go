@@ -44,8 +44,8 @@ func Open(e engine.KV) (*Store, error) {
 	return s, err
 }
 
-// Log returns the handle of a range's log. There is one handle for each range. The log may be
-// empty.
+// Log returns the Log object of a range. Calls for the same range return the same object. The log
+// may be empty.
 func (s *Store) Log(r base.RangeID) *Log {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -66,8 +66,8 @@ func (s *Store) Has(r base.RangeID) bool {
 	return l != nil && l.published.exists
 }
 
-// release drops the handle of a deleted log, so that the store does not accumulate a handle for
-// every range that it has ever held.
+// release forgets the Log object of a deleted log. Otherwise the store would keep one such object
+// for every range that it has ever held.
 func (s *Store) release(l *Log) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -43,7 +43,7 @@ func newMetrics(r *prometheus.Registry) *metrics {
 	}
 	for _, d := range table {
 		switch {
-		case d.desc != nil: // read at scrape time by state.Collect
+		case d.desc != nil: // nothing to register: state.Collect reads this metric at scrape time
 		case d.kind == counter:
 			m.counters[d] = prometheus.NewCounterVec(prometheus.CounterOpts{Name: d.name, Help: d.help}, d.labels)
 			r.MustRegister(m.counters[d])

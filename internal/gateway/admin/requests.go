@@ -55,7 +55,7 @@ func cancelLabel(a almanacv1.EventAnswer) string {
 
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	if !info.IsClientStream && !info.IsServerStream {
-		return handle(srv, ss) // a unary method registered as a stream; Unary counts it
+		return handle(srv, ss) // a unary method that is registered as a stream; s.Unary counts its calls
 	}
 	service, method := split(info.FullMethod)
 	open := s.metrics.gauges[streamsOpen].WithLabelValues(service, method)

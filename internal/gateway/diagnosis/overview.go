@@ -33,9 +33,10 @@ const (
 	MaxOverviewProblems = 200
 	// maxConcurrentQueries limits how many consumer groups are queried in parallel.
 	maxConcurrentQueries = 8
-	// These factors bound the share of time that a large cluster spends on monitoring. An overview
-	// is cached for surveyTTLFactor times the duration of the cluster inspection. Event counts are
-	// cached for countsTTLFactor times the duration of the counting.
+	// These factors limit how much time a large cluster spends on monitoring: the longer a result
+	// takes to compute, the longer it is cached. If inspecting the cluster took time T, the
+	// overview is cached for surveyTTLFactor × T. In the same way, countsTTLFactor applies to event
+	// counts.
 	surveyTTLFactor = 4
 	countsTTLFactor = 30
 	// defaultCountsWait is how long an overview waits for event counts. Counts that take longer
@@ -51,8 +52,8 @@ type overviewCache struct {
 	last  *almanacv1.OverviewResponse
 	until time.Time // when the cached overview expires
 
-	// stats has the latest statistics of each node. If a node goes down, the charts can thus still
-	// show its past activity.
+	// stats has the latest statistics of each node. They are kept so that the charts can still show
+	// a node's past activity after the node goes down.
 	stats  map[base.NodeID]*wire.Stats
 	counts counts
 	// nextCounts receives the new event counts when background counting finishes. It is nil if no
@@ -71,7 +72,7 @@ type counts struct {
 type topicCounts struct {
 	all          timeline.Step   // all pending events
 	hours        [24]uint64      // pending events per hour, starting with the current hour
-	due, pending []timeline.Step // events per minute in the past hour and in the next hour
+	due, pending []timeline.Step // event counts per minute: due covers the past hour, and pending the next hour
 	nextMS       int64           // due time of the next event; 0 if there is none
 	failed       error           // why counting failed; the other fields are then incomplete
 }
@@ -266,8 +267,8 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 			})
 		}
 	}
-	// Only the groups that lag the most are checked. Stalled groups stay at the top of that list,
-	// so they can push other stalled groups off it. Report how many groups with a backlog were not
+	// Only the groups that lag the most were checked. The same stalled groups can fill that list
+	// permanently, and so hide other stalled groups. Report how many groups with a backlog were not
 	// checked.
 	unchecked := -len(state.groups)
 	for _, b := range state.lags {

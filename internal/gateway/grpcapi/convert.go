@@ -28,9 +28,9 @@ func (s *keyResolver) resolve(ctx context.Context, name string) (space, error) {
 	return space{s, id}, err
 }
 
-// resolveAt is like resolve, but checks that the name already referred to the same keyspace at the
-// snapshot revision. If not, resolveAt fails with a conflict. This happens, for example, if the
-// keyspace was deleted and recreated. A snapshot of 0 disables the check.
+// resolveAt is like resolve, but also checks that the name referred to the same keyspace at the
+// revision `snapshot`. If it did not, for example because the keyspace was deleted and recreated
+// since then, resolveAt fails with a conflict. A snapshot of 0 disables the check.
 func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {
@@ -40,8 +40,9 @@ func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint6
 	return space{s, id}, err
 }
 
-// snapshotOf returns the revision at which a read's keyspace must already have existed. It returns
-// 0, which disables that check, unless the request sets same_keyspace.
+// snapshotOf returns the revision to pass to resolveAt, which checks that the keyspace already
+// existed at that revision. If the request does not set same_keyspace, snapshotOf returns 0, which
+// disables the check.
 func snapshotOf(r interface {
 	GetRevision() uint64
 	GetSameKeyspace() bool

@@ -65,8 +65,8 @@ func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 }
 
 // storedEvents converts events and their guards (conditions on keys) to API messages. A guard
-// reveals keys and values. The caller therefore receives an empty guard unless it may read all of
-// the guard's keys.
+// contains keys and values, which may be confidential. If the client lacks permission to read any
+// of those keys, it receives an empty guard instead.
 func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
 	list, names := make([]*almanacv1.StoredEvent, len(found)), make(map[base.KeyspaceID]string)
 	for i := range found {
@@ -86,8 +86,9 @@ func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Liste
 		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
 		denied := func(need rbac.Grant) bool { return !s.authorizer.May(ctx, need) }
 		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
-			// Subtract the guard from the event's size, which would otherwise reveal the length of
-			// the guard's values.
+			// The client may not see this event's guard. Subtract the guard's length from the
+			// event's size, because the size would otherwise reveal the length of the guard's
+			// values.
 			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf)))
 			continue
 		}
@@ -109,10 +110,10 @@ func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 	return needs
 }
 
-// authorizeMove checks that the caller may reschedule an event that has a guard (a condition on
-// keys). Rescheduling determines when the guard is evaluated, so the caller must be permitted to
-// read the guard's keys, as a publisher must. The method argument is the gRPC method to record in
-// the audit log.
+// authorizeMove checks that the client may reschedule an event that has a guard (a condition on
+// keys). By rescheduling the event, the client chooses when the guard is evaluated. Like a
+// publisher, it therefore needs permission to read the guard's keys. The argument `method` is the
+// gRPC method to record in the audit log.
 func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
 	if s.authorizer.Open() {
 		return nil
@@ -131,8 +132,8 @@ func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string
 	}
 	err = s.authorizer.Authorize(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
 	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
-		// Replace the original error. It names the missing grant, and would thus reveal one of the
-		// guard's keys.
+		// Do not return the original error. It names the missing permission, and would thus reveal
+		// a key that the event's guard reads.
 		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").
 			WithRemedy("ask an administrator for that permission, or publish a replacement for the event")
 	}

@@ -56,9 +56,9 @@ type kvStream struct {
 	mu       sync.Mutex
 	changed  sync.Cond // signalled when k.calls or k.bytes decreases, or k.err or k.ending is set
 	replies  []reply   // replies waiting to be sent
-	oracleMS int64     // oracle time to send in the next frame; 0 if there is none
+	oracleMS int64     // the timestamp oracle's time, to be sent in the next frame; 0 if there is none
 	sending  bool
-	holding  bool  // the reader is holding back replies and will send them itself
+	holding  bool  // the reader goroutine is collecting replies for one frame, and will send them itself
 	calls    int   // number of calls in flight
 	bytes    int   // total size of the calls in flight and their replies
 	idle     int   // number of idle workers
@@ -90,7 +90,7 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	k.changed.L = &k.mu
 	stop := context.AfterFunc(stream.Context(), func() { k.fail(stream.Context().Err()) })
 	defer stop()
-	timer := time.NewTimer(k.sendOracleTime()) // the first frame carries the oracle time
+	timer := time.NewTimer(k.sendOracleTime()) // send the timestamp oracle's time in the first frame
 	defer timer.Stop()
 	read := make(chan error, 1)
 	go func() {
@@ -118,7 +118,7 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 // generate request IDs. It returns the delay until the next update.
 func (k *kvStream) sendOracleTime() time.Duration {
 	now := k.kv.oracle.OracleTime()
-	if now == 0 { // the node has just started, or the system range has no leader
+	if now == 0 { // the time is unknown: the node has just started, or the system range has no leader
 		return 50 * time.Millisecond
 	}
 	k.mu.Lock()
@@ -335,8 +335,8 @@ func (k *kvStream) sendLater() {
 }
 
 // send sends the queued replies. It stops when the queue is empty, or when the reader goroutine
-// starts to hold replies back. The caller must hold mu, and must be the goroutine that set
-// k.sending.
+// sets k.holding to collect replies for one frame. The caller must hold mu, and must be the
+// goroutine that set k.sending.
 func (k *kvStream) send() {
 	k.mu.Unlock()
 	runtime.Gosched() // yield, so that calls that are about to finish can join this frame
@@ -347,7 +347,8 @@ func (k *kvStream) send() {
 	k.sending = false
 }
 
-// hasPending reports whether there are replies or an oracle time to send. The caller must hold mu.
+// hasPending reports whether there is anything to send: replies, or an update of the timestamp
+// oracle's time. The caller must hold mu.
 func (k *kvStream) hasPending() bool { return len(k.replies) > 0 || k.oracleMS != 0 }
 
 // sendFrame sends one frame of replies. The caller must hold mu, which is released during the send.
@@ -504,7 +505,7 @@ func (s *kvServer) authorizeCall(ctx context.Context, call *almanacv1.StreamCall
 	return fault.New(fault.Invalid, "the call is empty or has a request type that this server version does not support")
 }
 
-// callBytes is the approximate memory use of a worker, in bytes.
+// callBytes is the approximate memory that a worker goroutine uses to execute a call, in bytes.
 const callBytes = 8 << 10
 
 // callWeight is the approximate memory overhead of a call beyond its contents, in bytes.

@@ -19,7 +19,7 @@ const (
 	chunkBytes = 64 << 10
 )
 
-// byteOrderMark starts the UTF-8 files of some Windows editors.
+// byteOrderMark is the prefix that some Windows editors write at the start of a UTF-8 file.
 var byteOrderMark = []byte("\ufeff")
 
 // body reads an HTTP body that contains an encoded request message. The body may be larger than the
@@ -42,7 +42,8 @@ func (x *exchange) content(kind string, limit int) ([]byte, error) {
 
 // bodyUpTo reads an HTTP body up to the given size limit, and reserves memory as the data arrives.
 // If the body exceeds the limit, bodyUpTo still reads and discards up to maxBody bytes before it
-// fails. Many clients would miss an error response that arrives while they are still sending.
+// fails. It does so because many clients miss an error response that arrives while they are still
+// sending.
 func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
 	size := x.r.ContentLength // -1 if unknown
 	if size > maxBody {

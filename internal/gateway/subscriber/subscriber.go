@@ -29,7 +29,7 @@ type Events interface {
 // Options are the dependencies and limits that all streams of a node share.
 type Options struct {
 	Events Events
-	// Message converts an error for use inside a response.
+	// Message converts an error to the protobuf message that represents it inside a response.
 	Message func(error) *almanacv1.Error
 	// Stopping is cancelled when the node shuts down. Streams then end with the error
 	// context.Cause(Stopping).
@@ -75,8 +75,9 @@ type Subscription interface {
 	Next(ctx context.Context) ([]wire.Delivery, error)
 	// Pause reports whether a partition has stopped delivering new events to the group, and why.
 	Pause() wire.Pause
-	// Taken reports that the client library has passed n more deliveries to the application, in the
-	// order in which Next returned them. The ack deadlines of those deliveries start at this call.
+	// Taken reports that the client library has passed n more deliveries to the application. These
+	// are the next n deliveries in the order in which Next returned them. Their ack deadlines start
+	// now.
 	Taken(n int)
 	// AssumeTaken declares that the client does not report when it passes deliveries to the
 	// application. The ack deadline of a delivery then starts as soon as Next returns the delivery.
@@ -103,14 +104,14 @@ type subscriber struct {
 	ended   bool // the handler is about to return; guarded by the mutex c.sending
 
 	mu           sync.Mutex
-	surplus      uint64 // credits from the client that are held back because of MaxCredits
+	surplus      uint64 // credits from the client that exceed MaxCredits and are kept for later
 	granted      int    // unused credits that have been forwarded to the subscription
 	reportsTaken bool   // the client reports when it passes deliveries to the application
 	sent         uint64 // number of deliveries sent
 	taken        uint64 // number of deliveries that the client has passed to the application
 	// skips tracks the deliveries that were not sent because they were too large for the client.
-	// Each entry is the number of deliveries that were sent before the skipped delivery. An entry
-	// is removed when advanceTaken reports the skipped delivery to Subscription.Taken.
+	// For each of them, it holds the value of c.sent at the time of the skip. advanceTaken removes
+	// the entry when it reports the skipped delivery to Subscription.Taken.
 	skips []uint64
 }
 
@@ -223,9 +224,10 @@ func (c *subscriber) consumeCredits(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sent += uint64(n)
-	// The subscription tracks each delivery until Subscription.Taken is called for it. If the
-	// client does not report its progress, that memory would grow without bound. So treat all but
-	// the last MaxCredits deliveries as passed to the application.
+	// The subscription keeps state for each delivery until Subscription.Taken reports that the
+	// application has it. If the client never sends such reports, this state would grow without
+	// bound. For such a client, assume that the application has received all but the last
+	// MaxCredits deliveries.
 	if known := uint64(c.MaxCredits); !c.reportsTaken && c.sent > known {
 		c.advanceTaken(c.sent - known)
 	}
@@ -244,8 +246,9 @@ func (c *subscriber) reportTaken(n uint64) {
 }
 
 // advanceTaken raises the count of deliveries that have reached the client's application, and
-// reports the increase to the subscription. A delivery that was skipped as too large is reported as
-// soon as all earlier deliveries have been reported. The caller must hold mu.
+// reports the increase to the subscription. Deliveries that were too large for the client are never
+// sent, but the subscription counts them too. advanceTaken reports each of those as soon as all
+// deliveries before it have been reported. The caller must hold mu.
 func (c *subscriber) advanceTaken(taken uint64) {
 	more := 0
 	if taken > c.taken {

@@ -89,8 +89,8 @@ func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
 
-// Limited returns a flag that the gateway sets when this client has ended a stream because a
-// message was too large for the client.
+// Limited returns a flag that records that this client cannot receive large messages. The gateway
+// sets the flag when the client ends a stream because a message was too large.
 func (r *remote) Limited() *atomic.Bool { return &r.limited }
 
 // Cut implements admission.Cutter.

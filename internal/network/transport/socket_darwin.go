@@ -12,6 +12,7 @@ func breakStalled(fd uintptr, after time.Duration) {
 	_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_RXT_CONNDROPTIME, int(after.Seconds()))
 }
 
-// busy always returns false. On macOS, the timeout that breakStalled sets does not apply to a peer
-// with a zero receive window, so there is no need to detect such a peer.
+// busy always returns false on macOS. Its purpose is to detect a live peer with a zero receive
+// window, so that the timeout of breakStalled does not disconnect that peer. On macOS, the timeout
+// never applies to such a peer.
 func busy(uintptr) bool { return false }

@@ -123,7 +123,7 @@ func (x *ClockSampleReply) Decode(b []byte) error {
 // ReplicaCreate asks a node to create a replica of a range.
 type ReplicaCreate struct {
 	Descriptor base.RangeDescriptor
-	Campaign   bool // start an election immediately, even if another replica is listed first
+	Campaign   bool // start an election immediately, even if this is not the first replica in Descriptor
 	// AsOf is a timestamp at which the catalogue contained the range.
 	AsOf base.Timestamp
 }

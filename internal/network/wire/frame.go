@@ -22,8 +22,8 @@ const frameHeader = 5
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// MaxBody is the maximum length of a reply body that is sent in parts. It equals gRPC's size limit
-// for a message to a client.
+// MaxBody is the maximum total length of a reply body that is split over several messages. It
+// equals gRPC's size limit for a message to a client.
 const MaxBody = math.MaxInt32
 
 // The first byte of a message is one of these tags. They are sent on the wire; never renumber them.

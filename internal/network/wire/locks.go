@@ -82,8 +82,9 @@ func (x *Locks) Decode(b []byte) error {
 }
 
 // PartsRequest asks a node for the state of transaction parts in the ranges that it leads. A part
-// is the set of writes that a transaction prewrites in one range. The request is read-only. It uses
-// the type Probe only to identify the parts, and does not go through the ranges' logs.
+// is the set of writes that a transaction prewrites in one range. Each twophase.Probe here only
+// identifies a part and is not executed. The request is read-only, and does not go through the
+// ranges' logs.
 type PartsRequest struct{ Parts []twophase.Probe }
 
 // Append implements Body.
@@ -105,9 +106,9 @@ func (x *PartsRequest) Decode(b []byte) error {
 // Parts is the response to a PartsRequest. It has one entry for each requested part.
 type Parts struct{ List []Part }
 
-// Part is the state that a range has recorded for its part of a transaction.
+// Part is one range's record of a transaction's writes in that range.
 type Part struct {
-	Range base.RangeID   // 0 if the node does not lead the range that contains the part's lowest key
+	Range base.RangeID   // the range that contains the part's lowest key; 0 if this node does not lead it
 	State twophase.State // 0 if the range has no record of the part
 	Parts []twophase.Part
 }

@@ -30,8 +30,8 @@ type Owner struct {
 	Topic    *catalogue.Topic
 	Groups   []catalogue.Group // the consumer groups of the topic
 	Made     base.Timestamp    // when the keyspace's catalogue record was created
-	// Former lists the IDs of deleted keyspaces that this keyspace has replaced. Event guards that
-	// use one of these IDs refer to this keyspace.
+	// Former lists the IDs of deleted keyspaces that this keyspace has replaced. An event guard (a
+	// delivery condition on keys) that contains one of these IDs reads this keyspace.
 	Former []base.KeyspaceID
 }
 
@@ -116,11 +116,12 @@ type Target struct {
 	ID      uint64 // ID of the new keyspace or topic
 	Restore command.Restore
 	Parts   []Part // the ranges in the backup, in key order; not set in calls of Backups.Load
-	// Keyspaces maps keyspace IDs in the backup to keyspace IDs in this cluster. A topic's restore
-	// uses it to rewrite event guards, which refer to keyspaces by ID.
+	// Keyspaces maps keyspace IDs in the backup to keyspace IDs in this cluster. The restore of a
+	// topic uses it to rewrite event guards (delivery conditions on keys), which refer to keyspaces
+	// by ID.
 	Keyspaces map[uint64]uint64
-	// HasGroups is set if Owner.Groups lists all consumer groups of the topic. Older clients do not
-	// send the groups when they load records.
+	// HasGroups is set if Owner.Groups lists all consumer groups of the topic. It is false for
+	// older clients, which omit that list when they send the backup's records.
 	HasGroups bool
 	// SameCluster is set if the backup was taken from this cluster, so its IDs are valid here.
 	SameCluster bool
@@ -128,10 +129,11 @@ type Target struct {
 	// Complete is set by Backups.Check if an earlier restore has already finished this target.
 	Complete bool
 	// ErasesUntil is nonzero if the restore will erase the history of an existing keyspace.
-	// Backups.Check sets it to the timestamp of the keyspace's last write.
+	// Backups.Check then sets it to the timestamp of that keyspace's last write.
 	ErasesUntil base.Timestamp
-	// GuardsCanWait reports whether all nodes support event guards that refer to a keyspace by name
-	// instead of by ID. Backups.Check sets it.
+	// GuardsCanWait reports whether all nodes support event guards (delivery conditions on keys)
+	// that refer to a keyspace by name instead of by ID. Such a guard waits until its keyspace
+	// exists. Backups.Check sets this field.
 	GuardsCanWait bool
 
 	placement wire.Place // the placement policy that the target is created with
@@ -154,15 +156,17 @@ func (t *Target) origin() catalogue.Origin {
 // Part describes one range in the backup. It holds the range's start, and the periods for which the
 // range has no MVCC history.
 type Part struct {
-	Start       []byte         // the first key, if the owner is a keyspace
-	From        base.Partition // the first partition, if the owner is a topic
+	Start       []byte         // the range's first key, if the range belongs to a keyspace
+	From        base.Partition // the range's first partition, if the range belongs to a topic
 	GCThreshold base.Timestamp
 	Gaps        command.Gaps
 }
 
 // missingHistory returns the periods for which at least one range in the backup has no MVCC
-// history. No restored range may serve reads in those periods. gcThreshold is the highest GC
-// threshold of the ranges. gaps lists the intervals that earlier restores left without history.
+// history. After the restore, no range of the target may serve reads at a timestamp in those
+// periods. The result gcThreshold is the highest GC threshold of the ranges. The result gaps lists
+// the intervals whose history is missing because the data was itself restored from an earlier
+// backup.
 func (t *Target) missingHistory() (gcThreshold base.Timestamp, gaps command.Gaps) {
 	for i := range t.Parts {
 		gcThreshold = max(gcThreshold, t.Parts[i].GCThreshold)
@@ -190,8 +194,9 @@ func (t *Target) checkTime() error {
 		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which was taken at revision %d",
 			until, t.Restore.Backup).
 			WithRemedy("use a later backup, or an earlier time")
-	// An earlier restore leaves gaps in a keyspace's history. Skip this check for a keyspace with
-	// gaps, because its restored history can be older than its catalogue record.
+	// The keyspace did not exist before its catalogue record was created. The exception is a
+	// keyspace that was itself restored from a backup: its history can be older than its record. A
+	// restore leaves gaps in the history, so gaps identify that exception.
 	case until < t.Owner.Made && len(gaps) == 0:
 		return fault.New(fault.NotFound, "keyspace %q did not exist at revision %d: it was created at revision %d",
 			t.Owner.Keyspace.Name, until, t.Owner.Made).
@@ -222,16 +227,17 @@ func (t *Target) interimName() string {
 	return name + catalogue.InterimSuffix
 }
 
-// Check returns an error if the target cannot be restored. With the parameter `resumes` set, a
-// target that an earlier restore has already finished is not an error. Check then sets t.Complete
-// and t.ID.
+// Check returns an error if the target cannot be restored. If `resumes` is true, Check also accepts
+// a target that an earlier restore has already finished. For such a target, it sets t.Complete and
+// t.ID.
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	if err := t.checkTime(); err != nil {
 		return err
 	}
 	now, err := b.opts.Router.FreshTimestamp(ctx)
-	// The range clocks in a backup can be slightly ahead of the backup timestamp. If the backup was
-	// taken only moments ago, wait until the timestamp oracle has passed those clocks.
+	// Each range in the backup stores its own current time, the range clock. That time can be
+	// slightly ahead of the backup's timestamp. If the backup was taken only moments ago, wait
+	// until the timestamp oracle has passed the time of every range clock.
 	if early := t.Restore.Backup.Millis() + maxClockLeadMS - now.Millis(); err == nil && early >= 0 &&
 		early <= maxClockLeadMS {
 		select {
@@ -262,8 +268,9 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 }
 
 // checkName returns an error if an existing keyspace or topic already has the target's name. There
-// are two exceptions. The default keyspace may be overwritten if it is empty. A resumed restore may
-// also continue with the unmodified data that it restored earlier.
+// are two exceptions. The default keyspace may be overwritten if it is empty. Also, a resumed
+// restore may reuse a keyspace or topic that it restored earlier, provided that the data has not
+// been modified since.
 func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error {
 	o, err := b.find(ctx, &t.Owner, t.Name)
 	if o == nil {
@@ -311,8 +318,8 @@ func isDefault(k *catalogue.Keyspace, name string) bool {
 	return k != nil && k.ID == base.DefaultKeyspace && name == k.Name
 }
 
-// maxClockLeadMS is a generous bound on how far range clocks can be ahead of the oracle, in
-// milliseconds (E2).
+// maxClockLeadMS is a generous bound on how far a range clock (a range's replicated current time)
+// can be ahead of the timestamp oracle, in milliseconds (E2).
 const maxClockLeadMS = 100
 
 func (t *Target) span() base.Span {
@@ -323,8 +330,8 @@ func (t *Target) span() base.Span {
 }
 
 // load proposes the Load command l to each range that overlaps span. Each range receives only its
-// own part of the span. If l.Opens is set, the parameter `at` is the timestamp at which the ranges
-// become available.
+// own part of the span. If l.Opens is set, the command ends the restore, and the ranges start to
+// serve requests at the timestamp `at`.
 func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.Timestamp, l *command.Load) error {
 	h := command.Header{Kind: command.KindLoad, Time: at}
 	return b.opts.Router.ProposeEach(ctx, span, h, true, func(part base.Span) any {
@@ -423,15 +430,16 @@ func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err
 // keepsGroup reports whether to restore a record of the given consumer group. An ID of 0 means that
 // the record belongs to no group, so it is always restored.
 //
-// Records of deleted groups are dropped, for two reasons. This cluster may assign a deleted group's
-// ID to a new group. Also, the cursor of a partly deleted group would block retention permanently.
+// Records of deleted groups are not restored, for two reasons. First, this cluster may assign the
+// same ID to a new group. Second, a group whose deletion was in progress may still have a cursor.
+// That cursor would never advance, and would block retention permanently.
 func (t *Target) keepsGroup(id base.GroupID, tombstone bool) bool {
 	listed := func(g catalogue.Group) bool { return g.ID == id }
 	return id == 0 || !tombstone && (!t.HasGroups || slices.ContainsFunc(t.Owner.Groups, listed))
 }
 
-// keyspaceFor translates a keyspace ID in an event guard. Given the keyspace's ID in the backup, it
-// returns the ID in this cluster, or 0 if the keyspace was deleted.
+// keyspaceFor translates a keyspace ID in an event guard (a delivery condition on keys). Given the
+// keyspace's ID in the backup, it returns the ID in this cluster, or 0 if the keyspace was deleted.
 func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 	id, mapped := t.Keyspaces[uint64(old)]
 	if !mapped && (t.SameCluster || catalogue.IsNameRef(old)) {
@@ -456,8 +464,8 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 }
 
 // openRanges lets the ranges of a target serve requests. It first stores the current timestamp in
-// the catalogue. If openRanges is interrupted, a later restore uses that timestamp to distinguish
-// client writes from restored data.
+// the catalogue. If the restore is interrupted after that, clients may already be writing to some
+// ranges. A later restore uses the stored timestamp to distinguish their writes from restored data.
 func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 	if t.Restore.Name == 0 { // CreateTarget found that an earlier restore had finished this target
 		return nil
@@ -474,8 +482,8 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 }
 
 // restored returns the request that asks the placement service to give the target its final name.
-// Consumer groups are restored in the paused state. Otherwise they would immediately receive events
-// that they had already acked after the backup was taken.
+// The request restores consumer groups in the paused state. A running group would immediately
+// receive events again that its members acked between the backup and the restore.
 func (t *Target) restored() wire.Restored {
 	r := wire.Restored{Name: t.Name}
 	if t.Owner.Topic == nil {

@@ -16,10 +16,10 @@ import (
 // restoreCursors creates a group's cursor in each partition that lacks one. The group's catalogue
 // record must be Ready.
 //
-// This repairs a bug in the release with data format 9. When that release converted a directory of
-// format 1, it lost the cursors in empty partitions. Any event in such a partition is newer than
-// the group. The new cursor therefore starts at the earliest event, regardless of the group's start
-// rule.
+// This repairs a bug in the release with data format 9. When that release converted a data
+// directory from format 1, it lost the cursors of partitions that were empty. Any event that is now
+// in such a partition was published after the group was created, so the group must receive it. The
+// new cursor therefore starts at the earliest event, regardless of the group's start rule.
 func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
 	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
@@ -54,7 +54,8 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Minute) {
 		topics, err := g.Topics(ctx)
 		for i := range topics {
-			if topics[i].Limits.DedupWindowMS == base.WhilePending { // identifies topics converted from format 1
+			// this value marks the topics that were converted from data format 1
+			if topics[i].Limits.DedupWindowMS == base.WhilePending {
 				err = errors.Join(err, g.protectFromRetention(ctx, &topics[i]))
 			}
 		}
@@ -64,9 +65,10 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	}
 }
 
-// hasDeletedID reports whether a new group has the same ID as a deleted group, whose tombstone then
-// prevents the new group from getting a cursor. IDs can collide because release 2026-12-25 restored
-// group tombstones from the backups of other clusters.
+// hasDeletedID reports whether a new group has the same ID as a deleted group. In that case, the
+// deleted group's tombstone prevents the new group from getting a cursor. Such a collision can
+// happen after release 2026-12-25 has restored a backup from another cluster, because that release
+// also restored the other cluster's group tombstones.
 func (g *Gateway) hasDeletedID(ctx context.Context, t *catalogue.Topic, group catalogue.Group) bool {
 	reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: t.ID, From: 0, To: 1, Status: group.ID})
 	if err != nil || len(reply.Status) > 0 {

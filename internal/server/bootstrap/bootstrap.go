@@ -102,16 +102,18 @@ func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, 
 	if err != nil {
 		return nil, err
 	}
-	// Offer membership to the other founders even if an earlier call chose the cluster ID. A
-	// majority may not have accepted the earlier offers.
+	// Offer membership to the other founding nodes, even if an earlier call of init has already
+	// chosen the cluster ID. That earlier call may have failed before a majority of the nodes
+	// accepted its offer.
 	return f.offerAll(ctx, id)
 }
 
 // decide chooses the cluster ID and the node IDs, and persists them before any other node is
 // offered membership. If this node already has an identity, decide returns that identity.
 //
-// A founding node that does not respond is recorded without an instance ID, and never creates its
-// initial replicas. When that node registers later, it gets new replicas instead.
+// A founding node that does not respond is recorded without an instance ID (the ID of its data
+// directory's contents). Such a node never creates its initial replicas. When it registers later,
+// it gets new replicas instead.
 func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
@@ -250,10 +252,10 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 	return &struct{}{}, f.self.join(req)
 }
 
-// register assigns an ID to a joining node, normally by calling the placement service. A founding
-// node that missed its membership offer is a special case, and gets its original ID directly. The
-// placement service may be unavailable without that node, because the system range may need the
-// node for a quorum.
+// register assigns an ID to a joining node, normally by calling the placement service. The
+// exception is a founding node that missed its membership offer: register gives that node its
+// original ID without such a call. The placement service runs on the system range, which may lack a
+// quorum until that node has joined.
 func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membership, error) {
 	id := f.self.Identity()
 	if id == nil {

@@ -18,8 +18,8 @@ import (
 type Identity struct {
 	Node      base.NodeID
 	Instance  base.InstanceID
-	Directory uint64 // counts the instances that the node has had; see base.Incarnation
-	Starts    uint64 // number of process starts of this instance; 0 until its stores are created
+	Directory uint64 // how many instance IDs the node has had; see base.Incarnation
+	Starts    uint64 // how often the process has started with this instance ID; 0 until the stores are created
 	Bootstrap catalogue.Bootstrap
 	// Founded is set once the node has created its initial replicas. From then on, only the
 	// catalogue determines which ranges it holds.
@@ -36,7 +36,8 @@ type Identity struct {
 	FormedWithAccessControl bool
 }
 
-// incarnation identifies the process start that wrote this identity.
+// incarnation returns the value that distinguishes one run of the node's process from all others.
+// It refers to the run that wrote this identity.
 func (id *Identity) incarnation() base.Incarnation {
 	return base.Incarnation{Directory: id.Directory, Starts: id.Starts}
 }
@@ -68,15 +69,16 @@ func newInstance() base.InstanceID {
 	return base.InstanceID(max(1, binary.BigEndian.Uint64(b[:])))
 }
 
-// Renew gives a node a new instance ID after its stores were quarantined. The node keeps its node
-// ID but has no data. The cluster replaces the replicas of the previous instance.
+// Renew gives a node a new instance ID after its stores were quarantined. The new ID tells the
+// cluster that the node has lost its data, although the node keeps its node ID. The cluster then
+// replaces the replicas that the node held before.
 func Renew(d *datadir.Dir) error {
 	id, err := SavedIdentity(d)
 	if err != nil {
 		return err
 	}
 	id.Instance, id.Directory, id.Starts = newInstance(), id.Directory+1, 0
-	id.Founded = true // the initial replicas are lost and must not be recreated empty
+	id.Founded = true // keep the node from recreating its lost initial replicas as empty replicas
 	if err := d.SaveInstance(id.Instance); err != nil {
 		return err
 	}

@@ -49,8 +49,8 @@ type Options struct {
 	TimerResolution time.Duration
 
 	MaxClockOffset time.Duration // default 500 ms
-	// RoundsOnly disables leases. The node then contacts other replicas before each read, which is
-	// safe even if its clock can stall.
+	// RoundsOnly disables read leases. The node then confirms each read by exchanging a round of
+	// messages with other replicas. This is safe even if the node's clock can stall.
 	RoundsOnly bool
 	// DownAfter is how long a node may be unresponsive before its replicas are replaced on other
 	// nodes. The cluster uses the value of the node that leads the system range. The default is 5
@@ -86,7 +86,7 @@ const (
 type Limits struct {
 	KeyBytes         int           // size of a key: 4 KiB
 	EtcdBytes        int           // size of an etcd write request: 1.5 MiB
-	PayloadBytes     int           // size of an event's payload; its headers have the same limit: 4 MiB
+	PayloadBytes     int           // size of an event's payload, and separately of its headers: 4 MiB
 	BatchBytes       int           // size of a request or publish batch: 16 MiB
 	BatchEvents      int           // events in a publish batch: 10,000
 	Connections      int           // client connections: 10,000

@@ -17,12 +17,12 @@ import (
 // ranges. The batches shrink once every range has been visited since the cluster last changed.
 
 const (
-	// maxScanPerPass is the maximum number of ranges that a pass scans in addition to the dirty
-	// ranges.
+	// maxScanPerPass is the maximum number of ranges that a planning pass checks in addition to the
+	// ranges that are marked as dirty.
 	maxScanPerPass = 8 << 10
-	// While the cluster does not change, the scan slows down so that it covers all ranges once in
-	// idleScanPasses passes. Each pass still scans at least minIdleScan and at most maxScanPerPass
-	// ranges.
+	// While the cluster does not change, planning passes check fewer ranges: just enough to cover
+	// all ranges once in idleScanPasses passes. Each pass still checks at least minIdleScan and at
+	// most maxScanPerPass ranges.
 	minIdleScan    = 1 << 7
 	idleScanPasses = 1 << 4
 )
@@ -30,8 +30,9 @@ const (
 // tally counts the replicas that the catalogue assigns to one node.
 type tally struct{ replicas, learners, heads, tails int }
 
-// NewView returns an empty view for a new leader of the placement service, whose term began at the
-// time since. A node counts as dead if it has not reported for the duration deadAfter.
+// NewView returns an empty View for a new leader of the placement service. The argument `since` is
+// when that leader's term began. A node counts as dead if it has not reported for the duration
+// deadAfter.
 func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v := &View{
 		Catalogue: catalogue.NewMemory(),
@@ -63,9 +64,9 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	return v
 }
 
-// tally adjusts the replica counts of the nodes that hold the replicas of d. The argument by is 1
-// to add the range and -1 to subtract it. tally also marks the range for the next Review of those
-// nodes, because they may have to create or remove a replica.
+// tally adjusts the replica counts of the nodes that hold the replicas of d. The argument `by` is 1
+// to add the range and -1 to subtract it. Those nodes may have to create or remove a replica, so
+// tally also marks the range for their next View.Review.
 func (v *View) tally(d *base.RangeDescriptor, by int) {
 	if d == nil {
 		return
@@ -179,7 +180,8 @@ func (v *View) drop(n *Node, from base.NodeID, id base.RangeID) {
 	v.dirty[id] = true
 }
 
-// markNodeDirty marks every range that has a replica on the node as dirty.
+// markNodeDirty marks every range that has a replica on the node as dirty, so that the next
+// planning pass visits those ranges.
 func (v *View) markNodeDirty(of base.NodeID) {
 	if n := v.Nodes[of]; n != nil {
 		for id := range n.holds {
@@ -188,9 +190,9 @@ func (v *View) markNodeDirty(of base.NodeID) {
 	}
 }
 
-// applyChange updates the node's counters from the old report (was) and the new report (is) of one
-// replica. If the change could require an instruction to the node, it also marks the range for the
-// node's next Review.
+// applyChange updates the node's counters when the reported state of one replica changes from `was`
+// to `is`. If the node may need an instruction because of the change, applyChange also marks the
+// range for the next View.Review, which compares the node's replicas with the catalogue.
 func (n *Node) applyChange(was, is Replica) {
 	if was.IsLeader {
 		n.leaders--
@@ -232,8 +234,9 @@ func (v *View) Replicas(of iter.Seq[*base.RangeDescriptor]) map[base.NodeID][]Re
 	return all
 }
 
-// rangesToVisit returns the ranges for the next pass. The dirty ranges come first, in ID order. The
-// next round-robin batch of the remaining ranges follows, in key order.
+// rangesToVisit returns the ranges for the next planning pass. The list starts with the ranges that
+// are marked as dirty, in ID order. It continues with a batch of the other ranges, in key order.
+// Successive calls cycle through those other ranges.
 func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
 	v.dirty[base.SystemRange] = true // always visited, because the whole cluster depends on it
 	for _, m := range v.Catalogue.Moves.All() {
@@ -271,8 +274,9 @@ func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
 	return list
 }
 
-// visit pairs a range with its leader's report. If a node has not reported a replica that the
-// catalogue assigns to it, visit marks the range for that node's next Review.
+// visit returns a range together with its leader's report. It also looks for nodes that have not
+// reported the replica that the catalogue assigns to them. For each such node, it marks the range,
+// so that View.Review checks it next time.
 func (v *View) visit(d *base.RangeDescriptor, now clock.Mono) visitedRange {
 	list := v.reports.of(d.Range)
 	for _, r := range d.Replicas {
@@ -283,7 +287,7 @@ func (v *View) visit(d *base.RangeDescriptor, now clock.Mono) visitedRange {
 	return visitedRange{d, v.leaderReport(list, now)}
 }
 
-// noLeader is the empty report that represents the leader of a leaderless range.
+// noLeader is an empty report. It is used in place of the leader's report if a range has no leader.
 var noLeader report
 
 // leaderReport returns the report of the range's leader, or noLeader if no live node reports one.

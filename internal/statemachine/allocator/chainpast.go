@@ -9,13 +9,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ChainPast is the placement service's in-memory history of one chain during the current term. The
-// history only serves to avoid repeating steps. Losing it can slow a change down, but cannot make
-// it unsafe.
+// ChainPast is what the current leader of the placement service remembers about one chain. It is
+// kept only in memory, and serves only to avoid repeating steps of a reconfiguration. Losing it can
+// slow a reconfiguration down, but cannot make it unsafe.
 type ChainPast struct {
-	Reason    string // the reason for the last step, or for the current wait
+	Reason    string // why the last reconfiguration step was taken, or why the next one has to wait
 	fences    map[base.ReplicaID]fence
-	evictions map[base.ReplicaID][]clock.Mono // the most recent eviction times of each replica
+	evictions map[base.ReplicaID][]clock.Mono // when each replica was recently removed from the write path
 	// followedWriter is the node that was chosen as head because most writes arrived through it. It
 	// is 0 if no node was chosen for that reason.
 	followedWriter base.NodeID
@@ -25,7 +25,8 @@ type ChainPast struct {
 	missingSince map[base.ReplicaID]clock.Mono
 }
 
-// ChainPasts holds the history of each chain that placement has visited in this term.
+// ChainPasts holds the history of each chain that the current leader of the placement service has
+// examined.
 type ChainPasts map[base.RangeID]*ChainPast
 
 // Of returns the history of a chain, creating it if necessary.
@@ -36,7 +37,8 @@ func (p ChainPasts) Of(id base.RangeID) *ChainPast {
 	return p[id]
 }
 
-// fence records a request that a replica stop participating in an epoch.
+// fence records a request that tells a replica to stop participating in one configuration epoch of
+// its chain.
 type fence struct {
 	epoch  uint64
 	reason string
@@ -51,14 +53,15 @@ const (
 	rejoinDelay   = time.Minute
 	// reorderInterval is the minimum time between two optional reorderings of a chain.
 	reorderInterval = time.Minute
-	// missingReplicaTimeout is how long an expected replica may be missing from its node. It gives
-	// the node time to apply the split that creates the replica.
+	// missingReplicaTimeout is how long the placement service waits for a node to report a replica
+	// that the catalogue assigns to it. If the replica comes from a split, the node needs this time
+	// to apply the split.
 	missingReplicaTimeout = 3 * time.Second
 )
 
-// missingTooLong records whether an expected replica is missing from its node. It returns true once
-// the replica has been missing for missingReplicaTimeout. By then, the node is no longer expected
-// to create the replica.
+// missingTooLong tracks how long a node has failed to report a replica that the catalogue assigns
+// to it. It returns true once the replica has been missing for missingReplicaTimeout. The placement
+// service then assumes that the node will not create the replica on its own.
 func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mono) bool {
 	if !missing {
 		delete(p.missingSince, id)
@@ -73,8 +76,9 @@ func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mo
 	return now.Sub(p.missingSince[id]) >= missingReplicaTimeout
 }
 
-// Recall fills in the fields of c that depend on the chain's history. They describe recent
-// reordering, fence requests and rejoin delays.
+// Recall fills in the fields of c that depend on the chain's history. These fields say whether the
+// chain was reordered recently, which replicas were asked to stop participating (fenced), and which
+// replicas must wait before they rejoin.
 func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	c.RecentlyReordered = p.lastReorder != 0 && now.Sub(p.lastReorder) < reorderInterval
 	for i := range c.Members {
@@ -120,8 +124,8 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	}
 }
 
-// Fenced records that a replica has confirmed a fence request, and is therefore inactive in the
-// given epoch.
+// Fenced records that a replica has confirmed a request to stop participating in the chain (a fence
+// request). The replica is therefore inactive in the given configuration epoch.
 func (p *ChainPast) Fenced(id base.ReplicaID, epoch uint64) {
 	if f, requested := p.fences[id]; requested && f.epoch == epoch {
 		f.done = true

@@ -8,11 +8,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Allows returns nil if the record next may safely replace the chain's current record. Otherwise it
-// returns an error that explains why not.
+// Allows returns nil if the proposed chain configuration (next) may safely replace the current one.
+// Otherwise it returns an error that explains why not.
 //
-// Before calling Allows, the caller must use Leases.Bar to withhold leases from the replicas in
-// Decision.Lapsed. The leases must stay withheld until the outcome of writing the record is known.
+// Decision.Lapsed lists the replicas that can be removed only because their leases have expired.
+// Before calling Allows, the caller must use Leases.Bar to withhold new leases from those replicas.
+// The leases must stay withheld until the caller knows whether the new configuration was written.
 func (c *Chain) Allows(next *replication.Configuration) error {
 	if next.Epoch != c.Epoch+1 {
 		return fault.New(fault.Invalid, "chain epoch %d cannot follow epoch %d: epochs must be consecutive",
@@ -42,9 +43,10 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 	return nil
 }
 
-// checkData verifies that the record next loses no committed entry. The record's head must already
-// be serving, and at least one serving replica must remain and be reporting. checkData also
-// verifies that a new head starts a new term.
+// checkData verifies that the proposed chain configuration (next) loses no committed entry. The
+// proposed head must already be a serving replica. At least one serving replica whose node still
+// sends reports must remain in the chain. checkData also verifies that a new head starts a new
+// term.
 func (c *Chain) checkData(next *replication.Configuration) error {
 	path := writePath(next)
 	if len(path) == 0 {
@@ -69,8 +71,9 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 	return fault.New(fault.Unavailable, "the change would leave no reachable replica that is known to have all data")
 }
 
-// checkRole verifies the role that the next record gives to replica r. A replica may advance by
-// only one role at a time, and must have the data that the new role requires.
+// checkRole verifies the role that the proposed chain configuration gives to replica r. A replica
+// may advance by only one role at a time (syncing, joining, serving), and must have the data that
+// the new role requires.
 func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	was := c.member(r.Replica)
 	switch {
@@ -92,9 +95,10 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	return fault.New(fault.Invalid, "cannot promote the replica on node %d: it has not caught up yet", r.Node)
 }
 
-// blockingReader returns a replica that may still serve local reads although the record next would
-// remove it from the write path. It returns nil if there is none. A replica that is inactive in an
-// older epoch counts as a possible reader, because a delayed record could still activate it.
+// blockingReader checks the replicas that the proposed chain configuration (next) would remove from
+// the write path. It returns one that may still serve reads from its local store, or nil if there
+// is none. A replica that is inactive in an older configuration epoch may also serve reads later,
+// because it could still receive a delayed configuration that activates it.
 func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	for _, m := range c.leaving(next) {
 		if !m.fenced(c.Epoch) && !m.Lapsed {
@@ -104,7 +108,8 @@ func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	return nil
 }
 
-// leaving returns the members that the record next removes from the write path.
+// leaving returns the members that the proposed chain configuration (next) removes from the write
+// path.
 func (c *Chain) leaving(next *replication.Configuration) (list []*Member) {
 	for i := range c.Members {
 		m := &c.Members[i]

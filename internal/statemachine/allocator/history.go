@@ -11,9 +11,9 @@ const (
 	// maxAutoHistoryMS is the longest time for which HistoryAuto keeps old versions, in
 	// milliseconds.
 	maxAutoHistoryMS = 24 * 3600 * 1000
-	// minOldAllowance is the lower limit on a range's allowance for old versions, in bytes. The
-	// allowance is ten times the range's live data, but at least minOldAllowance. HistoryAuto
-	// shortens the retention of old versions when they exceed the allowance.
+	// minOldAllowance is the smallest size budget that a range gets for old versions, in bytes. The
+	// budget is normally ten times the size of the range's live data. If old versions exceed the
+	// budget, the HistoryAuto policy keeps them for a shorter time.
 	minOldAllowance = 64 << 20
 	// minGarbageBytes is the minimum size of old versions that justifies raising the GC threshold.
 	// Old versions must also make up a quarter of the range's data.
@@ -28,9 +28,9 @@ type Aged struct {
 	Keeps  int64 // how much history to keep, in milliseconds
 }
 
-// Aged returns the ranges in this pass that hold more history than their keyspace's policy
-// requires. A range is included only if raising its GC threshold would drop at least a quarter of
-// its history. This rule leaves idle ranges alone.
+// Aged returns the ranges in this planning pass that hold more MVCC history than their keyspace's
+// policy requires. A range is included only if raising its GC threshold would drop at least a
+// quarter of its history. This minimum avoids repeated updates to idle ranges.
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
@@ -49,9 +49,10 @@ func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	return list
 }
 
-// autoKeeps returns how long HistoryAuto keeps old versions, in milliseconds. If old versions
-// exceed their size allowance, the retention shrinks in proportion: at twice the allowance, it is
-// halved. If a disk is nearly full (crowded), the retention is catalogue.MinHistory.
+// autoKeeps returns how long the HistoryAuto policy keeps old versions, in milliseconds. If the
+// size of the old versions exceeds their budget, the time shrinks in proportion. For example, it is
+// halved if they take twice their budget. If `crowded` is set, a disk is nearly full, and the
+// result is catalogue.MinHistory.
 func autoKeeps(old, live uint64, crowded bool) int64 {
 	if crowded {
 		return int64(catalogue.MinHistory)

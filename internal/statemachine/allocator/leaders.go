@@ -21,8 +21,9 @@ type Moved struct {
 }
 
 const (
-	// transferDelay is how long a new leader of the placement service collects reports before it
-	// transfers the leadership of any range. Transfers that a user requested are not delayed.
+	// transferDelay is how long the placement service, after a change of its own leader, collects
+	// reports before it transfers the leadership of any range. Transfers that a user requested are
+	// not delayed.
 	transferDelay = 5 * time.Second
 	// transferInterval is the minimum time between two leadership transfer requests for a range. It
 	// does not apply when a user requests a different target.
@@ -31,13 +32,13 @@ const (
 
 // Leaders returns the leadership transfers to make, keyed by the current leader's node. The
 // leadership of a range moves:
-//   - off a node that is drained or low on disk space, which also applies to the system range;
+//   - off a node that is being drained or is low on disk space (even for the system range);
 //   - to the node that a user requested;
 //   - to the locality that the range's policy prefers;
 //   - from a node that leads many ranges to a node that leads fewer.
 //
-// The timestamp oracle's node is slightly favoured, because a write there gets its timestamp
-// without a network round trip.
+// The node that runs the timestamp oracle is slightly favoured, because a leader on that node gets
+// write timestamps without a network round trip.
 func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
 	early := p.now.Sub(p.Since) < transferDelay

@@ -38,8 +38,8 @@ func DefaultReplicas(nodes int) int {
 	return 3
 }
 
-// Ranges returns the initial ranges: the system range and one range for the default keyspace. If
-// the ranges have several replicas, the two ranges start with their leaders on different nodes.
+// Ranges returns the cluster's two initial ranges: the system range and one range for the default
+// keyspace. If the replication factor is above 1, their first leaders are on different nodes.
 func (b *Bootstrap) Ranges() []base.RangeDescriptor {
 	ids := make([]base.NodeID, len(b.Nodes))
 	for i, n := range b.Nodes {

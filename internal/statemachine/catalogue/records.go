@@ -66,9 +66,9 @@ type Keyspace struct {
 	SplitBytes uint64
 	Domains
 	History History
-	// SinceMS is set if the keyspace used to have a shorter History, and is 0 otherwise. Versions
-	// from before this time, in ms since 1970, may be missing even if the current History covers
-	// them.
+	// SinceMS is the time, in ms since 1970, before which old versions may be missing even though
+	// History says to keep them. It is set if the keyspace used to have a shorter History, and is 0
+	// otherwise.
 	SinceMS int64
 }
 
@@ -135,8 +135,9 @@ type Move struct {
 	Range base.RangeID
 	From  base.NodeID // the node that loses its replica; 0 if none does
 	To    base.NodeID
-	// Position is the place in the chain that the new replica takes once it has caught up. Position
-	// 1 is the head. 0 means an ordinary move of a replica or of the leadership.
+	// Position is the new replica's place in the chain, which the replica takes once it has caught
+	// up. Position 1 is the head. Position 0 means that the user requested no place: this is an
+	// ordinary move of a replica or of the leadership.
 	Position uint8
 }
 
@@ -161,7 +162,7 @@ func orderedID(table string, ids ...uint64) []byte {
 // ClusterKey returns the key of the cluster record.
 func ClusterKey() []byte { return systemKey(tableCluster) }
 
-// CountersKey returns the key of the counters.
+// CountersKey returns the key of the Counters record, which holds the next unused IDs.
 func CountersKey() []byte { return systemKey(tableCounters) }
 
 // NodeKey returns the key of a node's record.
@@ -205,8 +206,9 @@ func RangeKey(s base.Span) []byte { return append(systemKey(tableRange), s.End..
 // RangesSpan returns the span of all range records.
 func RangesSpan() base.Span { return tableSpan(tableRange) }
 
-// RangesAfter returns the catalogue span that holds the records of all ranges that end after the
-// given key. Only the first of those ranges can contain the key.
+// RangesAfter returns the span of catalogue keys under which certain range records are stored:
+// those of all ranges that end after the given key. If any range contains the given key, it is the
+// first of these.
 func RangesAfter(key []byte) base.Span {
 	s := tableSpan(tableRange)
 	s.Start = append(append(s.Start, key...), 0)
@@ -228,15 +230,16 @@ func (t *Topic) Limit(p base.TopicPolicy) {
 	}
 }
 
-// Enforced returns the limits in the form that the topic's ranges store, with Partitions set.
+// Enforced returns the topic's limits as the topic's ranges store them: t.Limits, with the number
+// of partitions filled in.
 func (t *Topic) Enforced() base.TopicPolicy {
 	p := t.Limits
 	p.Partitions = t.Partitions
 	return p
 }
 
-// RangesOf returns the catalogue span that holds the records of all ranges within the given span.
-// The given span must begin and end at range boundaries.
+// RangesOf returns the span of catalogue keys that holds the records of all ranges within `whole`.
+// The caller must pass a span that begins and ends at range boundaries.
 func RangesOf(whole base.Span) base.Span {
 	return base.Span{Start: RangesAfter(whole.Start).Start, End: append(RangeKey(whole), 0)}
 }

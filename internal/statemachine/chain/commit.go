@@ -14,11 +14,11 @@ type saving struct {
 	inFlight       []save // saves that have not completed, oldest first
 	submitted      uint64 // the log has been passed to the host up to this index
 	saved          uint64 // the log is durable up to this index
-	epoch          uint64 // the latest durable epoch
-	submittedEpoch uint64 // the latest epoch passed to the host
+	epoch          uint64 // the latest configuration epoch that is durable
+	submittedEpoch uint64 // the latest configuration epoch that the host was asked to persist
 }
 
-// save describes the part of one Ready that the host is persisting.
+// save describes one write to disk that the host has started for a Ready.
 type save struct {
 	end   uint64 // the last index in the save; lowered if the log is truncated during the save
 	epoch uint64
@@ -55,7 +55,8 @@ type configuration struct {
 	replication.Configuration
 }
 
-// note remembers the configuration entries among the entries that are about to be applied.
+// note records the chain configurations that are contained in the given entries. Call it before the
+// entries are applied.
 func (a *applied) note(entries []base.Entry) error {
 	for i := range entries {
 		if e := &entries[i]; e.Type == base.EntryConfiguration {
@@ -94,16 +95,17 @@ func (m *Machine) Applied(mark base.LogMark) {
 	}
 }
 
-// effective reports whether the replica has applied this epoch's configuration entry, and therefore
-// everything committed before this epoch.
+// effective reports whether the replica has applied the log entry that holds the current chain
+// configuration. If so, it has also applied everything that was committed under earlier
+// configurations.
 func (m *Machine) effective() bool { return m.state.config.Epoch >= m.epoch }
 
-// durable returns the index up to which this replica and all its predecessors have persisted the
-// head's log.
+// durable returns the highest index of the head's log that has been persisted by this replica and
+// by every replica before it in the chain.
 func (m *Machine) durable() uint64 { return m.durableAfter(m.saving.saved) }
 
-// durableAfter predicts the result of m.durable() for the time when this replica has persisted its
-// log up to the given index.
+// durableAfter returns what m.durable() will return once this replica has persisted its log up to
+// the given index.
 func (m *Machine) durableAfter(saved uint64) uint64 {
 	p := &m.place
 	if saved = min(saved, p.verified); p.isHead() {
@@ -112,8 +114,9 @@ func (m *Machine) durableAfter(saved uint64) uint64 {
 	return min(saved, p.upstreamSaved)
 }
 
-// advance raises the commit index of a tail or a syncing replica. The tail commits the entries that
-// the whole write path has persisted. A syncing replica adopts the tail's commit index.
+// advance raises the commit index of the tail, or of a syncing replica (one that is still copying
+// data from the tail). The tail commits the entries that the whole write path has persisted. A
+// syncing replica adopts the tail's commit index.
 func (m *Machine) advance() {
 	p := &m.place
 	switch {

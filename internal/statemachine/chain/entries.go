@@ -10,8 +10,8 @@ import (
 // committed. Older entries are read from the host's log store.
 type entries struct {
 	stored replication.Log
-	// list holds the in-memory entries, starting at the index in the field first. Its elements are
-	// never overwritten, because callers may hold slices of it.
+	// list holds the entries that are in memory. list[0] has the log index l.first. The elements
+	// are never overwritten, because callers may hold slices of the list.
 	list     []base.Entry
 	first    uint64
 	bytes    int          // memory used by list

@@ -6,17 +6,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A replica in an old epoch cannot detect that the chain has continued without it. Before the head
-// or tail serves a linearizable read, it must therefore confirm its role, either by its node's
-// lease or by a round. A round is a timestamp that passes through every member of the write path
-// and returns, like the heartbeat round of Raft's read index.
+// A replica with an outdated configuration cannot detect that the chain has continued without it.
+// Before the head or tail serves a linearizable read, it must therefore confirm that it still has
+// its role. It can rely on its node's lease, or run a confirmation round. In a round, the replica
+// sends its current time through every member of the write path, and waits for that value to come
+// back. This is like the heartbeat round of Raft's read index.
 //
-// Rounds are safe for two reasons. Members respond only within their own epoch, and the placement
-// service never evicts a replica that could still serve reads.
+// Rounds are safe for two reasons. A member responds only to rounds of its own configuration epoch.
+// Also, the placement service never evicts a replica that could still serve reads.
 
 // Confirm reports whether this replica was certainly the head at some instant at or after the time
-// since. The evidence is either the node's lease or a completed confirmation round that started no
-// earlier than that time. If byRound is set, only a round counts.
+// `since`. It accepts two kinds of evidence: the node's lease, or a completed confirmation round
+// that started no earlier than `since`. If byRound is set, it accepts only a round.
 //
 // If the head has no such evidence yet, Confirm starts a round and returns false. Call it again
 // after the next Step.
@@ -25,11 +26,12 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	return m.place.isHead() && (!byRound && m.leased() || m.confirmed(since))
 }
 
-// Reads returns how this replica should serve a read of the newest versions. The argument since is
-// the time at which the read arrived.
+// Reads returns how this replica should serve a read of the newest versions. The argument `since`
+// is the time at which the read arrived.
 //
-// The tail knows exactly which entries are committed. Every other serving replica has all entries
-// that might be committed, so it can read the keys that no unapplied entry touches.
+// The tail knows exactly which entries are committed, so it can read any key. Other serving
+// replicas do not know that, but they have every entry that might be committed. They can therefore
+// read a key locally if none of their unapplied entries touches it.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	m.now = now
 	p := &m.place
@@ -43,7 +45,8 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 		}
 		return replication.Reads{Way: replication.ReadElsewhere, Replica: p.tail}
 	case !m.effective():
-		return replication.Reads{Way: replication.ReadLater} // the tail may not know all commits of earlier epochs yet
+		// the tail may not yet know all commits from earlier configurations
+		return replication.Reads{Way: replication.ReadLater}
 	case m.leased() || m.confirmed(since):
 		return replication.Reads{Way: replication.ReadHere, Index: m.commit}
 	}
@@ -57,16 +60,16 @@ func (m *Machine) leased() bool {
 	return after != 0 && sent > after && m.now < until
 }
 
-// leaseAfter returns the time from which new node leases cover this replica. A lease covers the
-// replica only if the heartbeat that obtained it was sent after this time. The result is 0 if no
-// lease can cover the replica yet.
+// leaseAfter returns the time that determines whether a node lease applies to this replica. A lease
+// applies only if the node sent the heartbeat that obtained it after this time. The result is 0 if
+// no lease can apply yet.
 func (p *place) leaseAfter() clock.Mono {
 	return p.publishedAt
 }
 
 // confirmed reports whether this replica has completed a confirmation round that started at or
-// after the time since. If not, it starts a new round when needed, either now or after the round in
-// flight has returned.
+// after the time `since`. If no such round has even started, confirmed requests one. The new round
+// starts immediately, or after the round in flight has returned.
 func (m *Machine) confirmed(since clock.Mono) bool {
 	p := &m.place
 	own, echo := p.ownRound()
@@ -74,7 +77,7 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	case !p.saved:
 		return false
 	case own == nil || echo >= since && echo > 0:
-		return true // a round has returned, or this replica is alone in the write path and needs none
+		return true // a confirmation round has completed, or this replica is the whole write path
 	case *own < since:
 		p.roundWanted = true
 		m.beginRound()
@@ -82,9 +85,10 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	return false
 }
 
-// ownRound returns the latest confirmation round that this replica started as head or tail, and the
-// latest echo that it received. The result own is nil if the replica starts no rounds, because it
-// is in the middle of the chain or alone in the write path.
+// ownRound returns the latest confirmation round that this replica has started (own), and the
+// latest of its rounds that has come back from the other end of the chain (echo). A round is
+// identified by its start time. Only the head and the tail start rounds. The result own is nil if
+// the replica is in the middle of the chain, or is alone in the write path.
 func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	switch {
 	case p.head == p.tail:
@@ -108,8 +112,9 @@ func (m *Machine) beginRound() {
 	p.roundWanted, *own, m.pending = false, m.now, true
 }
 
-// echoRounds makes the head or tail echo the round started by the other end. Call it after
-// receiving a newer round or echo.
+// echoRounds answers confirmation rounds: the head sends the tail's latest round back to the tail,
+// and the tail does the same for the head. Call it after receiving a newer round or a newer answer
+// (echo).
 func (m *Machine) echoRounds() {
 	p := &m.place
 	if p.isHead() {

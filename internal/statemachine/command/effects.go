@@ -14,13 +14,13 @@ type Effects struct {
 	Cancelled []Cancelled
 	Swept     []timeline.Swept
 	// Released lists the partitions in which blocked deliveries may be able to continue. Either a
-	// transaction on the partition has finished, or an event has stopped waiting for its guard to
-	// be evaluated.
+	// transaction on the partition has finished, or an event is no longer waiting for the
+	// evaluation of its guard (a delivery condition on keys).
 	Released  []base.PartitionID
 	OverQuota int // number of events rejected because of a quota
-	// Committed and CommittedBytes are the number and size of the events that committed
-	// transactions have published. These events count against the topic's rate limit when the
-	// transaction commits.
+	// Committed and CommittedBytes are the number and total size of the events that were published
+	// by committed transactions. The topic's rate limit charges for such events at the time of the
+	// commit.
 	Committed, CommittedBytes int
 	// Acked counts the events that consumer groups have acked. Failed counts the events that failed
 	// and will be retried. Dead counts the events that were moved to the dead-letter queue.
@@ -31,13 +31,15 @@ type Effects struct {
 type GroupChange struct {
 	Partition base.PartitionID
 	Group     base.GroupID
-	Settled   []base.Position // events that this or an earlier command acked or dead-lettered
+	Settled   []base.Position // events that are now acked or dead-lettered, by this command or an earlier one
 	Retrying  []base.Position // events whose entry in the retry list was added or updated
-	Gone      base.Position   // if not zero, retention deleted unsettled events up to this position
+	// if not zero, retention deleted events up to this position before the group had finished them
+	Gone base.Position
 }
 
-// Cancelled holds the results of cancelling events in one partition. The leader corrects the
-// results in place, because only the leader knows which events it has already delivered.
+// Cancelled holds the results of cancelling events in one partition. The state machine does not
+// know whether a due event has been delivered yet. Only the leader knows that, so the leader
+// corrects these results in place.
 type Cancelled struct {
 	Partition base.PartitionID
 	Changes   []timeline.Changed
@@ -48,7 +50,7 @@ type NewEvents struct {
 	Partition base.PartitionID
 	Due       bool  // some new events are already due
 	PendingMS int64 // earliest due time of the new events that are not yet due; 0 if all are due
-	Guarded   bool  // some new events have guards
+	Guarded   bool  // some new events have guards (delivery conditions on keys)
 }
 
 func (n *NewEvents) add(dueMS, clockMS int64) {
@@ -70,7 +72,7 @@ func (fx *Effects) Reset() {
 	fx.Released = fx.Released[:0]
 }
 
-// ended records how committed and aborted transactions have changed events.
+// ended records the effects on events of transactions that have just committed or aborted.
 func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 	for i := range list {
 		e := &list[i]
@@ -112,16 +114,18 @@ func (fx *Effects) published(p *timeline.Publish, responses []timeline.Published
 			}
 		}
 		responses = responses[len(b.Events):]
-		// If this publish replaced an event that was due and waiting for its guard, the deliveries
-		// behind that event may now continue.
+		// This publish may have replaced a due event that was waiting for its guard (delivery
+		// condition) to be evaluated. That event was blocking the delivery of later events, which
+		// may now continue.
 		if fx.Published = append(fx.Published, events); replaced {
 			fx.Released = append(fx.Released, b.Partition)
 		}
 	}
 }
 
-// settled records the effects of a Settle. To avoid an allocation, it stores the settled positions
-// in the Acks slices of the command's body, overwriting them.
+// settled records the effects of a Settle command, which acks and nacks events. To avoid an
+// allocation, it overwrites the command's Acks slices with the positions of the events that are now
+// acked or dead-lettered.
 func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 	for i := range s.Batches {
 		b := &s.Batches[i]

@@ -1,11 +1,12 @@
 // Package mvcc implements multi-version concurrency control (MVCC) for the keys of a range. It
 // provides versioned keys, snapshot reads at a timestamp, transaction locks, and compare/then/else
-// transactions. The package is deterministic: it reads and writes only through the view that it is
-// given, and takes the time from the command. All keys in its API are logical keys.
+// transactions. The package is deterministic: it accesses data only through the storage view (a
+// batch) that the caller passes in, and takes the time from the command. All keys in its API are
+// logical keys, as defined in package keys.
 //
-// The package also finds the versions that MVCC garbage collection can delete. A replica may delete
-// those versions at any time. Doing so affects neither reads at or above the timestamp used for the
-// collection, nor the result of any future command.
+// The package also finds the versions that garbage collection can delete, given a threshold
+// timestamp. A replica may delete those versions at any time. The deletion affects neither reads at
+// or above the threshold, nor the result of any future command.
 package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
@@ -86,14 +87,14 @@ const (
 // Op is one operation of a transaction.
 type Op struct {
 	Kind        OpKind
-	Span        base.Span    // all kinds except OpTxn; a single key for OpPut
-	Range       RangeOptions // OpRange
-	Value       []byte       // OpPut
-	Lease       int64        // OpPut
+	Span        base.Span    // used by all kinds except OpTxn; for OpPut, it holds a single key
+	Range       RangeOptions // used by OpRange
+	Value       []byte       // used by OpPut
+	Lease       int64        // used by OpPut
 	IgnoreValue bool         // OpPut: keep the current value; the key must exist
 	IgnoreLease bool         // OpPut: keep the current lease; the key must exist
 	PrevKV      bool         // OpPut, OpDelete: return the previous versions
-	Txn         *Txn         // OpTxn
+	Txn         *Txn         // used by OpTxn
 }
 
 // Txn is an etcd-style transaction: it executes Then if all Compares hold, and Else otherwise.
@@ -150,8 +151,8 @@ const (
 
 // RangeOptions are the options of a range read.
 type RangeOptions struct {
-	// At is the read timestamp. If it is 0, a read in a log command uses the command's timestamp,
-	// and any other read returns the newest versions.
+	// At is the read timestamp. If it is 0, a read that is part of a replicated command uses the
+	// command's timestamp. Any other read then returns the newest versions.
 	At        base.Timestamp
 	Limit     int64 // maximum number of keys; 0 means no limit
 	CountOnly bool
@@ -163,15 +164,17 @@ type RangeOptions struct {
 	// RangeResult.More reports whether keys remain.
 	Bytes   int64
 	Reverse bool // scan from the last key to the first
-	// History makes the read return the versions of a single key. It is never set in a log command.
+	// History makes the read return the versions of a single key. It is never set in a command that
+	// goes through the replicated log.
 	History bool
 	// Writer, if set, makes the read search the span for a key that was written with this request
 	// ID. The result holds that key and the revision of the write, or is empty if there is no such
-	// key. Writer is never set in a log command.
+	// key. Writer is never set in a command that goes through the replicated log.
 	Writer base.RequestID
 	// Changed makes the read search for the first key in the span that was written or deleted
 	// between MinMod and At. The result holds that key and the timestamp of the change, or is empty
-	// if there is no such key. Changed is never set in a log command.
+	// if there is no such key. Changed is never set in a command that goes through the replicated
+	// log.
 	Changed bool
 	// Revision filters; 0 means no bound. They apply before Limit and do not change
 	// Count, as in etcd.
@@ -188,10 +191,10 @@ type RangeResult struct {
 // OpResult is the result of one Op, and has the same Kind.
 type OpResult struct {
 	Kind    OpKind
-	Range   RangeResult // OpRange
-	Prev    []KeyValue  // OpPut (at most one) and OpDelete, if PrevKV was set
-	Deleted int64       // OpDelete
-	Txn     *TxnResult  // OpTxn
+	Range   RangeResult // set for OpRange
+	Prev    []KeyValue  // set for OpPut (at most one element) and OpDelete, if the Op had PrevKV set
+	Deleted int64       // set for OpDelete: the number of deleted keys
+	Txn     *TxnResult  // set for OpTxn
 }
 
 // TxnResult is the result of a Txn.

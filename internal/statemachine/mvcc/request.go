@@ -8,18 +8,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// This file deduplicates retries, so that all attempts of a request have one effect and one result
-// (K10). Every version stores the ID of the request that wrote it. An attempt can therefore detect
-// an earlier attempt by searching the versions of the keys that it may write. If it finds a version
-// with its own request ID, it writes nothing. Instead it recomputes the result, by replaying the
-// transaction on the state just before that version.
+// This file deduplicates retries, so that all attempts of a request together have one effect and
+// one result (K10). Every version of a key stores the ID of the request that wrote it. To detect an
+// earlier attempt, a retry searches the versions of the keys that it may write. If it finds a
+// version with its own request ID, it writes nothing. Instead it recomputes the earlier result, by
+// replaying the transaction on the state just before that version.
 //
-// A first attempt that changes nothing leaves no version, so a retry evaluates the request again.
-// That is safe: the client cannot have received the first result, or it would not have retried.
+// If the first attempt changed nothing, it left no version, so the retry evaluates the request
+// again. The retry may get a different result, but that is safe. The client never received the
+// first result, or it would not have retried.
 //
-// A retry that changes nothing is different. The client accepts the retry's result, but the first
-// attempt may still be in flight and write something later. To prevent that, a retry always leaves
-// a trace: a version that repeats the key's current state and carries the request ID.
+// The opposite order needs more care. Suppose that a retry changes nothing, and the client accepts
+// that result. The first attempt may still be in flight, and must not write anything when it
+// arrives. Such a retry therefore always writes a trace: a version that repeats the key's current
+// state and carries the request ID. The delayed first attempt finds the trace and writes nothing.
 
 // findEarlier searches for another attempt of the request that has taken effect. If there is one,
 // it sets up the applier to replay the transaction at that attempt's timestamp.
@@ -40,9 +42,10 @@ func (a *applier) findEarlier(txn *Txn) (err error) {
 	return err
 }
 
-// writtenKey returns the timestamp at which the current request wrote key, or 0 if it did not.
-// Usually it reads only the newest version. It searches older versions only if another request has
-// written the key since the current request was created.
+// writtenKey returns the timestamp at which an earlier attempt of the current request wrote key, or
+// 0 if no attempt wrote it. Usually writtenKey reads only the key's newest version. It searches
+// older versions only if a different request has written the key since the current request was
+// created.
 func (a *applier) writtenKey(key base.Span) (base.Timestamp, error) {
 	n := &a.newest
 	*n = newest{key: key.Start}

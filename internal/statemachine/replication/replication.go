@@ -13,8 +13,9 @@ import (
 type HardState struct {
 	Term   uint64
 	Commit uint64
-	// Body is protocol-specific state for Term, such as Raft's vote, in the protocol's own
-	// encoding. It is empty if the protocol has saved nothing in Term, or if that state was lost.
+	// Body is protocol-specific state that belongs to the current term, such as Raft's vote. The
+	// protocol defines its encoding. Body is empty if the protocol has saved nothing in this term,
+	// or if the saved state was lost.
 	Body string
 }
 
@@ -36,14 +37,14 @@ type Message struct {
 	// entries, the protocol may use Prev to refer to another log entry.
 	Prev     base.LogMark
 	Entries  []base.Entry
-	Snapshot *SnapshotMeta // set if the files of a snapshot were transferred before this message
+	Snapshot *SnapshotMeta // describes the snapshot whose files were sent before this message; otherwise nil
 	// Body is the protocol-specific part, which the protocol's package encodes and decodes.
 	Body []byte
 }
 
 // Outgoing is a message to be sent.
 type Outgoing struct {
-	Node    base.NodeID // the receiver's node in the installed configuration; 0 if unknown
+	Node    base.NodeID // the receiver's node according to the current configuration; 0 if unknown
 	Message Message
 }
 

@@ -7,8 +7,8 @@ import (
 
 // Status describes a replica's replication state and its view of the range.
 type Status struct {
-	// Epoch is the epoch of the installed configuration. A chain replica reports a new epoch only
-	// after persisting it.
+	// Epoch is the version number of the replica's current membership configuration. A chain
+	// replica reports a new epoch only after persisting it.
 	Epoch       uint64
 	Term        uint64
 	IsLeader    bool           // this replica is the Raft leader or chain head in Term
@@ -17,8 +17,9 @@ type Status struct {
 	// Successor is the target of this replica's leadership transfer, or 0 if there is none. It
 	// stays set until the new leader is known. A leader accepts no proposals while it is set.
 	Successor base.ReplicaID
-	// LastIndex and LastTerm identify the last log entry. On a leader, this includes proposals that
-	// no Ready has returned yet. On other replicas, the values date from the last Ready.
+	// LastIndex and LastTerm identify the last log entry. On a leader, they also cover proposals
+	// that have not yet been passed to the host in a Ready. On other replicas, they are updated
+	// only with each Ready.
 	LastIndex uint64
 	LastTerm  uint64
 	// TermStart is the index of the leader's first log entry in the current term. It is 0 on other
@@ -27,18 +28,18 @@ type Status struct {
 	Commit    uint64
 	Applied   uint64
 	Pending   bool       // Ready has something to return
-	Quiescent bool       // ticks have no effect until other input arrives
+	Quiescent bool       // the replica is idle: ticks have no effect until it receives some other input
 	ReadyAt   clock.Mono // when delayed work becomes due and Ready should be called; 0 if there is none
 
-	// The remaining fields describe a chain replica, mainly for the placement service. They are
-	// zero under Raft.
+	// The remaining fields describe a replica under chain replication, mainly for the placement
+	// service. They are zero under Raft.
 
-	Role base.Role // the replica's role in Epoch
+	Role base.Role // the replica's role in the configuration that Epoch identifies
 	// Active is true while the replica participates in Epoch. A replica that becomes inactive stays
 	// inactive for the rest of that epoch.
 	Active bool
-	// Fenced is true if the replica participates in no epoch. It then applies no more entries until
-	// a new epoch begins.
+	// Fenced is true if the replica currently takes part in no chain configuration. It then applies
+	// no more entries until it receives a configuration with a new epoch.
 	Fenced    bool
 	Effective bool   // the replica has applied the configuration entry of Epoch
 	Saved     uint64 // the log is durable up to this index
@@ -46,28 +47,29 @@ type Status struct {
 	// Keep is the first log index that the next replica in the chain may still need, or 0 if there
 	// is no next replica. The host must keep the log from this index on.
 	Keep uint64
-	// Commits is the replica that learns the commit index first, which in a chain is the tail. That
-	// replica can provide the read index for a read of the newest versions. If Commits is 0, use
-	// Leader instead.
+	// Commits identifies the replica that is the first to learn of each commit. In a chain, this is
+	// the tail. That replica can provide the read index for a read of the newest versions. If
+	// Commits is 0, use Leader instead.
 	Commits base.ReplicaID
 	// WaitsFor is the neighbour whose response this replica is waiting for, and Since is when the
 	// wait began. WaitsFor is this replica's own ID if its disk is stalled, and 0 if it is not
 	// waiting.
 	WaitsFor base.ReplicaID
 	Since    clock.Mono
-	// LeaseAfter is the time by which the host had published a status with the current Epoch. The
-	// node's read lease covers this replica only if the lease was obtained by a heartbeat sent
-	// after this time. If LeaseAfter is 0, no lease covers the replica.
+	// LeaseAfter determines whether the node's read lease applies to this replica. The node obtains
+	// a lease with a heartbeat, and the lease applies only if that heartbeat was sent after
+	// LeaseAfter. By that time, the host had published a status with the current Epoch. If
+	// LeaseAfter is 0, no lease applies.
 	//
-	// While a lease covers it, the replica may read the newest version of a key from its local
-	// store. Keys that an unapplied log entry touches are excluded.
+	// While a lease applies, the replica may read the newest version of a key from its local store,
+	// unless an unapplied log entry touches that key.
 	LeaseAfter clock.Mono
 }
 
 // Reads describes how a replica serves a read of the newest versions.
 type Reads struct {
 	Way     Way
-	Index   uint64         // for ReadHere, the index to apply before reading
+	Index   uint64         // if Way is ReadHere: the log index that the replica must apply before it reads
 	Replica base.ReplicaID // for ReadElsewhere and ReadClean, the replica to contact
 }
 

@@ -9,9 +9,9 @@ import (
 type Cancel struct {
 	Partition base.PartitionID
 	Events    []Ref
-	First     uint32 // index of Events[0] in the client's request; 0 without a request ID
-	// Marked is set if transactions may hold locks in the range, so that the command must check for
-	// locks. The field is not encoded in the command.
+	First     uint32 // index of Events[0] in the client's request; 0 if the request has no request ID
+	// Marked is set if transactions may hold locks in the range. The command then has to check
+	// whether its events are locked. This field is not part of the encoded command.
 	Marked bool
 }
 
@@ -33,8 +33,8 @@ const (
 	// Only the leader can return this result, because only the leader knows which events it has
 	// delivered.
 	ResultWithdrawn ChangeResult = 2
-	// ResultDelivered means that the event was due and may have been delivered to a group member.
-	// Groups that have not settled it yet skip it.
+	// ResultDelivered means that the event was already due, so a consumer may have received it. The
+	// event is still cancelled: groups that have not yet acked or dead-lettered it will skip it.
 	ResultDelivered        ChangeResult = 3
 	ResultAlreadyCancelled ChangeResult = 4 // the event had already been cancelled
 	ResultNotFound         ChangeResult = 5 // the event does not exist
@@ -42,7 +42,8 @@ const (
 	ResultDue              ChangeResult = 7 // the event is already due, so it cannot be moved
 )
 
-// ApplyCancel cancels events and returns one result for each, in order. clock is the range clock.
+// ApplyCancel cancels events and returns one result for each, in order. The argument clock is the
+// range clock (the range's replicated current time).
 //
 // A pending event is deleted, but its message ID is still remembered for deduplication. A due event
 // stays in the timeline with FlagCancelled set, and any group cursor that was waiting for that
@@ -104,13 +105,14 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	return c, e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
 
-// cancelDeleted cancels an event that is not in the timeline. Even after retention has deleted an
-// event, a group can still receive the copy in its retry list or dead-letter queue.
+// cancelDeleted cancels an event that is no longer in the timeline. Retention may have deleted the
+// event while a group still has a copy in its retry list or dead-letter queue. That copy could
+// still be delivered, so it must be cancelled.
 func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	groups, err := e.p.liveGroups(e.v)
 	for i := 0; i < len(groups) && err == nil; i++ {
 		at, found, failed := e.p.copyOf(e.v, &groups[i], pos)
-		if found { // withdraw the copy now, so that this command cannot cancel it twice
+		if found { // release the copy now, so that a duplicate in this command does not find it again
 			return Changed{ResultDelivered, at}, e.releaseGroups([]base.Position{at})
 		}
 		err = failed
@@ -118,8 +120,9 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	return Changed{Result: ResultNotFound}, err
 }
 
-// changeable returns the event that ref identifies and the size of its encoded value. If the event
-// does not exist or is already cancelled, size is 0 and c holds the result to report.
+// changeable looks up the event that ref identifies, in order to cancel or move it. It returns the
+// event and the size of its encoded value. If the event does not exist or is already cancelled,
+// size is 0 and c holds the result to report.
 //
 // Retention may have deleted the event while its message ID is still remembered for deduplication.
 // In that case, ev.Position is the position that the event had.

@@ -14,7 +14,7 @@ type Item struct {
 	Partition base.PartitionID
 	Publish   *NewEvent // does nothing if the message ID is a duplicate
 	Cancel    *Ref      // the event must be pending
-	Move      *Move     // the event must be pending; Move.Partition is ignored
+	Move      *Move     // reschedules an event, which must be pending; Move.Partition is ignored
 	Ack       *Ack
 	Decide    *Decision
 	// IfPending turns a Cancel into a no-op if its event is not pending. Without IfPending, the
@@ -26,7 +26,7 @@ type Item struct {
 // Ack acknowledges one delivery of an event to a group.
 type Ack struct {
 	Group      base.GroupID
-	Generation uint64 // the group's generation, copied from the delivery
+	Generation uint64 // copied from the delivery; the ack has expired if the group's generation has changed
 	Position   base.Position
 	Attempt    uint32 // attempt number of the delivery; required only in ordered mode
 }
@@ -97,7 +97,8 @@ const (
 	itemCancelIfPending = 6
 )
 
-// AppendItem appends an item without its partition. Intents and commands both use this encoding.
+// AppendItem appends the encoding of an item, omitting the item's partition. This encoding is used
+// both in commands and in intents (the stored records of prewritten items).
 func AppendItem(b []byte, it *Item) []byte {
 	b = binary.AppendUvarint(b, uint64(it.Index))
 	switch {

@@ -10,7 +10,8 @@ import (
 // member receive the next event while another member is still processing the earlier one.
 
 // OpenGroup is the command that a new leader must commit before it delivers events to groups in
-// ordered mode. It fences off all deliveries that earlier leaders made.
+// ordered mode. It invalidates all deliveries that earlier leaders made, so that their acks are
+// rejected.
 type OpenGroup struct {
 	Partitions []GroupPartition
 }
@@ -21,8 +22,9 @@ type GroupPartition struct {
 	Group     base.GroupID
 }
 
-// ApplyOpenGroup increments the generation of each listed group. It skips groups that are deleted
-// or not in ordered mode. Every error is fatal.
+// ApplyOpenGroup increments the generation number of each listed group, which invalidates the acks
+// of earlier deliveries. It skips groups that are deleted or not in ordered mode. Every error is
+// fatal.
 func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 	for _, l := range o.Partitions {
 		p := newPartition(l.Partition)
@@ -39,8 +41,8 @@ func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 }
 
 // outdated reports whether an ack must be rejected as stale. This happens only in ordered mode,
-// when the ack is not for the event's latest delivery. The parameter recorded is the number of
-// earlier deliveries, from the event's retry entry.
+// when the ack is not for the event's latest delivery. The argument `recorded` is the number of
+// deliveries before the latest one, according to the event's retry entry.
 func (s *settler) outdated(w *settlement, recorded uint32) bool {
 	return s.g.Policy.Mode == Ordered && w.attempt != recorded+1 && !s.prevalidated
 }

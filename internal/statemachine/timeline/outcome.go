@@ -14,7 +14,7 @@ import (
 // only move forward, so events must be queried in position order.
 type outcomes []outcome
 
-// outcome holds the iterators and the cursor of one group.
+// outcome holds one group's cursor, and the iterators over its acked events and its retry list.
 type outcome struct {
 	cursor         base.Position
 	acked, retries *positions
@@ -81,8 +81,9 @@ func (list outcomes) behind(pos base.Position) bool {
 	return slices.ContainsFunc(list, func(o outcome) bool { return o.cursor.Compare(pos) < 0 })
 }
 
-// classify adds the event at pos to the Waiting or Dead count of a step, if either applies. value
-// is the event's encoded value.
+// classify updates the counts in `to` for the event at pos. The event counts as Waiting if some
+// group has yet to finish it, and as Dead if it is in some group's dead-letter queue. The argument
+// value is the event's encoded value.
 func (list outcomes) classify(pos base.Position, value []byte, to *Step) error {
 	waits, dead := false, false
 	for i := range list {

@@ -15,14 +15,14 @@ import (
 // acked, so that the group's cursor can move past the event.
 type Retry struct {
 	Position    base.Position
-	Deliveries  uint32 // deliveries recorded in the log; also the last attempt number
-	Untaken     uint32 // deliveries that ended before an application took the event
+	Deliveries  uint32 // number of deliveries recorded in the log; equals the last attempt number
+	Untaken     uint32 // number of deliveries that never reached the application, such as prefetched ones
 	Failures    uint32 // nacks and missed deadlines
-	NotBeforeMS int64  // oracle time before which the event is not redelivered
+	NotBeforeMS int64  // earliest time of redelivery, by the timestamp oracle's clock
 	KeyHash     uint64 // hash of the event's ordering key; 0 if it has none
 	Error       string // error message of the last failure
 	Event       string // the encoded event, if retention has deleted it from the timeline
-	Replayed    bool   // the group had settled the event before a redrive or replay
+	Replayed    bool   // the group had already finished the event, and a redrive or replay queued it again
 }
 
 // RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
@@ -40,11 +40,11 @@ func RetriedEvent(
 	return e, err == nil, err
 }
 
-// fail records the failed delivery that is first in s.pending. If the event has used up its
-// attempts, fail moves it to the dead-letter queue.
+// fail records a failed delivery, which is the first element of s.pending. If the event has used up
+// its attempts, fail moves the event to the dead-letter queue.
 //
-// entry is the event's retry entry. The parameter listed is true if that entry is already in the
-// retry list, and false if it is new.
+// The argument `entry` is the event's retry entry. The argument `listed` is true if that entry is
+// already in the retry list, and false if it is new.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	f := s.pending[0].failure
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
@@ -93,7 +93,7 @@ func (s *settler) removeRetry(pos base.Position) error {
 // add updates the entry for one failure. It returns the reason to dead-letter the event, or 0 if
 // the event should be retried.
 func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
-	if f.Kind == FailureAside { // the current delivery is still in progress, so do not count it
+	if f.Kind == FailureAside { // not a real failure: the delivery is still in progress, so do not count it
 		e.Deliveries = max(f.Attempt, 1) - 1
 		return 0
 	}
@@ -124,8 +124,9 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 	return 0
 }
 
-// Taken returns the number of deliveries that reached an application, and did not end in a prefetch
-// buffer. Only these deliveries count against Policy.MaxDeliveries.
+// Taken returns the number of deliveries that reached an application. It excludes deliveries that
+// got no further than a client's prefetch buffer. This is the number that Policy.MaxDeliveries
+// limits.
 func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
 
 // KeyHash returns a non-zero hash of an ordering key, or 0 if the key is empty.
@@ -172,9 +173,9 @@ func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(R
 	return nil
 }
 
-// appendRetry appends an entry of the retry list. It uses the newer format only if e.Untaken is
-// non-zero. This is safe for older nodes, because e.Untaken stays 0 until the range's feature level
-// allows the newer format.
+// appendRetry encodes an entry of the retry list and appends it to b. It uses the newer format only
+// if e.Untaken is non-zero. Older nodes never see that format, because e.Untaken stays 0 until the
+// range's feature level allows it.
 func appendRetry(b []byte, e *Retry) []byte {
 	format := byte(retryFormat)
 	if e.Untaken > 0 {

@@ -23,9 +23,9 @@ type Range struct {
 	Span          base.Span
 	Clock         base.Timestamp
 	LastTimestamp *base.Timestamp
-	Locks         *uint64           // number of key locks and event intent records in the range
+	Locks         *uint64           // number of key locks and prewritten event operations (intent records) in the range
 	Policy        *base.TopicPolicy // policy of the range's topic; nil if the range holds keys
-	Ended         []timeline.Ended  // output: the effects of resolved transactions on events
+	Ended         []timeline.Ended  // output: what the resolved transactions did to events
 	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
 }
 
@@ -79,7 +79,8 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	}
 	*r.Locks += n
 	r.TxnTable.lock(&by, int(n))
-	if p.onePhase() && r.Request != (base.RequestID{}) { // the request ID deduplicates retries
+	// no transaction record is needed: the request ID deduplicates retries
+	if p.onePhase() && r.Request != (base.RequestID{}) {
 		done := Outcome{
 			Attempt:   p.Attempt,
 			Committed: r.At,
@@ -91,9 +92,10 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	return r.write(part.First, p.Attempt, rec)
 }
 
-// onePhase reports whether the prewrite can commit immediately, because the whole transaction
-// consists of event operations in this range. Key writes never qualify: a transaction on the keys
-// of one range is sent as an mvcc.Update instead of a Prewrite.
+// onePhase reports whether the prewrite can commit immediately, without a second phase. That is
+// possible if the whole transaction consists of event operations in this one range. The case does
+// not arise for key writes: if a transaction writes only the keys of one range, it is sent as an
+// mvcc.Update instead of a Prewrite.
 func (p *Prewrite) onePhase() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
 
 // contents is a transaction's write set in one range: either keys or event operations.
@@ -162,22 +164,25 @@ func (p *Prewrite) check(partitions bool, anchor []byte) error {
 	return nil
 }
 
-// write stores an attempt's transaction record under the anchor key, and returns the record as the
-// response.
+// write stores the transaction record of a commit attempt under the key `anchor`, and returns the
+// record as the response.
 func (r *Range) write(anchor []byte, of base.Attempt, rec Record) (Response, error) {
 	r.TxnTable.record(of, anchor, &rec)
 	return Response{Record: rec}, r.View.Set(recordKey(anchor, of), appendRecord(nil, &rec))
 }
 
-// drop deletes the transaction record that an attempt has under the anchor key.
+// drop deletes the transaction record of a commit attempt. The argument anchor is the key under
+// which the record is stored.
 func (r *Range) drop(anchor []byte, of base.Attempt) error {
 	r.TxnTable.record(of, anchor, &Record{})
 	return r.View.Delete(recordKey(anchor, of))
 }
 
-// abortMissingPart handles an attempt that has no transaction record under the anchor key, by
-// reporting it as aborted. It also stores an abort record, so that a delayed prewrite is rejected.
-// An expired attempt needs no such record, because its prewrites are rejected anyway.
+// abortMissingPart handles a commit attempt for which this range has no transaction record. The
+// argument anchor is the key under which the record would be stored. abortMissingPart reports the
+// attempt as aborted. It also stores an abort record, so that the range rejects a prewrite that
+// arrives late. If the attempt has expired, no record is stored, because the range rejects its
+// prewrites anyway.
 func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
 	if r.Clock > of.Expires {
@@ -196,8 +201,9 @@ func (q *Probe) Apply(r *Range) (Response, error) {
 	return Response{Record: rec}, err
 }
 
-// Inspect returns the attempt's transaction record in this range, or a zero Record if there is
-// none. Unlike Apply, Inspect changes nothing, so the attempt's prewrite may still succeed later.
+// Inspect returns the commit attempt's transaction record in this range, or a zero Record if there
+// is none. Unlike Apply, Inspect does not abort an attempt that has no record, so the attempt's
+// prewrite may still succeed later.
 func (q *Probe) Inspect(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
 
 // Apply applies each outcome to the range, and returns one response for each.
@@ -234,7 +240,7 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 		return r.abortMissingPart(o.Anchor, o.Attempt)
 	case rec.State != Prepared && rec.State != want.State, rec.State == Prepared && want.At != 0 && want.At < rec.At:
 		return Response{Record: rec}, nil
-	case rec.State == Committed: // a duplicate message cannot change the commit timestamp
+	case rec.State == Committed: // already committed: keep the original commit timestamp
 		o.Committed = rec.At
 	}
 	if err := o.unlock(r); err != nil {
@@ -246,7 +252,8 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 	}
 	switch {
 	case rec.State == Committed && (!rec.Primary || o.Last):
-		// Retries do not need the record, because the new versions carry the request ID.
+		// Delete the record. A retry of the request can detect the commit without it, because the
+		// new versions carry the request ID.
 		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt)
 	case was.State == rec.State:
 		return Response{Record: rec}, nil
@@ -271,7 +278,8 @@ func (o *Outcome) unlock(r *Range) error {
 	return nil
 }
 
-// end resolves the locks or event intents of an attempt in a span, and returns their number.
+// end commits or aborts the locks that a commit attempt holds in a span, and returns their number.
+// In a topic's range, it resolves the attempt's prewritten event operations (intents) instead.
 func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 	if r.Policy == nil {
 		return mvcc.Unlock(r.View, span, o.Attempt, o.Committed != 0, c)
@@ -282,7 +290,8 @@ func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 	return n, err
 }
 
-// Apply deletes the abort records of attempts that have expired, and so can no longer be prepared.
+// Apply deletes the abort records of expired commit attempts. These records are no longer needed,
+// because the range rejects any prewrite of an expired attempt.
 func (*Sweep) Apply(r *Range) error {
 	type record struct {
 		of     base.Attempt
@@ -305,7 +314,7 @@ func (*Sweep) Apply(r *Range) error {
 
 // Apply sets Response.InUse if transactions still depend on the range. That is the case if the
 // range has locks, or has a transaction record from which other ranges may need to learn an
-// outcome. The caller has already marked the range as closed.
+// outcome. The caller must first mark the range as closed.
 func (*Close) Apply(r *Range) (Response, error) {
 	a := Response{InUse: *r.Locks > 0}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {

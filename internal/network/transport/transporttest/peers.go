@@ -31,7 +31,7 @@ type Peers struct {
 	addresses map[string]string // where nodes listen, by name; a node keeps its name when it restarts
 }
 
-// NewPeers returns a Net of nodes that send over a carrier.
+// NewPeers returns a Net whose nodes send their messages over the given protocol, such as TCP.
 func NewPeers(t testing.TB, c transport.Carrier) *Peers {
 	p := &Peers{t: t, carrier: c, flows: make(chan struct{}), addresses: make(map[string]string)}
 	p.flow = sync.OnceFunc(func() { close(p.flows) })
@@ -50,7 +50,7 @@ func (p *Peers) Start(id base.NodeID, h transport.Handler) transport.Transport {
 		}
 		o.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			<-p.flows
-			return p.dial(p.t.Context(), addr) // ctx may have expired while waiting for Flow
+			return p.dial(p.t.Context(), addr) // do not use ctx: it may have expired during the wait above
 		}
 	})
 }
@@ -77,7 +77,7 @@ type peer struct {
 	inbox          inbox
 	connected      chan transport.Class
 	disconnected   chan error
-	dropped        chan int // numbers of messages
+	dropped        chan int // receives the number of messages each time that some are dropped
 	unsent         chan wire.Message
 	unreachable    chan bool  // true if the dial failed with ECONNREFUSED
 	rejectedByPeer chan error // errors with which other nodes rejected this one
