@@ -13,9 +13,10 @@ import (
 const (
 	hedgeDelay        = 250 * time.Millisecond // wait before a read is also sent to a second server
 	writeStallTimeout = time.Second            // wait before a write checks if its server is unresponsive
-	// writeStallIntervals limits how long a write waits for an unresponsive server, in units of
-	// writeStallTimeout. The client then retries the write on another server. The limit doubles
-	// with each attempt, so that a slow cluster does not receive many duplicate writes.
+	// writeStallIntervals limits how long a write waits for an unresponsive server. The first
+	// attempt waits for writeStallIntervals * writeStallTimeout, and then the client retries the
+	// write on another server. The wait doubles with each attempt, so that a slow cluster does not
+	// receive many duplicate writes.
 	writeStallIntervals = 2
 )
 
@@ -23,15 +24,15 @@ const (
 // client may hedge the read to yet another server.
 const hedgeTimeout = time.Second
 
-// streamAttempt makes one attempt of a call on the shared stream of s. If the server stops
-// responding, for example because its machine is frozen, later calls avoid that server. The current
-// call is handled as follows:
-//   - A read is hedged: it is also sent to another server while the first request is in flight. The
-//     first request is abandoned once other calls have found s unresponsive too.
-//   - A write is never hedged, because the client must act on only one response. The attempt is
-//     abandoned after a while, so that the caller can retry the write on another server.
+// streamAttempt makes one attempt of a call on the shared stream to server s. If s stops
+// responding, for example because its machine is frozen, later calls avoid s. The current call is
+// handled as follows:
+//   - A read is hedged: it is also sent to another server while the request to s is still in
+//     flight. The request to s is abandoned once other calls have also found s unresponsive.
+//   - A write is never hedged, because the client must act on only one response. Instead, the
+//     attempt is abandoned after a while, so that the caller can retry the write on another server.
 //
-// The last permitted attempt is never abandoned.
+// If no retries remain, the attempt is never abandoned.
 func (a *attempts) streamAttempt(
 	ctx context.Context, s *server, m *mux, deadline time.Time, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, *Error) {
@@ -111,7 +112,8 @@ func (c *Client) hedge(
 			return nil, nil, false
 		}
 		unresponsive := m.unresponsive(f)
-		// If the first server has also responded by now, its response can be ignored.
+		// Cancel the call to the first server. If that server has responded in the meantime, ignore
+		// its response.
 		_ = m.abandon(f, context.Canceled)
 		m.release(f)
 		if unresponsive {

@@ -13,15 +13,16 @@ const defaultAckTimeout = 30 * time.Second
 // delivery is one delivery of an event. It waits in the inbox until the application takes it with
 // Next or NextBatch.
 type delivery struct {
-	event   Event     // belongs to the application once it has taken it
-	takenAt time.Time // when the application took it; zero while it waits
-	// dropped marks a duplicate that must be skipped, because the application has or has acked
-	// another delivery of the same event.
+	event   Event     // the application owns the event once Next or NextBatch has returned it
+	takenAt time.Time // when the delivery was returned to the application; zero while it is still queued
+	// dropped marks a duplicate that must be skipped. The application is already processing another
+	// delivery of the same event, or has acked one.
 	dropped    bool
-	usesCredit bool   // whether it occupies a flow-control credit of the stream
+	usesCredit bool   // whether the delivery occupies one of the stream's flow-control credits
 	attempt    uint32 // attempt number of the latest delivery of this event
-	// extendedBy is the duration that was last passed to Extend, or 0. Extend also adjusts takenAt,
-	// so that the ack deadline is always takenAt plus inbox.timeout.
+	// extendedBy is the duration that was last passed to Extend, or 0. It is not needed to compute
+	// the ack deadline: Extend shifts takenAt, so that the deadline is always takenAt plus
+	// inbox.timeout.
 	extendedBy time.Duration
 }
 
@@ -34,15 +35,15 @@ type inbox struct {
 	held     map[eventID]*delivery // unacked events, queued or with the application
 	settled  settledAcks
 	credit   uint32        // free credits to return to the server
-	given    uint64        // number of events that the application took, on all streams
-	taken    uint64        // number of deliveries dequeued on this stream, including dropped duplicates
-	reported uint64        // the value of taken that was last reported to the server
+	given    uint64        // number of events returned to the application, over all streams
+	taken    uint64        // number of deliveries removed from the queue on this stream, including dropped duplicates
+	reported uint64        // the value of the field `taken` that was last reported to the server
 	timeout  time.Duration // the group's ack deadline
 }
 
 // restart prepares the inbox for a new stream. It drops the queued deliveries, because the server
-// redelivers them to this or another member. Events that the application has taken are tracked
-// until their ack deadline expires.
+// redelivers them to this or another group member. It keeps tracking the events that the
+// application has already received, until their ack deadline expires.
 func (b *inbox) restart(now time.Time) {
 	clear(b.queue)
 	b.queue = b.queue[:0]
@@ -55,16 +56,16 @@ func (b *inbox) restart(now time.Time) {
 	b.credit, b.taken, b.reported = 0, 0, 0
 }
 
-// creditMessage builds the message that gives the free credits back to the server. The message also
-// reports how many deliveries the application has taken from the inbox.
+// creditMessage builds the message that gives the free flow-control credits back to the server. The
+// message also reports how many deliveries the application has dequeued from the inbox.
 func (b *inbox) creditMessage() *almanacv1.SubscribeRequest {
 	m := &almanacv1.SubscribeCredit{Credits: b.credit, Taken: b.taken}
 	b.credit, b.reported = 0, b.taken
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Credit{Credit: m}}
 }
 
-// overdue reports whether the ack deadline of a delivery has expired. It treats the deadline as
-// slightly earlier than it is, because the server measures the deadline with a different clock.
+// overdue reports whether the ack deadline of a delivery has expired. It reports expiry slightly
+// early, as a safety margin, because the server measures the deadline with a different clock.
 func (b *inbox) overdue(d *delivery, now time.Time) bool {
 	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, b.timeout))/10
 }
@@ -91,8 +92,9 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		d.dropped = true
 	case h != nil && (h.takenAt.IsZero() || !b.overdue(h, d.event.ReceivedAt)):
 		d.dropped = true
-		// d is a duplicate of h. If h came from an earlier stream, h uses no credit of this stream
-		// yet, so it takes over the credit of d.
+		// d is a duplicate of h, the delivery that the inbox already holds. If h came from an
+		// earlier stream, it occupies no credit on the current stream. In that case, transfer the
+		// credit of d to h.
 		d.usesCredit, h.usesCredit = h.usesCredit, true
 		h.attempt = max(h.attempt, d.attempt)
 	default: // the event is new, or the application missed its deadline and may have abandoned it
@@ -112,9 +114,10 @@ func (b *inbox) free(d *delivery) {
 	}
 }
 
-// skip removes dropped duplicates from the head of the queue. Duplicates further back must stay,
-// because the server learns only how many deliveries were dequeued, in order. Removing a duplicate
-// early would make the server count a delivery that is still queued.
+// skip removes dropped duplicates from the head of the queue. Duplicates further back must stay
+// until they reach the head. The inbox reports only a count of dequeued deliveries, and the server
+// assumes that they were dequeued in order. If a duplicate were removed early, the server would
+// think that a delivery ahead of it had been dequeued.
 func (b *inbox) skip() {
 	for len(b.queue) > 0 && b.queue[0].dropped {
 		b.free(b.pop())
@@ -149,8 +152,8 @@ func (b *inbox) ack(id eventID) (attempt uint32) {
 		return 0
 	}
 	delete(b.held, id)
-	// d is a redelivery that is still queued, so the application has acked an earlier delivery of
-	// the event.
+	// If d is still queued, it is a redelivery, and the application's ack refers to an earlier
+	// delivery of the same event. Drop d as a duplicate.
 	if d.takenAt.IsZero() {
 		d.dropped = true
 		b.skip()
@@ -180,8 +183,8 @@ func (s *settledAcks) add(batch ackBatch) {
 	}
 }
 
-// has reports whether an event was acked recently. Most events have a higher position than all
-// earlier deliveries of their partition, and then no search is needed.
+// has reports whether an event was acked recently. It skips the search if the event's position is
+// higher than that of every earlier delivery from its partition, which is the common case.
 func (s *settledAcks) has(id eventID) bool {
 	if s.highest[id.ackKey].before(id.position) {
 		s.highest[id.ackKey] = id.position

@@ -36,8 +36,8 @@ type Publisher struct {
 	held             int              // bytes that are queued or in flight
 	pendingCallbacks int              // number of completed requests whose callbacks have not finished
 	failed           error            // the first failure since the last Flush
-	// released wakes waiters. It is closed and replaced whenever the field held or pendingCallbacks
-	// decreases.
+	// released wakes waiting goroutines. Whenever p.held or p.pendingCallbacks decreases, the
+	// channel is closed and replaced with a new one.
 	released chan struct{}
 }
 

@@ -47,15 +47,17 @@ func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	return r.leader(in, key)
 }
 
-// fewCalls is the size below which a frame (a batch of calls waiting to be sent) counts as small. A
-// read prefers a server that has a small frame waiting, and joins that frame. This pays off because
-// each frame costs the client and the server about as much as ten reads.
+// fewCalls is the number of calls below which a frame (a batch of calls waiting to be sent) counts
+// as small. A read prefers a server that has a small frame waiting, and joins that frame. Sharing a
+// frame saves work, because the overhead of one frame is about the cost of ten reads, for both
+// client and server.
 const fewCalls = 32
 
 // pickReader chooses the server for a read, or returns nil if none is available. It considers only
-// servers whose latency is at most twice that of the fastest server. If one of these has a small
-// batch of calls waiting to be sent, the read joins that batch. Otherwise pickReader picks two of
-// these servers at random and returns the less loaded (the power of two choices).
+// servers whose latency is at most twice that of the fastest server. If one of them has a small
+// batch of calls waiting to be sent, pickReader chooses it, so that the read joins the batch.
+// Otherwise pickReader picks two of the servers at random and returns the one with less load (the
+// power of two choices).
 func pickReader(all []*server) (best *server) {
 	var few [8]*server
 	list, fastest := few[:0], int64(math.MaxInt64/2)
@@ -74,7 +76,8 @@ func pickReader(all []*server) (best *server) {
 			}
 			near = append(near, s)
 		} else {
-			s.load.latency.Store(took - took/64) // decay, so that the server is eventually tried again
+			// lower the latency estimate, so that the server is eventually tried again
+			s.load.latency.Store(took - took/64)
 		}
 	}
 	if len(near) == 0 {

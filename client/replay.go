@@ -89,8 +89,8 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 func (s *server) replay(
 	ctx context.Context, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
-	// The variable left is set if the caller stopped iterating in the middle of a response. The
-	// continuation token then does not advance, so a later replay repeats that whole response.
+	// left is set if the caller stopped iterating in the middle of a response. In that case the
+	// continuation token is not updated, so a later replay repeats that whole response.
 	left := false
 	take := func(e StoredEvent, err error) bool {
 		left = !yield(e, err)

@@ -123,8 +123,8 @@ func (c *Client) follow(ctx context.Context) {
 				c.learn(known, addresses)
 				return true
 			})
-			// A node that lacks the Routes RPC is also too old to report the cluster's time, which
-			// request IDs need.
+			// The node is too old to have the Routes RPC. Such a node cannot report the cluster's
+			// time either, so the client cannot generate request IDs, which contain that time.
 			if e.Reason == ReasonUnimplemented {
 				close(c.requests.unsupported)
 				return
@@ -197,7 +197,7 @@ func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]s
 		}
 		if in.topic != "" {
 			if to.partitions == 0 {
-				continue // the node did not know the topic
+				continue // skip the route, because the node that sent it did not know the topic's partition count
 			}
 			to.start, to.end = partitionBound(to.start), partitionBound(to.end)
 		}

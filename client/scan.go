@@ -41,7 +41,7 @@ func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool)
 		e := kv.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
 			found, e := s.scan(ctx, r, yield)
 			if found && len(r.End) > 0 && bytes.Compare(r.Start, r.End) >= 0 {
-				return true, nil // the attempt failed, but after the last key
+				return true, nil // all keys of the span have arrived, so any later error does not matter
 			}
 			return found, e
 		})
@@ -51,8 +51,9 @@ func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool)
 	}
 }
 
-// scan makes one attempt, and narrows r to the keys that remain. It returns a nil error if the span
-// is exhausted or yield returns false. found reports whether any keys arrived.
+// scan makes one attempt of a scan. It narrows the request r to the keys that have not arrived yet,
+// so that a retry can resume. It returns a nil error if the span is exhausted or yield returns
+// false. found reports whether any keys arrived.
 func (s *server) scan(
 	ctx context.Context, r *almanacv1.ScanRequest, yield func(KeyValue, error) bool,
 ) (found bool, e *Error) {

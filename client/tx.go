@@ -74,7 +74,8 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 			t.first = cmp.Or(last.first, last.request)
 		}
 		if n >= reserveAfter {
-			// If the reservation fails, the attempt runs optimistically, like the earlier ones.
+			// Ignore a failure to reserve the keys. This attempt then runs optimistically, as the
+			// earlier attempts did.
 			_ = t.reserve(ctx, last.touched(n > reserveAfter))
 		}
 		last = t
@@ -121,12 +122,12 @@ func (c *Client) Revision(ctx context.Context) (uint64, error) {
 	return reply.GetBegin().GetSnapshot(), err
 }
 
-// WithKeyspace returns a view of the same transaction that operates on another keyspace. An empty
-// name means the default keyspace. If you publish an event through the view, the event's guard also
-// defaults to this keyspace.
+// WithKeyspace returns a Tx that belongs to the same transaction but operates on another keyspace.
+// An empty name means the default keyspace. If you publish an event through the returned Tx, the
+// event's guard (its condition on keys) also uses this keyspace by default.
 func (tx *Tx) WithKeyspace(name string) *Tx {
 	if name == "default" {
-		name = "" // the read and write sets must know each keyspace by one name
+		name = "" // "default" and "" are the same keyspace, and the read and write sets need a single name for it
 	}
 	return &Tx{tx.transaction, name}
 }
@@ -309,9 +310,9 @@ func written(w *almanacv1.TxnItem) *KeyValue {
 	return nil
 }
 
-// readFailed records the error of a read in t.readErr. If the read never started because the
-// context had ended, an earlier error is kept instead. The earlier error may explain why time ran
-// out.
+// readFailed records the error of a read in t.readErr. There is one exception: if the read never
+// started because the context had already ended, readFailed does not overwrite an earlier error.
+// The earlier error may explain why the context timed out.
 func (t *transaction) readFailed(err error) {
 	if t.readErr == nil || !neverStarted(err) {
 		t.readErr = err
@@ -353,8 +354,9 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if len(t.reads) > 0 {
 		r.Snapshot = t.snapshot
 	}
-	// Event operations come first, so that the item index that the server reports in a rejection
-	// can be used as Refusal.Call.
+	// Put the event operations first, so that each one has the same index in r.Items as in
+	// t.eventOps. If the server rejects an item, the index that it reports can then be used
+	// directly as Refusal.Call.
 	for i := range t.eventOps {
 		r.Items = append(r.Items, t.eventOps[i].item)
 	}

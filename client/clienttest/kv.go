@@ -137,7 +137,7 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 			}
 		})
 	case *almanacv1.StreamCall_Begin:
-		s.revision++ // the snapshot lies between the last write and the next write
+		s.revision++ // give the snapshot its own revision, after the last write and before the next one
 		return &almanacv1.StreamReply{
 			Response: &almanacv1.StreamReply_Begin{Begin: &almanacv1.BeginResponse{Snapshot: s.revision}},
 		}, nil
@@ -380,7 +380,7 @@ func checkSpan(r spanned) error {
 	return nil
 }
 
-// onlyKey is the span of a request for one key.
+// onlyKey adapts a request for a single key to the interface spanned.
 type onlyKey struct{ keyed }
 
 type keyed interface{ GetKey() []byte }

@@ -13,7 +13,7 @@ import (
 // maxDepth is the maximum nesting depth of transactions.
 const maxDepth = 16
 
-// writes are the keys that operations write.
+// writes holds the keys that a list of operations puts or deletes.
 type writes struct {
 	puts    []string
 	deletes []spanned
@@ -113,7 +113,7 @@ func checkPut(r *almanacv1.PutRequest) error {
 	return nil
 }
 
-// compared is the span of a compare.
+// compared adapts a Compare to the interface spanned, which describes a selection of keys.
 type compared struct{ *almanacv1.Compare }
 
 func (compared) GetPrefix() bool { return false }

@@ -7,8 +7,8 @@ import (
 )
 
 // nonblockingStderr returns the file to write the log to. If stderr is a pipe, it reopens the pipe
-// in non-blocking mode, which affects only this process. Otherwise the Go runtime, which writes
-// panics and SIGQUIT dumps directly to stderr, could block indefinitely on a full pipe.
+// in non-blocking mode, which affects only this process. The Go runtime writes panics and SIGQUIT
+// dumps directly to stderr. In blocking mode, those writes could hang indefinitely on a full pipe.
 func nonblockingStderr() *os.File {
 	var st unix.Stat_t
 	if err := unix.Fstat(unix.Stderr, &st); err != nil || st.Mode&unix.S_IFMT != unix.S_IFIFO {

@@ -66,9 +66,9 @@ func newSetCommand(a *cli.App, name string, on bool, short string) *cobra.Comman
 	}
 }
 
-// pendingSuffix returns a suffix for a success message, such as ", but ...". Its argument is the
-// server's description of the work that the nodes have not finished yet. If that is empty, so is
-// the suffix.
+// pendingSuffix returns a suffix for a success message, such as ", but ...". The argument is the
+// server's description of the work that the nodes have not finished yet. If the argument is empty,
+// pendingSuffix returns "".
 func pendingSuffix(pending string) string {
 	if pending == "" {
 		return ""

@@ -91,9 +91,10 @@ func describe(cmd *cobra.Command, err error) failure {
 	return out
 }
 
-// remedies holds the default remedy for each error reason. A default is used if an error has no
-// remedy. It also replaces the client library's generic remedy, which does not mention flags. Most
-// of these errors arise in this process or in the connection, so no server could supply a remedy.
+// remedies holds the default remedy (advice to the user) for each error reason. The default is used
+// if an error has no remedy of its own. It also replaces the client library's generic remedy, which
+// does not mention command-line flags. Defaults are needed because most of these errors arise in
+// this process or in the connection, where no server can supply a remedy.
 var remedies = map[string]string{
 	string(client.ReasonUnavailable): "start a node with `almanac start`, or specify other nodes with --endpoints",
 	string(client.ReasonDeadline): "check --endpoints and that the nodes are running, or allow more time with " +

@@ -24,7 +24,8 @@ var firstProgram = regexp.MustCompile(`^\s*([\w./+-]+)(?:\s*$|\s+[^\s(]|[;<>|&])
 // may work without the first program.
 func missingProgram(command string) string {
 	m := firstProgram.FindStringSubmatch(command)
-	// A first word that consists of digits is the file descriptor of a redirection, as in 2>log.
+	// Skip the check if the first word consists only of digits. Such a word is not a program but
+	// the file descriptor of a redirection, as in 2>log.
 	if m == nil || strings.Contains(command, "||") || strings.Trim(m[1], "0123456789") == "" {
 		return ""
 	}

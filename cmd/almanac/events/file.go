@@ -62,7 +62,8 @@ var compressedFormats = []struct{ begin, by, unpack string }{
 func readEvents(from io.Reader) (*eventFile, error) {
 	f := &eventFile{raw: bufio.NewReaderSize(from, 1<<20)}
 	f.text = f.raw
-	// Wait for only two bytes: no event is shorter, and a slow pipe may not have more yet.
+	// Peek at only two bytes. Every event has at least two, and waiting for more could block on a
+	// slow pipe.
 	if _, err := f.raw.Peek(2); err != nil {
 		return f, ignoreEOF(err)
 	}
@@ -246,8 +247,8 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 		e.ExpectLast = l.ExpectLast
 	}
 	if l.OnlyIf != nil {
-		// Reject an empty condition, which may come from an unset shell variable, rather than
-		// publish the event without its guard.
+		// Reject an empty condition, which may come from an unset shell variable. Accepting it
+		// would publish the event unconditionally.
 		if strings.TrimSpace(*l.OnlyIf) == "" {
 			return e, cli.Usage(errors.New("only_if is empty"),
 				"write a condition in only_if; for an event without a condition, omit the field or set it to null")

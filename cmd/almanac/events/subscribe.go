@@ -166,7 +166,8 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	} else {
 		received, err = f.drain(timed, a, s)
 	}
-	// The command's context may have ended, but the acks must still be committed.
+	// Use a separate context to close the subscription. The remaining acks must be committed even
+	// if ctx has already ended.
 	timeout := max(a.Timeout, time.Second)
 	if ctx.Err() != nil {
 		timeout = min(timeout, finalAckTimeout)
@@ -183,9 +184,9 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	case ctx.Err() != nil && f.count > received:
 		return fmt.Errorf("stopped after %d of %d events: %w", received, f.count, context.Cause(ctx))
 	case ctx.Err() != nil || received > 0 && received >= f.count:
-		return nil // done, or interrupted without missing a --count target
+		return nil // either finished, or interrupted while no events were outstanding under --count
 	case f.count == 0 && a.JSON():
-		return nil // a program that reads the JSON can count the events itself
+		return nil // no count was requested, and a program that reads the JSON needs no timeout message
 	}
 	e := &client.Error{Reason: client.ReasonDeadline, Remedy: "allow more time with --timeout"}
 	if e.Message = fmt.Sprintf("received only %d of %d events in %s",
@@ -205,8 +206,9 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	return e
 }
 
-// join subscribes as a member of the group. The client's Subscribe can create a group only at the
-// earliest or latest event. For any other start position, join creates the group first.
+// join subscribes as a member of the group. The client's Subscribe creates a missing group, but
+// such a group can start only at the earliest or the latest event. For any other start position,
+// join creates the group explicitly before it subscribes.
 func (f *subscribeFlags) join(
 	ctx context.Context, c *client.Client, topic string, warn io.Writer,
 ) (*client.Subscription, error) {
@@ -242,7 +244,7 @@ func nextDue(ctx context.Context, c *client.Client, topic string) string {
 			next = due
 		}
 		if r.GetLeader() == 0 {
-			return "" // without a leader, the range's events are unknown
+			return "" // the range has no leader to report its next due event
 		}
 	}
 	if next == 0 {

@@ -59,9 +59,10 @@ func (t *chains) show(r *request, id base.RangeID, loses string) {
 	r.respond(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 
-// warnDataLoss responds with a description of the data that the request may lose. The description
-// is a normal result in a dry run, and an error otherwise. To build it, warnDataLoss first asks the
-// replica on the requested node for the revision up to which it has all writes.
+// warnDataLoss responds with a description of the data that the request may lose. In a dry run, the
+// description is a normal result. Otherwise it is returned as an error. For the description,
+// warnDataLoss first asks the node named in the request up to which revision its replica has all
+// writes.
 func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string) {
 	req := wire.ReadRequest{Local: true}
 	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, req.Append(nil), confirmTimeout,

@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// heartbeat handles a node's heartbeat and keeps the node's catalogue record up to date. A
-// heartbeat waits for earlier catalogue writes only if it has to change that record. Slow catalogue
-// writes therefore do not make nodes appear dead.
+// heartbeat handles a node's heartbeat and keeps the node's catalogue record up to date. If the
+// record has to change, the heartbeat queues behind earlier catalogue writes. All other heartbeats
+// are handled immediately, so slow catalogue writes do not make nodes appear dead.
 func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	report := &wire.Heartbeat{}
 	if err := report.Decode(body); err != nil {
@@ -48,9 +48,9 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	return nil
 }
 
-// applyReport records a node's heartbeat in the view and builds the response. The response lists
-// the changes that the node should make. It also includes the list of the cluster's nodes if that
-// list has changed.
+// applyReport records a node's heartbeat in the placement service's view of the cluster, and builds
+// the response. The response lists the changes that the node should make. It also includes the list
+// of the cluster's nodes if that list has changed.
 func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatReply {
 	cat := t.view.Catalogue
 	t.permissions[from] = permissionsReport{report.Permissions, t.now}
@@ -64,7 +64,9 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil {
 		reply.Level = v.Level
 	}
-	if len(report.Described) > 0 { // descriptors are valid even if earlier heartbeats were lost
+	// unlike the rest of a delta heartbeat, descriptors are usable even if earlier heartbeats were
+	// lost
+	if len(report.Described) > 0 {
 		t.noteDescriptors(report.Described...)
 		t.later(func(t *term) { t.follow(func(error) {}) })
 	}
@@ -80,7 +82,9 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	node.LastHeard, node.CatalogueAsOf, node.Capacity = t.now, report.NodesAsOf, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
-		t.planner.scheduleAt(t.now) // plan immediately: requests are blocked until the new protocol's record is written
+		// run the planner now: a range is switching protocols, and blocks requests until its new
+		// descriptor is written
+		t.planner.scheduleAt(t.now)
 	}
 	reply.Transfer = t.transfers[from]
 	delete(t.transfers, from)
@@ -101,8 +105,8 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	return reply
 }
 
-// reports returns the status of each node, together with some of its replicas. A replica is
-// included if its range's catalogue record lies in the given span.
+// reports returns the status of each node, including the node's replicas of selected ranges. The
+// argument is a span of catalogue keys, and selects the ranges whose records lie in that span.
 func (t *term) reports(of base.Span) []wire.NodeReport {
 	var list []wire.NodeReport
 	replicas := t.view.Replicas(t.view.Catalogue.Ranges.In(of))

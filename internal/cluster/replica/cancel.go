@@ -8,9 +8,12 @@ import (
 )
 
 // refineCancelResults corrects the results of cancelling events that were already due (E8). The
-// state machine reports every such event as delivered, because the log does not record deliveries.
-// The leader knows more about events that fell due in its own term. If it has not delivered such an
-// event, no consumer has received the event or ever will, so the result becomes ResultWithdrawn.
+// state machine must assume that every due event has been delivered, because the log does not
+// record deliveries.
+//
+// The leader knows more: if an event fell due during its own term, only this leader could have
+// delivered it. If the leader has not done so, no consumer has received the event or ever will. The
+// result is then changed to ResultWithdrawn.
 func (l *leaderState) refineCancelResults() {
 	for _, c := range l.effects.Cancelled {
 		for i := range c.Changes {
@@ -29,8 +32,9 @@ func (l *leaderState) forwardCancels() {
 	for _, c := range l.effects.Cancelled {
 		var due []base.Position
 		for _, e := range c.Changes {
-			// ResultCancelled usually means that the event was not due yet. A due event also gets
-			// this result if its guard has not been evaluated.
+			// ResultCancelled usually means that the event was not due yet. But an event that is
+			// due also gets this result if its guard (its condition on keys) has not been evaluated
+			// yet.
 			open := e.Result == timeline.ResultCancelled && e.Position.DueMS <= l.r.state.Clock.Millis()
 			if e.Result == timeline.ResultDelivered || e.Result == timeline.ResultWithdrawn || open {
 				due = append(due, e.Position)

@@ -39,7 +39,8 @@ type switchState struct {
 	sealTerm uint64                  // term in which this replica appended the seal (the log's final entry), or 0
 	durable  bool                    // the seal has been applied, and that state survives a crash
 	next     *logstore.ProtocolEpoch // the new protocol epoch while it is being written to the log store
-	save     uint64                  // sequence number of that log write; 0 until it has begun
+	// sequence number of the log store write that saves `next`; 0 until that write has begun
+	save uint64
 }
 
 // Seal asks a range's leader to append a seal, the final entry of the log. A range is sealed before
@@ -74,7 +75,7 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 		s.Done(res.Outcome(err))
 	}})
 	r.switching.sealTerm = mark.Term
-	r.stopLeading(r.notLeader()) // retries of the rejected requests will wait for the switch
+	r.stopLeading(r.notLeader()) // the rejected requests will be retried, and the retries wait for the protocol switch
 }
 
 func sealRejected(r base.RangeID) *fault.Error {
@@ -83,17 +84,17 @@ func sealRejected(r base.RangeID) *fault.Error {
 			"the requested protocol", r).OnRange(r)
 }
 
-// sealed reports whether the log has been ended by a seal entry, in which case the replica serves
-// no requests. A seal counts once it is applied. A seal that this replica appended in the current
-// term counts immediately.
+// sealed reports whether the log has been ended by a seal (its final entry). A sealed replica
+// serves no requests. Normally the replica is sealed once it applies the seal. If the replica
+// appended the seal itself in the current term, it is sealed immediately.
 func (s *switchState) sealed() bool {
 	return s.r.state.Next != 0 || s.sealTerm != 0 && s.sealTerm == s.r.status.Term
 }
 
-// status returns the replication protocol's status, adjusted if the seal (the log's final entry)
-// has been applied. After the seal, the other replicas may continue without this replica, so it no
-// longer counts as leader and has no lease. A former leader is shown as campaigning, so that it
-// queues requests instead of rejecting them.
+// status returns the replication protocol's status. Once the seal (the log's final entry) has been
+// applied, the other replicas may continue without this replica. From then on, status reports that
+// this replica is not the leader and has no lease. If the replica was the leader, status reports it
+// as campaigning, so that it queues requests instead of rejecting them.
 func (s *switchState) status() replication.Status {
 	st := s.r.machine.Status()
 	if s.r.state.Next != 0 {
@@ -115,9 +116,10 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	}
 	r := a.r
 	r.state.Next = s.To
-	// A protocol switch discards the log, so the sealed state is durable only after a flush of the
-	// state store. A range that is sealed for deletion needs no flush: it keeps its log, and replay
-	// applies the seal again after a crash.
+	// Decide whether the seal is already durable. A protocol switch discards the log, so its seal
+	// is durable only after a flush of the state store. A range that is sealed for deletion
+	// (NoProtocol) needs no flush. It keeps its log, so log replay applies the seal again after a
+	// crash.
 	r.switching.durable = s.To == base.NoProtocol
 	if r.status.IsLeader {
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
@@ -131,8 +133,8 @@ type Flushed struct{ notice }
 
 func (Flushed) deliver(r *Replica, _ clock.Mono) { r.switching.durable = r.state.Next != 0 }
 
-// prepareNext stops the old protocol and installs an idleMachine. The new protocol starts only
-// after saveNext has made its epoch durable.
+// prepareNext stops the old replication protocol and replaces it with a no-op idleMachine. The new
+// protocol starts only after saveNext has durably recorded the switch.
 func (s *switchState) prepareNext(epoch *logstore.ProtocolEpoch) {
 	r, at := s.r, s.r.state.Applied
 	r.machine.Stop()
@@ -149,7 +151,8 @@ func (s *switchState) prepareNext(epoch *logstore.ProtocolEpoch) {
 	s.next = epoch
 }
 
-// saveNext writes the new protocol epoch to the log store, unless that write has already begun.
+// saveNext writes the record of the new protocol epoch (the range's next protocol and members) to
+// the log store. It does nothing if that write has already begun.
 func (s *switchState) saveNext(t *scheduler.Iteration) {
 	if s.save != 0 {
 		return
@@ -163,8 +166,9 @@ func (s *switchState) saveNext(t *scheduler.Iteration) {
 	s.save = r.savesBegun
 }
 
-// hardState returns the initial hard state of the new protocol epoch. All earlier terms are below
-// the new epoch number, so starting at that number minus one ensures that the term never decreases.
+// hardState returns the hard state with which the new replication protocol starts. The initial term
+// is the new epoch number minus one. Every term of the old protocol is below the new epoch number,
+// so the term does not decrease.
 func (s *switchState) hardState() replication.HardState {
 	return replication.HardState{Term: s.next.Epoch - 1, Commit: s.r.state.Applied.Index}
 }
@@ -188,8 +192,8 @@ func (s *switchState) begin(now clock.Mono) {
 	}
 }
 
-// Begin installs the protocol and membership of a protocol epoch in a replica's state. It does
-// nothing if epoch is nil or not newer than the state's configuration.
+// Begin updates a replica's state with the replication protocol and the membership from the given
+// protocol epoch. It does nothing if epoch is nil or is not newer than the state's configuration.
 func Begin(st *command.State, epoch *logstore.ProtocolEpoch) {
 	if epoch == nil || epoch.Epoch <= st.Descriptor.ConfigEpoch {
 		return

@@ -8,9 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// SnapshotRequest asks for a snapshot on behalf of a replica that has never had any state. Such a
-// replica cannot have lost a vote or an acknowledged entry, so any replica of the range may send
-// the snapshot, not only the leader.
+// SnapshotRequest asks for a snapshot on behalf of a replica that has never had any state. Any
+// replica of the range may send the snapshot, not only the leader. That is safe because the
+// requesting replica has never voted or acknowledged an entry, so it cannot have forgotten doing
+// so.
 type SnapshotRequest struct {
 	wire.SnapshotRequest
 	Done func(error) // called once, on the worker; it must not block
@@ -44,9 +45,10 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 // sendState sends a snapshot to a replica that has no state. It returns false if the node has no
 // memory for another snapshot.
 //
-// The accompanying message has no body, so the receiving node's store handles it and no replication
-// protocol acts on it. The snapshot is exactly at the applied index, because the worker applies
-// nothing until sendState returns.
+// The message that accompanies the snapshot has no protocol-specific body. On the receiving node,
+// the store therefore handles the message itself, and the replication protocol is not involved. The
+// snapshot is exactly at the applied index, because the worker applies nothing until sendState
+// returns.
 func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
 	r.snap.sending = r.env.SendSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{
 		Range:    r.id,

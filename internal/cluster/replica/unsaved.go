@@ -18,10 +18,10 @@ type unsaved struct {
 	saving    []int // bytes in each in-flight log write, oldest first
 }
 
-// Arrive wraps a message from another replica as an Item. It immediately reserves memory for the
-// message's entries, because they may wait a long time for a worker that is blocked on the disk.
-// The memory comes from the given pool, which is Options.Unsaved. If the pool is exhausted, Arrive
-// returns false, and the caller must drop the message.
+// Arrive wraps a message from another replica as an Item. It reserves memory for the message's
+// entries immediately, because the message may be queued for a long time if the worker is blocked
+// on the disk. The memory comes from the given pool, which is Options.Unsaved. If the pool is
+// exhausted, Arrive returns false, and the caller must drop the message.
 func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	if len(m.Entries) == 0 {
 		return (*Message)(m), true
@@ -57,9 +57,9 @@ func (u *unsaved) take(n int) bool {
 	return ok
 }
 
-// begin assigns the memory of all newly received entries to the log write that is starting. If the
-// argument save is false, no log write starts because the replication protocol discarded the
-// entries. Their memory is then released.
+// begin is called when a log write starts. It charges the memory of all newly received entries to
+// that write. If save is false, the replication protocol has discarded the entries and nothing is
+// written. In that case, begin releases their memory.
 func (u *unsaved) begin(save bool) {
 	if save {
 		u.saving = append(u.saving, u.unbatched)

@@ -6,19 +6,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// OpenEvent is a due event whose guard has not been evaluated yet.
+// OpenEvent is a due event whose guard (condition on keys) has not been evaluated yet.
 type OpenEvent struct {
 	Partition base.PartitionID
 	Position  base.Position
-	OnlyIf    []byte // the encoded guard; see mvcc.Guard
+	OnlyIf    []byte // the encoded guard (the event's condition on keys); see mvcc.Guard
 }
 
-// OpenEvents calls fn for each due event of a range whose guard has not been evaluated, until fn
-// returns false. If this node does not lead the range, OpenEvents does nothing.
+// OpenEvents calls fn for each due event of a range whose guard (condition on keys) has not been
+// evaluated. It stops when fn returns false. If this node does not lead the range, OpenEvents does
+// nothing.
 //
-// The range clock may run ahead of the oracle, so an event is included only once the oracle has
-// also reached the event's due time. From then on, the oracle issues no timestamp below the due
-// time. The guard therefore sees everything that was written before the event fell due.
+// A guard must see every write made before its event fell due. The range's replicated time may run
+// ahead of the timestamp oracle, so OpenEvents omits an event until the oracle has also reached the
+// due time. From then on, no new write can get a timestamp below the due time.
 func (s *Store) OpenEvents(r base.RangeID, fn func(OpenEvent) bool) error {
 	if v := s.Replica(r); v == nil || !v.Serving {
 		return nil

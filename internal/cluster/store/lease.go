@@ -9,8 +9,8 @@ import (
 )
 
 // Lease allows a node's chain replicas to serve reads without contacting other nodes (C4). The
-// placement service grants the lease in its response to a heartbeat. It does not remove a replica
-// from its chain while that replica could still serve reads under the lease.
+// placement service grants the lease in its response to a heartbeat. The service does not remove a
+// replica from its chain while that replica could still serve reads under the lease.
 type Lease struct {
 	Sent   clock.Mono // when the node sent the heartbeat
 	Until  clock.Mono
@@ -24,8 +24,10 @@ type lease struct {
 }
 
 // current returns the most recent lease, which may have expired. It returns nil if there is no
-// lease, or if the node's process has been suspended since the lease began. The caller must read
-// the clock first, because suspensions are detected when the clock is read.
+// lease, or if the node's process has been suspended since the lease began.
+//
+// The caller must read the clock before it calls current. Reading the clock is what detects a
+// suspension.
 func (l *lease) current() *Lease {
 	if last := l.last.Load(); last != nil && l.steady.Since(last.Sent) {
 		return last
@@ -33,8 +35,8 @@ func (l *lease) current() *Lease {
 	return nil
 }
 
-// of returns a function that reports the node's lease for range r. That function returns zeros if
-// no lease covers the range. See replication.Start.
+// of returns a function that reports when the node's lease for range r began and when it expires.
+// That function returns zeros if no lease covers the range. See replication.Start.
 func (l *lease) of(r base.RangeID) func() (sent, until clock.Mono) {
 	return func() (sent, until clock.Mono) {
 		if last := l.current(); last != nil && !slices.Contains(last.Except, r) {

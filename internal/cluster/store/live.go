@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// countTimeout is the timeout for proposing the command that records a range's counted live bytes.
+// countTimeout is the timeout for proposing the command that stores the result of counting a
+// range's live bytes.
 const countTimeout = 5 * time.Second
 
 // liveCounter counts the live bytes (keys and their newest values) of the ranges that this node

@@ -15,10 +15,13 @@ import (
 )
 
 // Removing a replica (S3) has a single commit point: one fsynced batch in the log store deletes the
-// replica's log and writes its tombstone. A crash before that leaves the replica intact. A crash
-// after it leaves the tombstone and possibly the replica's state, which recovery deletes. The span
-// to delete always comes from the state record, which is deleted in the same batch as the data. No
-// other record reliably describes which keys the replica owned.
+// replica's log and writes its tombstone. A crash before that point leaves the replica intact. A
+// crash after it leaves the tombstone and possibly the replica's state, which recovery then
+// deletes.
+//
+// The span to delete is always read from the replica's state record, because no other record
+// reliably describes which keys the replica owned. The state record is deleted in the same batch as
+// the data.
 
 // RemoveReplica permanently destroys this node's replica of a range. In the simulator, where the
 // workers run on the calling goroutine, it returns before the removal is complete.
@@ -31,11 +34,14 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		defer s.spans.release(r)
 		return s.tombstoneAbsent(r, id)
 	}
-	// The removal must delete only the replica's current span, because another range owns the keys
-	// that a split has moved away. Three measures ensure this:
-	//   - After a restart, the replica must first replay every split that it had applied before.
-	//   - The claim above prevents the replica from applying a new split.
-	//   - The flush makes the current span durable, in case recovery has to finish the deletion.
+	// The removal must delete only the replica's current span. Keys that a split has moved out of
+	// the span belong to another range. Three measures ensure that the span is current:
+	//   - After a restart, the removal is rejected until the replica has replayed every split that
+	//     it had applied before.
+	//   - This function holds an exclusive claim on the range, which prevents the replica from
+	//     applying a new split.
+	//   - Flushing the engine makes the current span durable, in case crash recovery has to finish
+	//     the deletion.
 	if s.spans.replaying(rep) {
 		s.spans.release(r)
 		return fault.New(fault.Busy,
@@ -53,8 +59,8 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		ended <- err
 	}
 	// Wait for the worker's in-flight log writes before deleting the log. Those writes would
-	// otherwise recreate entries after the deletion. The worker also owns the log's handle until
-	// they complete.
+	// otherwise recreate entries after the deletion. In addition, only the worker may use the log
+	// until the writes complete.
 	if !s.worker(r).Do(func(w *scheduler.Worker) {
 		w.Remove(r)
 		w.AfterSaves(func(err error) {
@@ -82,7 +88,8 @@ func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	}
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(t)
-	if s.spans.get(r) == nil && s.opts.Log.Has(r) { // a split created this log, but a crash lost its state
+	// a split created this log, but the replica's state was lost in a crash
+	if s.spans.get(r) == nil && s.opts.Log.Has(r) {
 		b.DeleteRange(r)
 	}
 	return b.Commit(true)
@@ -119,9 +126,10 @@ func erase(e engine.Engine, d *base.RangeDescriptor) error {
 	return b.Commit(false)
 }
 
-// Removed returns up to n of the replicas for which this node has tombstones. Successive calls go
-// through the tombstones round-robin. A tombstone is kept for as long as its range exists, so
-// always returning the first n could hide the others indefinitely.
+// Removed returns up to n of the replicas for which this node has tombstones. Each call continues
+// where the previous call stopped, and wraps around at the end. Tombstones can be long-lived,
+// because they are kept for as long as their range exists. If Removed always returned the first n,
+// the others might never be reported.
 func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 	list, err := s.opts.Log.Tombstones()
 	if err != nil || len(list) == 0 {
@@ -141,9 +149,12 @@ func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 }
 
 // Forget deletes the tombstones of replicas whose ranges were no longer in the catalogue at
-// timestamp asOf. A tombstone prevents a delayed request from recreating its replica. To keep that
-// protection, the store from then on rejects every create request that is based on a catalogue
-// older than asOf. Requests based on a newer catalogue cannot name the deleted ranges.
+// timestamp asOf.
+//
+// A tombstone prevents a delayed request from recreating its replica. To keep that protection
+// without the tombstone, the store from then on rejects every create request that is based on a
+// catalogue older than asOf. Newer requests are safe, because a newer catalogue does not contain
+// the deleted ranges.
 func (s *Store) Forget(list []wire.ReplicaRemove, asOf base.Timestamp) error {
 	var forget []logstore.Tombstone
 	for _, r := range list {
@@ -159,8 +170,9 @@ func (s *Store) Forget(list []wire.ReplicaRemove, asOf base.Timestamp) error {
 	if err != nil || len(forget) == 0 {
 		return err
 	}
-	// Flush first. If a crash restored a replica's state after its tombstone was gone, nothing
-	// would delete that state.
+	// Flush the engine first, so that the deletion of each replica's state is durable before its
+	// tombstone is deleted. Otherwise a crash could bring the state back, and without the tombstone
+	// nothing would delete it again.
 	if err := s.opts.Engine.Flush(); err != nil {
 		return err
 	}

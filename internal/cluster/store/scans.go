@@ -15,9 +15,9 @@ import (
 // ends or maxWait elapses before a slot is free. The system range is exempt, so that client scans
 // cannot block range lookups.
 //
-// The limit exists to bound memory that no pool accounts for. A running scan pins one block per
-// engine level, and a block is at least as large as a value. The scan also pins any memtables that
-// are flushed while it runs.
+// The limit bounds the memory that scans use inside the storage engine, which no memory pool
+// accounts for. A running scan pins one block per LSM level, and a block is at least as large as a
+// value. The scan also pins any memtables that are flushed while it runs.
 func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Duration) (end func(), err error) {
 	if r == base.SystemRange {
 		return func() {}, nil

@@ -38,10 +38,12 @@ func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
 	e.store.begin(first, lead)
 }
 
-// begin starts the replica of a claimed range from a state that is already in the engine, and
-// releases the claim. It runs on the worker that will own the replica, because only that worker may
-// use the range's log. If the log exists from before a crash, it is kept, because other replicas
-// rely on the entries and the vote recorded in it.
+// begin starts a replica from a state that is already in the engine. The caller must hold the
+// exclusive claim on the range, and begin releases that claim.
+//
+// The work runs on the worker that will own the replica, because only that worker may use the
+// range's log. If a log remains from before a crash, begin keeps it, because other replicas rely on
+// the entries and the vote recorded in it.
 func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {
@@ -56,8 +58,8 @@ func (s *Store) begin(st *command.State, lead bool) {
 		rep.Deliver(now, replica.Configure{
 			Protocol: st.Descriptor.Protocol, Configuration: replication.ConfigurationOf(&st.Descriptor),
 		})
-		// Campaign before the requests in the mailbox are delivered, so that they wait for the
-		// election instead of being rejected.
+		// Start the campaign before the replica receives the requests queued in its mailbox. Those
+		// requests then wait for the election instead of being rejected.
 		if lead {
 			rep.Deliver(now, replica.Campaign{})
 		}

@@ -18,17 +18,20 @@ func NewAttempt(expires Timestamp, coordinator NodeID, random uint64) Attempt {
 // node ID, so the result may be wrong once node IDs exceed 65,535.
 func (a Attempt) Coordinator() NodeID { return NodeID(a.Random & 0xffff) }
 
-// Holder identifies the transaction that holds the lock on a key. The lock belongs to one part of
-// the transaction: the writes that the transaction prewrites in one range.
+// Holder identifies the transaction that holds the lock on a key. It also describes the part of the
+// transaction that the lock belongs to. A part consists of all the transaction's writes to one
+// range.
 type Holder struct {
 	Attempt Attempt
-	Primary []byte    // the transaction's lowest written key, whose range records whether it committed
+	// the transaction's lowest written key; the range of this key records whether the transaction
+	// committed
+	Primary []byte
 	Request RequestID // the client request that the attempt executes
-	// At is the timestamp at which the range prewrote the part. The transaction's commit timestamp
-	// is at least At.
+	// At is the timestamp at which this range prewrote the transaction's keys. The transaction's
+	// commit timestamp is at least At.
 	At    Timestamp
-	First []byte // the lowest key that the part writes; also called the part's anchor
-	Last  []byte // the highest key that the part writes
+	First []byte // the lowest key that the transaction writes in this range; also called the anchor
+	Last  []byte // the highest key that the transaction writes in this range
 	Key   []byte // the locked key
 }
 

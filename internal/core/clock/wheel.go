@@ -19,10 +19,11 @@ type Handle uint64
 // take constant time. As its deadline approaches, an item moves to lower levels, at most ten times.
 // The Wheel reuses its memory but never shrinks. It is not safe for concurrent use.
 //
-// A tick is treated as a base-64 number, with one level of the wheel for each digit. To place an
-// item, the Wheel finds the highest digit in which the item's tick differs from the current tick.
-// That digit selects the level, and its value selects the slot. So all items of a lower level are
-// due before those of a higher level, and within a level the lowest slot is due first.
+// The Wheel measures time in ticks. It treats a tick count as a base-64 number, with one level for
+// each digit. To place an item, the Wheel finds the highest digit in which the item's deadline
+// differs from the current time. The position of that digit selects the level, and its value
+// selects the slot. All items of a lower level are therefore due before those of a higher level,
+// and within a level the lowest slot is due first.
 type Wheel[T any] struct {
 	tick   time.Duration
 	now    uint64 // the current tick; no item is due earlier
@@ -43,7 +44,7 @@ type wheelList struct{ first, last uint32 }
 type wheelNode[T any] struct {
 	due        uint64 // tick at which the item is due
 	prev, next uint32
-	generation uint32 // odd while the node has an item
+	generation uint32 // odd while this wheel node holds an item, even while it is free
 	level      uint8
 	slot       uint8
 	item       T
@@ -170,8 +171,8 @@ func (w *Wheel[T]) cascade(level, slot int) {
 	}
 }
 
-// fire fires all items in a slot of the lowest level. Each item stays in the slot's list until it
-// fires, so that the callback can still cancel the items that have not fired yet.
+// fire passes each item in a slot of the lowest level to the callback. An item is removed from the
+// slot's list only when its turn comes, so the callback can still cancel the remaining items.
 func (w *Wheel[T]) fire(slot int, fire func(item T)) {
 	w.firing = true
 	defer func() { w.firing = false }()
@@ -224,7 +225,8 @@ func (w *Wheel[T]) unlink(i uint32) {
 	}
 }
 
-// release frees a node that is in no list. Its old handles become invalid.
+// release frees a wheel node that has been unlinked from its list. Any Handle that refers to the
+// node becomes invalid.
 func (w *Wheel[T]) release(i uint32) {
 	var none T
 	n := &w.nodes[i]

@@ -36,7 +36,7 @@ var pebbleFile = regexp.MustCompile(
 	`^(\d{6,}\.(log|sst)|(MANIFEST|OPTIONS)-\d+|marker\.[a-z-]+\.\d+\..+|LOCK|staging)$`)
 
 // isPebbleStore reports whether a directory contains a Pebble store, even a corrupt one. It returns
-// false for an empty mount point, and for a directory in which an operator keeps text logs.
+// false for an empty mount point, and for a directory in which an administrator keeps text logs.
 func isPebbleStore(path string) bool {
 	entries, _ := os.ReadDir(path)
 	return slices.ContainsFunc(entries, func(e os.DirEntry) bool {
@@ -48,8 +48,8 @@ func isPebbleStore(path string) bool {
 func (d *Dir) HasOldLog() bool { return isPebbleStore(d.OldLog()) }
 
 // checkOldLog fails if an old-format data directory has a state store but no log store, for example
-// because a disk is not mounted. Converting that directory would create an empty log store. The
-// node would then ignore the real log store when it reappeared.
+// because a disk is not mounted. Converting that directory would create an empty log store. If the
+// real log store reappeared later, the node would ignore it.
 func (d *Dir) checkOldLog() error {
 	if d.format > lastPebbleLogFormat || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
 		return nil
@@ -73,12 +73,12 @@ func (d *Dir) Upgrade() error {
 	return nil
 }
 
-// ReplaceLog installs a converted log store and deletes the old Pebble log store. The parameter
-// `from` is the directory of the converted store, which must be durable. The caller must have
-// checked that any existing journal holds no records.
+// ReplaceLog installs a converted log store (a journal) and deletes the old Pebble log store. The
+// parameter `from` is the directory of the converted store. The caller must have made that
+// directory durable, and must have checked that any existing journal is empty.
 //
-// After a crash, the data directory has either the complete converted store or a journal without
-// records. If the journal has no records, the next startup repeats the conversion.
+// After a crash, the data directory has either the complete converted journal or an empty one. If
+// the journal is empty, the next startup repeats the conversion.
 //
 // Only ReplaceLog deletes the old log store, because no other code can be sure that the store is
 // obsolete.
@@ -185,8 +185,8 @@ func (d *Dir) Former() string {
 func (d *Dir) finishConversion() error {
 	from := filepath.Join(d.path, convertedDir)
 	former := &Dir{path: d.Former()}
-	// Ignore convertedDir unless a conversion is in progress. Otherwise Convert did not create that
-	// directory.
+	// Do nothing unless a conversion is in progress. If convertedDir exists at any other time,
+	// Convert did not create it, so it must be left alone.
 	if !exists(filepath.Join(from, formatFile)) || !d.Outdated() && !exists(former.path) {
 		return nil
 	}

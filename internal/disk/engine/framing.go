@@ -18,12 +18,13 @@ import (
 // A crash can leave a torn write at the end of Pebble's manifest or of its newest write-ahead log.
 // When Pebble finds a chunk with a bad checksum in one of these files, it assumes a torn write and
 // ignores the rest of the file. A flipped bit could therefore undo synced writes without any error.
-// checkFiles runs before Pebble opens the store and distinguishes the two cases: a bad chunk is
-// corruption if later data shows that the chunk had been synced.
+//
+// checkFiles runs before Pebble opens the store, and distinguishes corruption from a torn write. A
+// bad chunk is corrupt if later data shows that the chunk had been synced.
 //
 // Both files consist of 32 KiB blocks, which contain chunks. A chunk header has a masked CRC32C,
-// the payload length and a type. In a write-ahead log, the header also has the log's number and, in
-// newer formats, the offset up to which the log had been synced when the chunk was written.
+// the payload length and a type. In a write-ahead log, the header also has the log's number. In
+// newer log formats, it also records how far the log had been synced when the chunk was written.
 
 const (
 	frameBlock     = 32 << 10
@@ -107,7 +108,7 @@ func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 	return fault.New(fault.Corrupt, "file %s is corrupt at offset %d of %d", fs.PathJoin(dir, name), bad, len(b))
 }
 
-// chunk describes a chunk with a valid checksum.
+// chunk describes one chunk (a checksummed fragment of a Pebble log file) whose checksum is valid.
 type chunk struct {
 	end    int
 	kind   byte
@@ -168,8 +169,8 @@ func firstBadChunk(b []byte, number uint32) int {
 func wasSynced(b []byte, bad int, number uint32) bool {
 	for at := bad + 1; at < len(b); at++ {
 		c, ok := chunkAt(b, at, number)
-		// Pebble syncs each manifest edit before writing the next. In a manifest, any later valid
-		// chunk therefore shows that the invalid chunk had been synced.
+		// Pebble syncs each manifest edit before it writes the next one. So if a manifest has a
+		// valid chunk after the invalid one, the invalid chunk must have been synced.
 		if ok && (number == 0 || c.synced > uint64(bad)) {
 			return true
 		}
@@ -177,9 +178,9 @@ func wasSynced(b []byte, bad int, number uint32) bool {
 	return number == 0 && isCompleteLastChunk(b, bad)
 }
 
-// isCompleteLastChunk reports whether the invalid chunk at the given offset ends the manifest and
-// was written completely. A complete chunk cannot be a torn write, because a torn chunk is too
-// short or contains sectors of zeros.
+// isCompleteLastChunk reports whether the invalid chunk at the given offset is the manifest's last
+// chunk and was written completely. Such a chunk is corrupt rather than torn by a crash. A torn
+// chunk would be too short, or would contain sectors of zeros.
 func isCompleteLastChunk(b []byte, at int) bool {
 	if at+headerLegacy > len(b) || at+headerLegacy+int(binary.LittleEndian.Uint16(b[at+4:])) != len(b) {
 		return false

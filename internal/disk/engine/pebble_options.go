@@ -88,9 +88,10 @@ const (
 	// l0FileBytes is the target size of SSTables in L0. baseFileBytes is the target size in the
 	// base level, just below L0. The size doubles with each further level.
 	//
-	// Pebble adds L0 files to a compaction even if they overlap no lower file, up to a total of 25
-	// times baseFileBytes. That total must be less than the amount of flushed data that triggers a
-	// compaction. Otherwise compactions would rewrite files that Pebble could simply move.
+	// Keep 25 * baseFileBytes below the amount of flushed data that triggers a compaction. Pebble
+	// fills a compaction with extra L0 files up to that size, even if they overlap no file in a
+	// lower level. With a larger value, compactions would rewrite files that Pebble could simply
+	// move.
 	l0FileBytes   = 2 << 20
 	baseFileBytes = 512 << 10
 
@@ -110,9 +111,11 @@ var comparer = func() *pebble.Comparer {
 }()
 
 // immediateSuccessor appends to dst the smallest valid key prefix that sorts after the given
-// prefix, as Pebble's Comparer requires. Usually that is the given prefix plus a zero byte. The
-// prefix of an MVCC key is different: it ends with a terminator, so an added byte would count as a
-// version suffix. In that case, the function increments the terminator instead.
+// prefix, as Pebble's Comparer requires. Usually that is the given prefix plus a zero byte.
+//
+// The prefix of an MVCC key is an exception. It ends with a terminator, and any byte after the
+// terminator would be parsed as part of the version. For such a prefix, the function increments the
+// terminator's last byte instead.
 func immediateSuccessor(dst, prefix []byte) []byte {
 	n := len(dst)
 	dst = append(append(dst, prefix...), 0)

@@ -29,7 +29,8 @@ type sequences struct {
 	busy []string // prefixes of the sequences that get their own files, sorted
 }
 
-// sequence counts the writes to one sequence.
+// sequence tracks the write rate of one key sequence (keys that share a prefix and are written in
+// increasing order).
 type sequence struct {
 	prefix string
 	bytes  atomic.Int64 // written since the last flush
@@ -40,7 +41,8 @@ type sequence struct {
 }
 
 // busyBytes is the write rate, in bytes per flush, at which a key sequence gets its own SSTables. A
-// flush holds about 11 MiB, so 16 sequences that share the load evenly all reach this rate.
+// flush writes about 11 MiB. Even if that is spread evenly over 16 sequences, each of them reaches
+// this rate.
 const busyBytes = 512 << 10
 
 func newSequences() *sequences { return &sequences{all: make(map[string]*sequence)} }
@@ -86,8 +88,9 @@ func (s *sequences) onFlush() {
 }
 
 // fileLimit returns the exclusive upper bound for the keys of an SSTable whose first key is start.
-// If that key belongs to a busy (fast-growing) sequence, the bound is the end of the sequence.
-// Otherwise the bound is the start of the next busy sequence. nil means no bound.
+// The bound gives each busy (fast-growing) key sequence its own SSTables. If start belongs to a
+// busy sequence, the bound is the end of that sequence. Otherwise the bound is the start of the
+// next busy sequence. nil means no bound.
 func (s *sequences) fileLimit(start []byte) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()

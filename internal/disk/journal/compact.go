@@ -3,8 +3,9 @@ package journal
 import "bytes"
 
 const (
-	// slackSegments is part of the compaction trigger. Compaction starts when the closed segments
-	// take more space than twice the live data plus this number of segments.
+	// slackSegments is the extra space, in segments, that the journal tolerates before it compacts.
+	// Compaction starts when the closed segments are larger than twice the live data plus
+	// slackSegments segments.
 	slackSegments = 2
 	// rewriteBatchBytes is the approximate amount of live data that compaction rewrites in one
 	// commit. Other commits wait meanwhile.

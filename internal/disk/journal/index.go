@@ -14,10 +14,11 @@ type location struct{ segment, offset, length uint32 }
 
 // run stores the value locations for a series of consecutive keys. Two keys are consecutive if they
 // differ only by 1 in their last 8 bytes, read as a big-endian number. Log entries have consecutive
-// keys. A run stores only its first key, so an entry needs little more memory than its location.
+// keys. A run stores only its first key, so each log entry needs little more memory than its
+// location.
 //
-// Clones of an index share runs. Elements may therefore be appended to the slice locations, but
-// existing elements must not be modified.
+// Clones of an index share runs. It is therefore safe to append to the slice `locations`, but not
+// to modify its existing elements.
 type run struct {
 	key       []byte // the first key of the run
 	locations []location

@@ -79,8 +79,9 @@ func (h *history) add(ended int64, sampleValue func(*metric) uint64) {
 	h.step = ended
 }
 
-// sampleValue returns the current total of a counter that has a dashboard chart. For the delivery
-// lateness metric, it returns the highest lateness since the previous call, in milliseconds.
+// sampleValue returns the value to sample for a metric that has a dashboard chart. For a counter,
+// that is its current total. For the delivery lateness metric, it is the highest lateness since the
+// previous call, in milliseconds.
 func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 	switch of {
 	case readsServed:
@@ -96,8 +97,8 @@ func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 	return uint64(v.GetCounter().GetValue())
 }
 
-// Series returns the last hour of points for each metric that has a dashboard chart. The result
-// step is the number of the most recent sampling interval, counted from the Unix epoch.
+// Series returns the last hour of points for each metric that has a dashboard chart. It also
+// returns step, the number of the most recent sampling interval, counted from the Unix epoch.
 func (s *Server) Series() (step int64, list []wire.Series) {
 	h := s.history
 	h.mu.Lock()

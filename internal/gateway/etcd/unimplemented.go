@@ -44,9 +44,9 @@ func (m unimplementedMethod) statusError(name string) error {
 	return status.Error(codes.Unimplemented, text)
 }
 
-// register adds a service to r. The service implementation embeds etcd's generated stub, whose
-// methods all fail with a generic Unimplemented error. For the methods in the map named
-// unimplemented, register substitutes a descriptive error.
+// register adds a gRPC service to r. The service implementation embeds etcd's generated stub, whose
+// methods all fail with a generic Unimplemented error. For each method listed in the variable
+// `unimplemented`, register returns a more descriptive error instead.
 func register(r grpc.ServiceRegistrar, d grpc.ServiceDesc, server any) {
 	d.Methods, d.Streams = slices.Clone(d.Methods), slices.Clone(d.Streams)
 	for i, m := range d.Methods {

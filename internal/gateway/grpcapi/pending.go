@@ -142,8 +142,8 @@ func (s *eventsServer) list(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	// Reserve memory for one page of events in all its forms: as read, as merged, and as a response
-	// message.
+	// Reserve memory for one page of events. The page exists in several copies: the results of the
+	// reads, the merged list, and the response message.
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil {
 		return err
 	}

@@ -23,16 +23,16 @@ const (
 	keepaliveInterval = 10 * time.Second
 )
 
-// tails has one poller, called a tail, for each topic that clients follow through this node. All
-// clients that follow the same topic share one tail.
+// tails holds one poller for each topic that clients follow through this node. Such a poller is
+// called a tail. All clients that follow the same topic share it.
 type tails struct {
 	mu      sync.Mutex
 	byTopic map[base.TopicID]*tail
 }
 
 // tail polls a topic for due events as long as any client follows the topic. It never waits for a
-// client, and keeps only the result of the last poll. A client that has missed a result gets
-// separate polls, from its own position in the topic, until it has caught up.
+// slow client, and keeps only the result of the last poll. If a client misses a result, the server
+// polls separately for that client, from the client's own position, until the client has caught up.
 type tail struct {
 	clients int // guarded by tails.mu
 	stop    context.CancelFunc
@@ -101,8 +101,8 @@ func (s *eventsServer) follow(
 		case from.Place.Compare(last.next.Place) < 0:
 			err = s.forwardPoll(last, from, &what, pass)
 		}
-		// Send a keepalive if the stream has been idle. The condition also holds if nothing has
-		// been sent yet, so the client gets a resume token before any event falls due.
+		// Send a keepalive if the stream has been idle. A new stream that has sent nothing yet also
+		// counts as idle, so the client gets a resume token even before any event falls due.
 		if err == nil && time.Since(lastSent) >= keepaliveInterval {
 			err = sendEvents(nil, from)
 		}
@@ -163,17 +163,18 @@ func (s *eventsServer) forwardPoll(
 	return found(wanted, next)
 }
 
-// joinTail registers a client with a topic's shared poller (its tail). If the topic has no tail
-// yet, joinTail starts one at the client's position. The client must call the returned function
-// when it stops following the topic.
+// joinTail subscribes a client to a topic's tail, which is the poller that all clients following
+// the topic share. If the topic has no tail yet, joinTail starts one at the client's position. The
+// client must call the returned function when it stops following the topic.
 func (s *eventsServer) joinTail(topic string, from events.Mark) (t *tail, leave func()) {
 	s.tails.mu.Lock()
 	defer s.tails.mu.Unlock()
 	if t = s.tails.byTopic[from.Topic]; t == nil {
 		ctx, stop := context.WithCancel(s.stopping)
 		t = &tail{stop: stop}
-		// The client's position may be in the future. Other clients will share the tail, so the
-		// tail must start no later than the current time.
+		// A new tail (the topic's shared poller) starts at this client's position, which may be in
+		// the future. Other clients will use the same tail, so move its start back to the current
+		// time if necessary.
 		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 {
 			from.Place = reached
 		}

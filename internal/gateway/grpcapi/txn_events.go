@@ -20,8 +20,8 @@ import (
 type eventItem struct {
 	events.Op
 	item int // index of the item in the request
-	// resultName converts a result code to the enum name that the same operation reports outside a
-	// transaction.
+	// resultName returns the name of a result code. The name is that of the API enum value which
+	// the same operation returns outside a transaction.
 	resultName func(uint8) string
 }
 

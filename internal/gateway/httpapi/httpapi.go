@@ -221,8 +221,9 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 				WithRemedy(
 					"use localhost or an IP address in the URL; behind a reverse proxy, run `almanac access on` first")}
 	case r.URL.Path == loginPath || auth.Token(auth.WithHeader(r.Context(), r.Header)) != "":
-		// The foreign host name probably comes from a reverse proxy. Accepting it is safe, because
-		// a page that uses DNS rebinding has no valid token.
+		// The request names another host, probably because it came through a reverse proxy. It is
+		// safe to accept: the request still has to authenticate, and a page that uses DNS rebinding
+		// has no valid token.
 		return nil
 	}
 	return fault.New(fault.Unauthenticated, "a request for the host %q requires a token", host).

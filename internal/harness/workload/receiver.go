@@ -26,7 +26,8 @@ type receiver struct {
 	mu              sync.Mutex // guards the fields below while members are receiving
 	distinct        int64
 	onFirstDelivery func(e *client.Event, waited time.Duration) // not called for redeliveries
-	nackPercent     int                                         // percentage of events to nack on every delivery
+	// percentage of events that are nacked every time they are delivered
+	nackPercent int
 }
 
 // member is one subscriber in a consumer group.

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Rule returns the grants that a request needs. An error means that the request itself is at fault,
-// not the caller's permissions.
+// Rule returns the grants (permissions) that a request needs. If it returns an error, the problem
+// lies in the request itself. The error does not mean that the caller lacks a permission.
 type Rule func(ctx context.Context, request any) ([]rbac.Grant, error)
 
 // Needs adapts a function for one request type to a Rule.

@@ -27,7 +27,8 @@ type inbound struct {
 }
 
 // Begins reports whether a connection should be passed to Serve, based on its first len(Preface)
-// bytes. Connections of the gRPC carrier go to a gRPC server instead; see Register.
+// bytes. If peers use gRPC as their transport, their connections go to a gRPC server instead; see
+// Register.
 func Begins(first []byte) bool { return string(first) == Preface || string(first) == httpPreface }
 
 // Serve handles a connection from a peer until it ends.
@@ -86,7 +87,7 @@ func (t *Links) serve(in *inbound, shakeHands func() (handshake, io.Reader, erro
 		t.opts.Observe.PeerRejected(in.ended(&h, err))
 		return err
 	}
-	t.Kick(h.node.Node) // a peer that can reach this node is probably reachable too
+	t.Kick(h.node.Node) // redial now: a peer that can reach this node is probably reachable too
 	err = t.receive(&h, in, frames)
 	if fault.KindOf(err) == fault.Corrupt {
 		t.opts.Observe.PeerBroken(in.ended(&h, err))
@@ -98,12 +99,12 @@ func (in *inbound) ended(h *handshake, err error) observe.PeerConnection {
 	return observe.PeerConnection{Address: in.address, Node: h.node.Node, Class: h.class.String(), Err: err}
 }
 
-// admit decides whether this node accepts a peer's stream. The caller sends the response even after
-// a rejection, so that the peer can report the reason.
+// admit decides whether this node accepts a peer's stream. The caller sends the handshake response
+// even after a rejection, so that the peer can report the reason.
 //
-// An accepted stream replaces the peer's previous stream of the same class. The peer sends no
-// frames until it has the response, so an older stream cannot replace a newer stream that is
-// already in use.
+// An accepted stream replaces the peer's previous stream of the same class. An older stream cannot
+// displace a newer one that is already in use, because the peer sends no frames on a stream until
+// it has received the handshake response.
 func (t *Links) admit(h *handshake, in *inbound) (response handshake, rejection error) {
 	rejection = h.check(t.opts.Cluster)
 	if rejection == nil {

@@ -141,7 +141,7 @@ func (l *link) session(addr string) (uptime time.Duration, err error) {
 	l.log.Info("connected to peer", "address", addr, "over", l.t.opts.Carrier)
 	l.t.opts.Listener.Connected(l.key.node, l.key.class)
 	l.stall = time.AfterFunc(time.Hour, func() { conn.Close() })
-	l.stall.Stop() // send starts it
+	l.stall.Stop() // the timer stays stopped until the method send writes a frame
 	err = l.pump(stream)
 	l.t.opts.Listener.Disconnected(l.key.node, l.key.class, err)
 	return max(time.Since(start), 1), err
@@ -231,7 +231,7 @@ func (l *link) send(stream io.Writer) error {
 	l.buf = appendFrame(l.buf[:0], l.batch)
 	l.stall.Reset(l.t.opts.Stall)
 	_, err := stream.Write(l.buf)
-	if !l.stall.Stop() { // the timer has closed the connection, possibly just after the frame was written
+	if !l.stall.Stop() { // the stall timer has already fired and closed the connection, even if the write succeeded
 		err = fault.New(fault.Unavailable, "node %d did not accept any data for %v", l.key.node, l.t.opts.Stall)
 	}
 	if err != nil {

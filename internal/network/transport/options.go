@@ -26,7 +26,7 @@ const (
 	backoffMin       = 50 * time.Millisecond
 	backoffMax       = 2 * time.Second
 	backoffRejected  = 30 * time.Second // backoff after a rejection that only an administrator can resolve
-	activeWindow     = 2 * time.Second  // a process that has sent data within this time counts as running
+	activeWindow     = 2 * time.Second  // a peer that has sent data within this time is considered to be running
 )
 
 // Bounds limits the size of a queue. An empty queue accepts the messages of one Send regardless of
@@ -61,7 +61,7 @@ type Options struct {
 	Queues   Queues
 	Logger   *slog.Logger      // if nil, nothing is logged
 	Listener Listener          // its fields may be nil
-	Observe  *observe.Listener // a result of observe.Join, or nil
+	Observe  *observe.Listener // must be nil or a Listener returned by observe.Join
 	// Dial opens connections. The default is the function Dial.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Rand returns a number in [0, 1), for the jitter of the backoff. The default uses math/rand.

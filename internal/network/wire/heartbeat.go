@@ -74,7 +74,7 @@ type HeartbeatReply struct {
 
 // Append implements Body.
 func (x *Heartbeat) Append(b []byte) []byte {
-	if b = x.append(b); x.Permissions != 0 { // only nodes at command.AccessLevel or above can decode this
+	if b = x.append(b); x.Permissions != 0 { // nodes below feature level command.AccessLevel cannot decode Permissions
 		b = binary.AppendUvarint(b, x.Permissions)
 	}
 	return b
@@ -215,10 +215,11 @@ func (x *HeartbeatReply) Append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(x.AsOf))
 	b = codec.AppendBool(codec.AppendList(b, x.Forget, appendRemove), x.Expelled)
 	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.Level), x.SnapshotRate), x.Lease)
-	if len(x.Except) > 0 || x.Permissions != 0 { // only nodes at command.ExceptLevel or above can decode this
+	// nodes below feature level command.ExceptLevel cannot decode these fields
+	if len(x.Except) > 0 || x.Permissions != 0 {
 		b = codec.AppendList(b, x.Except, appendRangeID)
 	}
-	if x.Permissions != 0 { // only nodes at command.AccessLevel or above can decode this
+	if x.Permissions != 0 { // nodes below feature level command.AccessLevel cannot decode this field
 		b = binary.AppendUvarint(b, x.Permissions)
 	}
 	return b

@@ -14,13 +14,13 @@ import (
 // timestamp. By default the reads are linearizable and use a fresh timestamp. The fields At, Newest
 // and Local select other consistency modes (K7).
 type ReadRequest struct {
-	Newest  bool // a linearizable read of the newest versions in this one range, without a timestamp
+	Newest  bool // a linearizable read of the newest versions in a single range; needs no timestamp
 	Local   bool // reads whatever state the replica has applied, which may be stale
 	Explain bool // requests a ReadInfo in the response
-	// Behind and Age allow bounded staleness in a read of the newest versions. Behind is the number
-	// of recent writes of the keys that the result may lack. Age is how long ago the result may
-	// last have been current. Meeting either bound is enough. A replica that can guarantee neither
-	// contacts other replicas, as for a linearizable read.
+	// Behind and Age allow bounded staleness in a read of the newest versions. Behind is the
+	// maximum number of recent writes to the keys that the result may miss. Age is the maximum time
+	// by which the result may be out of date. The result has to satisfy only one of the two bounds.
+	// A replica that can guarantee neither contacts other replicas, as for a linearizable read.
 	Behind uint32
 	Age    time.Duration
 	At     base.Timestamp // reads the state at exactly this timestamp
@@ -75,7 +75,9 @@ type ReadPath uint8
 
 // These are the read paths.
 const (
-	PathClean  ReadPath = 1 // consulted no replica, because it knew of every possibly committed write
+	// consulted no other replica, because the serving replica knew of every write that might be
+	// committed
+	PathClean  ReadPath = 1
 	PathTail   ReadPath = 2 // consulted the chain's tail, which is the first to learn of commits
 	PathLeader ReadPath = 3
 	PathLocal  ReadPath = 4 // consulted no replica, and the result may be stale
@@ -96,7 +98,8 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Reads, func(b []byte, r *Read) []byte {
 		return mvcc.AppendRangeOptions(codec.AppendSpan(b, r.Span), &r.Options)
 	})
-	// only nodes at command.HistoryLevel or above can decode these options
+	// Encode the version options only if a read uses them, because nodes below feature level
+	// command.HistoryLevel cannot decode them.
 	if slices.ContainsFunc(x.Reads, usesVersionOptions) {
 		for i := range x.Reads {
 			o := &x.Reads[i].Options

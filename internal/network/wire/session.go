@@ -20,7 +20,7 @@ type SessionOpen struct {
 	Partitions []base.Partition
 	Group      base.GroupID
 	Granted    uint64 // flow control credits: total deliveries allowed since the session began
-	Refresh    bool   // refreshes an open session; the leader rejects this if the session has ended
+	Refresh    bool   // set to refresh an existing session; the leader rejects a refresh if the session has ended
 	Taken      uint64 // the application has received all deliveries numbered below this value
 	Returned   []Numbers
 	Extended   []Extension
@@ -116,7 +116,7 @@ const (
 	Paused     Pause = 1 // a user paused the group
 	WindowFull Pause = 2 // too many events have been acked ahead of the oldest unacked event
 	RetryFull  Pause = 3 // the group's retry list is full
-	MemoryFull Pause = 4 // the leader's node tracks too many events across all groups
+	MemoryFull Pause = 4 // the leader's node is tracking too many events, summed over all groups
 	Pauses     Pause = 5 // number of values
 )
 
@@ -192,8 +192,8 @@ type SessionClose struct {
 	Returned []Numbers // deliveries that never reached the group member
 	Left     bool      // the member left gracefully; set only by old gateways that lack the field Taken
 	// Taken is the number of the first delivery that the application has not received. The
-	// application has received all earlier deliveries, and no later ones. The special value
-	// AllTaken is also allowed.
+	// application has received all earlier deliveries, and no later ones. Taken may also be
+	// AllTaken, which means that the application may have received every delivery.
 	Taken uint64
 }
 
@@ -233,8 +233,8 @@ type SessionEvents struct {
 // Delivery is one delivery of an event to a consumer group.
 type Delivery struct {
 	Partition  base.PartitionID
-	Generation uint64 // the consumer group's generation; acks and nacks must repeat it
-	Attempt    uint32 // 1 for the event's first delivery; nacks must repeat it
+	Generation uint64 // the consumer group's generation; acks and nacks must include this value
+	Attempt    uint32 // 1 for the event's first delivery; a nack must include this value
 	Failures   uint32 // number of earlier nacks and missed ack deadlines
 	DeadlineMS int64  // time allowed for the ack, counted from when the application receives the event
 	Replayed   bool   // the group had already finished with the event, but must process it again

@@ -72,20 +72,21 @@ func (m *Snapshot) Nodes() (list []base.NodeID) {
 
 const (
 	// maxAttempts limits the attempts to take a snapshot. In each attempt, the leaders pause (hold)
-	// their ranges, which blocks new requests. The first pause lasts at most firstHold, which suits
-	// clusters with low network latency. This limit doubles with each retry, up to maxHold.
+	// their ranges, which blocks new requests. The pause of the first attempt lasts at most
+	// firstHold, which is enough for clusters with low network latency. The maximum pause doubles
+	// with each retry, up to maxHold.
 	maxAttempts = 10
 	firstHold   = 250 * time.Millisecond
 	maxHold     = 2 * time.Second
 	// noLeaderDelay is the delay before a retry if an attempt failed before pausing any range,
 	// typically because a range had no leader.
 	noLeaderDelay = time.Second
-	// pauseFactor determines the delay after a failed attempt. The delay is pauseFactor times as
-	// long as the attempt was allowed to block requests, so that clients make progress between
-	// attempts.
+	// pauseFactor determines the delay after a failed snapshot attempt. Each attempt may block
+	// client requests for a limited time. The delay is that time multiplied by pauseFactor, so that
+	// clients make progress between attempts.
 	pauseFactor = 10
-	// takeTimeout is how long the coordinator waits for the nodes to take their engine snapshots. A
-	// node must also take its snapshot before the pause of its ranges expires.
+	// takeTimeout is how long the coordinator waits for the nodes to take their engine snapshots.
+	// Each node has a second deadline: it must take its snapshot while its ranges are still paused.
 	takeTimeout = 5 * time.Second
 	readTimeout = 5 * time.Second
 )
@@ -118,8 +119,8 @@ func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []bas
 }
 
 // beingRestored reports whether a restore is filling the keyspace or topic o, or may be about to
-// start. Restores use temporary (interim) names, but a user can choose such a name too. The result
-// is therefore false if o contains data that clients wrote.
+// start. It recognizes such an o by the temporary name that restores use. A user can choose such a
+// name too, so beingRestored returns false if o contains data that clients wrote.
 func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 	if !o.hasInterimName() {
 		return false
@@ -306,12 +307,13 @@ func (t *attempt) hold() {
 		t.held, held = append(t.held, from), append(held, all.Ranges...)
 		return err
 	}, func(error) {
-		// Ignore failed calls, because other nodes may have taken over the failed node's ranges.
-		// checkCovered detects any range that is missing.
+		// Ignore calls that failed. If a node has failed, other nodes may have taken over its
+		// ranges, and checkCovered detects any range that is still missing.
 		//
-		// Read the catalogue again. The system range is paused too, so this read sees every range
-		// that has changed since the attempt began. The read gets its timestamp while all ranges
-		// are idle, so that timestamp can serve as the backup timestamp.
+		// Read the catalogue again, to find the ranges that have changed since this attempt began.
+		// The read cannot miss a change, because the system range, which stores the catalogue, is
+		// paused too. The read gets its timestamp while all ranges are idle, so that timestamp can
+		// serve as the backup timestamp.
 		t.readRanges(func(changed []base.RangeDescriptor, at base.Timestamp, err error) {
 			if err == nil {
 				err = checkCovered(append(t.known, changed...), held)
@@ -326,8 +328,9 @@ func (t *attempt) hold() {
 	})
 }
 
-// checkCovered checks that the ranges which the leaders reported as ready cover the span of every
-// range in the list `all`. A reported range is not ready if its Reason field is set.
+// checkCovered checks that no range is missing from the snapshot. The span of every range in `all`
+// must be covered by ranges that the leaders reported as ready. A reported range is ready unless
+// its Reason field is set.
 func checkCovered(all []base.RangeDescriptor, reported []wire.HeldRange) error {
 	var spans []base.Span
 	for i := range reported {
@@ -373,8 +376,8 @@ func (t *attempt) take() {
 	})
 }
 
-// errEnough is a sentinel error. The onResponse callback returns it to make the method broadcast
-// stop waiting for further responses.
+// errEnough is a sentinel error for Backups.broadcast. If the onResponse callback returns it,
+// broadcast stops waiting for further responses.
 var errEnough = errors.New("no further responses are needed")
 
 // broadcast sends a request to all nodes, and passes each response to onResponse, one at a time.
@@ -415,7 +418,8 @@ func (b *Backups) broadcast(
 	}
 }
 
-// end asks the nodes to resume their paused ranges and to release this attempt's snapshots.
+// end asks the nodes to resume the ranges that they paused for this backup attempt, and to release
+// the attempt's snapshots.
 func (t *attempt) end() { t.drop(t.snapshot.Number, t.nodes) }
 
 func (b *Backups) drop(number uint64, nodes []base.NodeID) {
@@ -428,9 +432,9 @@ func (b *Backups) drop(number uint64, nodes []base.NodeID) {
 // End releases the snapshot with the given number. nodes must be the result of Snapshot.Nodes.
 func (b *Backups) End(number uint64, nodes []base.NodeID) { b.drop(number, nodes) }
 
-// Read returns one chunk of the records of range r from the snapshot on the given node. The request
-// may carry the checksum of a chunk that the caller already has. If the checksum matches, the
-// response omits the records.
+// Read returns one chunk of range r's records, from the snapshot on the given node. If the caller
+// already has a copy of the chunk, it can put that copy's checksum in the request. If the checksum
+// matches, the response omits the records.
 func (b *Backups) Read(
 	ctx context.Context, node base.NodeID, r base.RangeID, request *wire.BackupRead,
 ) (wire.BackupRecords, error) {

@@ -26,8 +26,9 @@ type contents struct {
 // modified reports whether clients have written to the keyspace or topic since its last restore.
 func (c *contents) modified() bool { return c.lastWrite > c.origin.Opened }
 
-// partial reports whether the keyspace or topic o has an unfinished restore. That is the case if a
-// range is still being restored, or if o does not have its final name yet.
+// partial reports whether the keyspace or topic o has an unfinished restore. That is the case if
+// one of its ranges is still being restored, or if o still has the temporary name that it uses
+// during a restore.
 func (c *contents) partial(o *Owner) bool {
 	return len(c.loading) > 0 || c.origin.Name != "" && c.origin.Name != o.Name()
 }
@@ -40,8 +41,9 @@ func (o *Owner) ids() (base.KeyspaceID, base.TopicID) {
 	return o.Keyspace.ID, 0
 }
 
-// hasInterimName reports whether o is named like the target of an unfinished restore. A user may
-// have chosen such a name too, so the name alone is not conclusive.
+// hasInterimName reports whether o's name looks like the temporary name that is used during a
+// restore. This does not prove that a restore is unfinished, because a user may have chosen such a
+// name.
 func (o *Owner) hasInterimName() bool { return strings.HasSuffix(o.Name(), catalogue.InterimSuffix) }
 
 // find returns the existing keyspace or topic with the given name, or nil. The parameter `like`
@@ -73,8 +75,8 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 	}
 	c := &contents{origin: origin}
 	for _, r := range ranges {
-		// The request did not pause any range, so Reason is set only if the range is being
-		// restored.
+		// Reason explains why a range is not ready. ledRanges does not pause any range, so the only
+		// possible reason here is that the range is being restored.
 		if r.Reason != "" {
 			c.loading = append(c.loading, r.Span)
 			continue
@@ -94,9 +96,9 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 // leaderPollInterval is how long ledRanges waits before it retries when a range has no leader.
 const leaderPollInterval = 100 * time.Millisecond
 
-// ledRanges asks the leaders for the status of all ranges in a span. This reveals which ranges are
-// being restored. An ordinary read of such a range would just block, as it does for a range without
-// a quorum.
+// ledRanges asks the leaders for the status of all ranges in a span. The status shows which ranges
+// are being restored. An ordinary read cannot show that: it blocks on a range that is being
+// restored, just as it does on a range without a quorum.
 func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRange, error) {
 	ctx, cancel := b.opts.Router.WithTimeout(ctx)
 	defer cancel()
@@ -108,7 +110,9 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 		led := make(map[base.RangeID]wire.HeldRange)
 		leaderless := func(d base.RangeDescriptor) bool {
 			r, ok := led[d.Range]
-			return !ok || !r.Span.Contains(d.Span) // a split may not have reached the catalogue yet
+			// the leader's span is smaller if the range has split and the catalogue does not show
+			// that yet
+			return !ok || !r.Span.Contains(d.Span)
 		}
 		collect := func(_ base.NodeID, body []byte) error {
 			var all wire.BackupHeld

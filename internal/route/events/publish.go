@@ -25,8 +25,8 @@ type Published struct {
 // Batch is a client's request to publish events.
 type Batch struct {
 	Topic string
-	// Events must not be modified. They stay in use until their command completes, even if the call
-	// has already returned.
+	// The caller must not modify Events. The events stay in use until the command that publishes
+	// them completes, even if the publish call has already returned.
 	Events []timeline.NewEvent
 	// Request is the request ID, which makes the client's retries idempotent. It may be zero.
 	Request base.RequestID
@@ -94,7 +94,7 @@ func (g *Gateway) BeginPublish(
 			done(p.results, nil)
 			return
 		}
-		go func() { // checking for a deleted topic or a split range can block
+		go func() { // republish may block while it checks whether the topic was deleted or the range was split
 			ctx, cancel := context.WithTimeout(ctx, until.Sub(g.store.Clock().Mono()))
 			defer cancel()
 			ctx, release := g.router.WithTimeout(ctx)
@@ -114,16 +114,16 @@ type publication struct {
 	*Gateway
 	batch Batch
 	// id is the client's request ID. If the client sent none, this node generates one, which
-	// requires an oracle time. Until the node has seen an oracle time, id is zero and the publish
-	// is not retried.
+	// requires the timestamp oracle's current time. If the node has not learned that time yet, id
+	// is zero and the publish is not retried.
 	id      base.RequestID
 	results []Published
 	topic   catalogue.Topic
-	keyless base.Partition // for events without an ordering key or message ID
+	keyless base.Partition // the partition for events without an ordering key or message ID
 }
 
-// newPublication creates the state for a publish. It returns false if the caller must first
-// validate the request ID with Router.CheckRequest.
+// newPublication creates the state for a publish. If it returns false, the client's request ID has
+// to be validated first. The caller must then call Router.CheckRequest.
 func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, bool) {
 	p := &publication{Gateway: g, batch: b, id: b.Request}
 	if !g.router.AssignRequestID(&p.id) && b.Request != (base.RequestID{}) {
@@ -228,9 +228,9 @@ func (p *publication) all(indexes []int) []int {
 	return indexes
 }
 
-// plan assigns events to partitions and groups them into one publishChain per range. The events of
-// a partition keep their order, because a chain sends its commands one after another. The function
-// find returns the route for a key.
+// plan assigns events to partitions and groups them into one publishChain per range. A publishChain
+// sends its commands one after another, so the events of each partition keep their order. The
+// callback `find` returns the route for a key.
 func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, error)) ([]publishChain, error) {
 	indexes = p.all(indexes)
 	for _, i := range indexes {
@@ -248,7 +248,7 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 		slices.SortStableFunc(indexes, byPartition)
 	}
 	var chains []publishChain
-	at := 0 // index of the previous event's chain
+	at := 0 // index in chains of the chain that the previous event was added to
 	var key []byte
 	for n, i := range indexes {
 		id := base.PartitionID{Topic: p.topic.ID, Partition: p.results[i].Partition}
@@ -279,14 +279,15 @@ type publishChain struct {
 	atomic  bool
 	to      base.RangeID
 	parts   []*publishPart
-	bytes   int // size so far of the timeline.Part that contains the last event
+	bytes   int // size so far, in bytes, of the timeline.Part that is being filled
 }
 
-// add appends an event to the chain. The events of a partition must be added consecutively.
+// add appends an event to the chain. The caller must add the events of each partition
+// consecutively.
 //
 // Deduplication requires every attempt of a request to produce the same timeline.Parts, even if
-// ranges were split in between. The boundaries of a Part therefore depend only on the sizes of its
-// partition's events.
+// ranges were split between attempts. For that reason, add chooses the boundaries of a Part only
+// from the sizes of the events in its partition.
 func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeline.NewEvent) {
 	var last *publishPart
 	if n := len(c.parts); n > 0 {

@@ -21,7 +21,8 @@ type rangeSubscription struct {
 	partitions []base.Partition // ascending
 	wake       chan struct{}
 
-	// The range and leader of the current session. Only the goroutine in run uses these fields.
+	// at and leader are the range and the leader node of the current session. Only the goroutine
+	// that executes the method run uses them.
 	at     base.RangeID
 	leader base.NodeID
 
@@ -48,10 +49,10 @@ type sessionState struct {
 	confirmed       bool             // the leader has responded at least once
 	over            bool             // the session must be closed
 	granted         uint64           // total credits since the session was opened
-	sentCredit      uint64           // the value of granted that the leader was last sent
-	received        uint64           // number of the next delivery to arrive
-	passed          uint64           // deliveries below this number have been passed to the client
-	taken           uint64           // the application has taken all deliveries below this number
+	sentCredit      uint64           // the value of the field `granted` that was last sent to the leader
+	received        uint64           // sequence number of the next delivery expected from the leader
+	passed          uint64           // deliveries numbered below this value have been sent to the client
+	taken           uint64           // the application has received all deliveries numbered below this value
 	returned        []wire.Numbers   // deliveries to return to the group; not sent to the leader yet
 	returnsInFlight []wire.Numbers   // deliveries returned to the leader, awaiting its confirmation
 	extended        []wire.Extension // deadline extensions that have not been sent yet
@@ -102,12 +103,13 @@ func (l *rangeSubscription) missed(next uint64) {
 	}
 }
 
-// allowed returns how many of the granted credits may be sent to the leader. The caller holds
-// sub.mu.
+// allowed returns how many of the credits that the client has granted may be passed on to the
+// leader. The caller holds sub.mu.
 //
-// Credits are withheld as backpressure for a slow client, so that the buffered deliveries fit into
-// this range's share of the delivery memory. The size of future deliveries is estimated from recent
-// ones. At least one delivery is allowed, except after a delivery did not fit into memory.
+// For a slow client, some credits are withheld as backpressure, so that the buffered deliveries fit
+// into this range's share of the delivery memory. The size of future deliveries is estimated from
+// recent ones. At least one delivery is always allowed, unless a recent delivery did not fit into
+// memory.
 func (l *rangeSubscription) allowed() uint64 {
 	share := l.sub.gateway.opts.Deliveries
 	if share == nil {
@@ -151,7 +153,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if l.id != k.id || l.over || len(deliveries) == 0 || first < l.received {
-		return // a late batch, whose deliveries have already been returned to the group
+		return // this batch arrived too late: its deliveries have already been returned to the group
 	}
 	l.missed(first)
 	each, sum := s.weigh(deliveries)
@@ -213,8 +215,9 @@ func (l *rangeSubscription) run(ctx context.Context) {
 			l.sub.fail(gone)
 			return
 		} else if fault.KindOf(err) == fault.NotFound && !restored {
-			// Recreate cursors that may be missing. If the group was deleted, its tombstones make
-			// this a no-op.
+			// The group may lack a cursor in some partitions, so try to recreate its cursors. This
+			// cannot revive a deleted group, because such a group leaves tombstones in its
+			// partitions.
 			restored = l.sub.gateway.restoreCursors(ctx, &l.sub.topic, l.sub.group) == nil
 		} else if fault.KindOf(err) == fault.NotFound {
 			l.sub.fail(groupDeleted(l.sub.group.Name))
@@ -313,8 +316,8 @@ func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Dur
 	return fault.KindOf(err) == fault.Unavailable && sinceResponse < refreshTimeout && ok && r.Leader(rt) == l.leader
 }
 
-// newSession creates the local state of a session. The leader learns of it from the first
-// sendRefresh.
+// newSession creates the local state of a session. The leader learns of the session when
+// sendRefresh sends its first message.
 func (l *rangeSubscription) newSession(at base.RangeID, leader base.NodeID) {
 	sink := &sessionSink{owner: l}
 	l.at, l.leader = at, leader

@@ -16,14 +16,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Range executes reads at the timestamp `at`, and returns the timestamp that it used. A read that
-// sets its own Range.At is executed at that timestamp instead. A timestamp that the oracle has not
-// issued fails with FutureRevision (K5).
+// Range executes reads at the timestamp `at`, and returns the timestamp that it used. An individual
+// read can override the timestamp by setting Range.At. If the oracle has not issued a requested
+// timestamp yet, Range fails with FutureRevision (K5).
 //
-// If `at` is 0, the reads are linearizable and use a fresh timestamp.
+// If `at` is 0 and local is false, the reads are linearizable and use a fresh timestamp.
 //
-// If local is true and `at` is 0, the reads use the last timestamp that the local replica has
-// applied (K9). Passing that timestamp to a later local read contacts no other node, because the
+// If `at` is 0 and local is true, the reads use the last timestamp that the local replica has
+// applied (K9). A later local read at the returned timestamp needs no other node, because the local
 // replica already has the data.
 func (r *Router) Range(
 	ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool,
@@ -41,8 +41,8 @@ func (r *Router) Range(
 		into = append(into, i)
 	}
 	if len(reads) == 0 || (newest != 0 && at == 0) {
-		// No issued timestamp is higher than a fresh one, so a fresh timestamp reveals reads that
-		// ask for a future revision.
+		// Fetch a fresh timestamp to detect reads of a future revision. A requested revision above
+		// the fresh timestamp has not been issued yet.
 		fresh, err := r.FreshTimestamp(ctx)
 		if err != nil {
 			return nil, 0, err
@@ -81,9 +81,9 @@ func futureRevision(revision, newest base.Timestamp) *fault.Error {
 		WithRemedy("use a revision that a read or write returned")
 }
 
-// readLocalAt reads from the nearest replica at the given timestamp, without a read index. The
-// caller must discard the reply if reply.At is below that timestamp, because the replica has not
-// caught up to it. This can happen if the timestamp came from another replica.
+// readLocalAt reads from the nearest replica at the given timestamp, without a read index. If
+// reply.At is below that timestamp, the replica has not caught up yet, and the caller must discard
+// the reply. This can happen if the timestamp came from another replica.
 func (r *Router) readLocalAt(ctx context.Context, reads []wire.Read, at base.Timestamp) (wire.ReadReply, error) {
 	reads = slices.Clone(reads)
 	for i := range reads {
@@ -137,8 +137,9 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	if err != nil {
 		return fresh, err
 	}
-	// A range rejects a GC threshold above its clock. The command therefore carries the fresh
-	// timestamp, which advances each range's clock first.
+	// A range rejects a GC threshold that is later than the range's replicated current time. The
+	// command therefore carries a fresh timestamp, which advances that time before the threshold is
+	// checked.
 	raise := command.Header{Kind: command.KindSetGCThreshold, Time: fresh}
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
 		return &command.SetGCThreshold{Span: part, GCThreshold: at}

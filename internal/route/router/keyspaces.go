@@ -12,8 +12,8 @@ import (
 )
 
 // keyspaceNames resolves keyspace names to IDs, and caches the IDs until the catalogue changes. A
-// stale entry is harmless. IDs are never reused, so a request with the ID of a deleted keyspace
-// finds no range.
+// stale entry cannot send a request to the wrong keyspace, because IDs are never reused. A request
+// with the ID of a deleted keyspace simply finds no range.
 type keyspaceNames struct {
 	router *Router
 

@@ -33,10 +33,12 @@ type Request struct {
 	// Idempotent is set if the request is idempotent, so that it is retried even after an unknown
 	// outcome.
 	Idempotent bool
-	// Last is the highest key that a transaction names, and is nil for other requests. It
-	// determines the error if Span lies in several ranges. If Last is set, the request fails with
-	// CrossRange, and package txn runs a two-phase commit instead. If Last is nil, the request
-	// fails with WrongRange, and the caller splits it by range.
+	// Last is set only for a transaction, and is the highest key that the transaction accesses. It
+	// determines how the request fails if Span covers several ranges:
+	//   - If Last is set, the request fails with CrossRange. Package txn then runs a two-phase
+	//     commit.
+	//   - If Last is nil, the request fails with WrongRange. The caller then splits the request by
+	//     range.
 	Last []byte
 	// Only is the node whose replica must serve the request, or 0 if any node may.
 	Only base.NodeID
@@ -85,11 +87,11 @@ func (t Attempt) Send(q *Request) { t(q) }
 // Done implements Task.
 func (Attempt) Done(error) {}
 
-// States of a request. Atomic transitions between them decide the race between a response and the
-// deadline.
+// These are the states of a request. A response and the deadline may race to end the request. Each
+// tries to change the state atomically, and the first one wins.
 const (
 	running int32 = iota // a step is running, or a timer will start the next one
-	waiting              // waiting for a response; nothing that could take effect has been sent
+	waiting              // waiting for a response, but the request has not sent anything that could take effect
 	sent                 // waiting for the response to a write that may take effect
 	expired
 )
@@ -114,9 +116,10 @@ func (q *Request) TimeLeft() time.Duration {
 	return withResponseMargin(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
-// AttemptTimeout returns the timeout for the current attempt of a write. An idempotent write gets
-// less than the remaining time, to leave room for a retry. It still gets at least half, because
-// short timeouts would make an overloaded range receive every write twice.
+// AttemptTimeout returns the timeout for the current attempt of a write. For an idempotent write,
+// the timeout is shorter than the time until the deadline, to leave room for a retry. But the
+// timeout is at least half of that time. With a shorter timeout, every write to an overloaded range
+// would time out and be sent again.
 func (q *Request) AttemptTimeout() time.Duration {
 	left := q.TimeLeft()
 	if !q.Idempotent {
@@ -125,9 +128,9 @@ func (q *Request) AttemptTimeout() time.Duration {
 	return max(left/2, min(left, q.router.opts.Attempt))
 }
 
-// Sent records that the attempt is about to be sent and may take effect from this point. It returns
-// false if the request has already been cancelled or has timed out, in which case the attempt must
-// not be sent. Read-only tasks do not have to call it.
+// Sent marks the attempt as sent, which means that it may take effect from now on. A task calls
+// Sent just before sending. If Sent returns false, the request has already been cancelled or has
+// timed out, and the task must not send the attempt. Read-only tasks do not have to call Sent.
 func (q *Request) Sent() bool {
 	if !q.Writes {
 		return q.state.Load() == waiting
@@ -220,8 +223,8 @@ func (q *Request) abandon() {
 		return
 	}
 	if q.ctx.Err() == context.DeadlineExceeded {
-		// The replica's own deadline is slightly earlier and its error is more specific, so wait
-		// briefly for that response.
+		// Wait briefly for the replica's response. The replica times out slightly before this
+		// request does, and its error is more specific.
 		t := time.NewTimer(2 * time.Millisecond)
 		defer t.Stop()
 		select {
@@ -297,8 +300,9 @@ func serves(rt *Route, node base.NodeID) bool {
 	return ok && own.Role.Reads()
 }
 
-// failWrongNode fails a request whose required node (q.Only) has no readable replica of the range.
-// The cached route may be stale, so the request is first repeated with a route from the catalogue.
+// failWrongNode fails a request because its required node (q.Only) has no readable replica of the
+// range. If the request used a cached route, that route may be stale. In that case, the request is
+// retried with a route from the catalogue before it fails.
 func (q *Request) failWrongNode(rt *Route) {
 	if !q.fresh {
 		q.lookUp(q.Span.Start)
@@ -359,9 +363,9 @@ func (q *Request) exit() {
 	}
 }
 
-// finalError wraps a rejection that the state machine returned when it applied a command. The
-// rejection holds for all attempts of the request, including earlier ones with an unknown outcome
-// (K10).
+// finalError wraps an error with which the state machine rejected a command while applying it. Such
+// a rejection is final for the whole request. It also covers earlier attempts whose outcome was
+// unknown (K10).
 type finalError struct{ error }
 
 // Unwrap returns the rejection.
@@ -413,9 +417,9 @@ func (q *Request) retry(cause error) {
 	q.scheduleAttempt(d, atOnce, cause)
 }
 
-// retryAfterLock schedules another attempt on the same node. The delay is chosen so that the
-// transaction that holds the lock has probably finished. Most transactions take two rounds of
-// replication.
+// retryAfterLock schedules another attempt on the same node after the request ran into a lock. It
+// waits long enough that the transaction holding the lock has probably finished. Most transactions
+// take two rounds of replication.
 func (q *Request) retryAfterLock(cause error) {
 	d := 2 * time.Millisecond << min(q.lockRetries, 6)
 	if q.lockRetries++; q.lockRetries == 1 {
@@ -453,9 +457,10 @@ func correctsRoute(err error) bool {
 	return f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound || f.Kind == fault.NotLeader && f.Leader != 0
 }
 
-// Watch arms a timer that ends an asynchronous request at its deadline. The router arms the timer
-// before every retry. A first attempt usually needs no timer, because its response is guaranteed to
-// arrive in time. A Task that cannot guarantee a timely response must call Watch itself.
+// Watch starts a timer that ends an asynchronous request at its deadline. The router starts this
+// timer before every retry, but not before the first attempt. The response to a first attempt is
+// normally guaranteed to arrive before the deadline. A Task that cannot guarantee that must call
+// Watch itself.
 func (q *Request) Watch() {
 	if q.steps != nil || q.expiry.Load() != nil {
 		return

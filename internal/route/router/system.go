@@ -134,10 +134,11 @@ func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.Heartb
 	return reply, nil
 }
 
-// callSystem calls a method on the leader of the system range, and guards against that node being
-// hung. A heartbeat gets only the short timeout of one attempt. A placement request is sent only
-// after the node has confirmed its leadership with a read index. A change sent to a hung node would
-// have an unknown outcome.
+// callSystem calls a method on the leader of the system range. It takes two precautions in case the
+// leader's node hangs:
+//   - A heartbeat uses a short timeout, that of a single attempt.
+//   - A placement request is sent only after the node has confirmed its leadership with a read
+//     index. If the request were sent to a hung node, its outcome would be unknown.
 func (r *Router) callSystem(
 	ctx context.Context, timeout time.Duration, m wire.Method, body []byte, q *Request,
 ) (reply []byte, err error) {

@@ -24,8 +24,9 @@ const (
 )
 
 // Recover commits or aborts the transaction that holds a lock. It does nothing if the transaction's
-// coordinator is still working on it. Otherwise Recover reads the outcome from the primary range,
-// or has the primary decide one, and then resolves the locks in all ranges.
+// coordinator is still working on it. Otherwise Recover reads the outcome from the transaction's
+// primary range. If there is no outcome yet, it asks that range to decide. It then resolves the
+// locks in all ranges.
 //
 // Recover does not block, so it is safe to call on a store worker's goroutine. If a range does not
 // respond, a later call has to finish the recovery.
@@ -59,8 +60,9 @@ func (t *Transactions) Recover(h *base.Holder) {
 	})
 }
 
-// recover runs a recovery and then calls done. The call is delayed until the primary range has
-// deleted the attempt's transaction record, because that record would trigger another recovery.
+// recover recovers the transaction attempt h and then calls done. It does not call done until the
+// primary range has deleted the attempt's transaction record, because a remaining record would
+// trigger another recovery.
 func (t *Transactions) recover(h *base.Holder, done func()) {
 	m, reported, over := twophase.NewRecovery(h), false, false
 	t.runMachine(m, base.RequestAttempt{}, func(last bool) {
@@ -101,8 +103,9 @@ func (t *Transactions) setCoordinating(attempt base.Attempt, active bool) {
 	}
 }
 
-// handleCoordinates serves the liveness check of a node that is about to recover an attempt. It
-// succeeds only if this node is still coordinating the attempt.
+// handleCoordinates tells another node whether this node is still coordinating a transaction
+// attempt. The other node asks before it starts to recover the attempt. The call succeeds only if
+// this node is still the coordinator.
 func (t *Transactions) handleCoordinates(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var req wire.Coordinates
 	if err := req.Decode(c.Body); err != nil {

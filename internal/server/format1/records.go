@@ -59,8 +59,11 @@ type logRecord struct {
 }
 
 // internalKinds lists the kinds of commands that the conversion may discard without any effect on
-// clients. They are the no-op and the commands that advance the range clock, set the timestamp
-// oracle's upper bound, and set the feature level.
+// clients. They are:
+//   - the no-op
+//   - the command that advances the range clock (the range's replicated current time)
+//   - the command that sets the timestamp oracle's upper bound
+//   - the command that sets the feature level
 var internalKinds = []byte{1, 4, 8, 9}
 
 const entryCommand = 1
@@ -96,8 +99,9 @@ func decodeLogRecord(key, value []byte) (rec logRecord, err error) {
 	return rec, nil
 }
 
-// instanceOf returns the instance ID that a node gets in the conversion. It is deterministic,
-// because every node must compute the same ID.
+// instanceOf returns the instance ID (the ID of a node's stored state) that the format conversion
+// assigns to node n. The result is deterministic, because every node must compute the same ID for
+// n.
 func instanceOf(cluster base.ClusterID, n base.NodeID) base.InstanceID {
 	return max(1, base.InstanceID(binary.BigEndian.Uint64(cluster[:])+uint64(n)))
 }
@@ -107,9 +111,9 @@ func completeNode(cluster base.ClusterID, n *base.NodeDescriptor) {
 	n.Incarnation = base.Incarnation{Directory: 1, Starts: 1}
 }
 
-// completeRange fills in the fields of a range descriptor that format 1 lacks. The values can be
-// derived from the replica list, because the release with format 1 never changed a range's
-// replicas.
+// completeRange fills in the fields of a range descriptor that format 1 lacks. It derives them from
+// the current replica list. That is possible because the release that wrote format 1 never changed
+// a range's replicas.
 func completeRange(cluster base.ClusterID, d *base.RangeDescriptor) {
 	d.NextReplica = 1
 	for i := range d.Replicas {
@@ -272,7 +276,7 @@ func decodePolicy(table string, value []byte) ([]byte, error) {
 			Protocol:   base.ProtocolRaft,
 		}
 		t.Limit(base.TopicPolicy{DedupWindowMS: base.WhilePending, RetentionMS: old.Retention})
-		t.Known = catalogue.LimitsUnknown // the first publish sends the limits to the topic's ranges
+		t.Known = catalogue.LimitsUnknown // makes the next publish send the topic's limits to its ranges
 		return catalogue.TopicTable.Encode(&t), err
 	}
 	return catalogue.GroupTable.Encode(&catalogue.Group{

@@ -57,9 +57,11 @@ type memory struct {
 	unsaved       *admission.Pool
 	entryCache    *admission.Pool
 	dispatch      *admission.Pool
-	inflight      int64 // limit on a range's unacknowledged bytes to one follower; counted in the send queue
-	versionCache  int64
-	scans         int // maximum number of concurrent scans
+	// limit on the unacknowledged bytes from one range to one follower; these bytes count toward
+	// the send queue
+	inflight     int64
+	versionCache int64
+	scans        int // maximum number of concurrent scans
 }
 
 // memtables specifies the size of the state store's memtables, and how many may be in memory before
@@ -170,8 +172,9 @@ func (m *memory) manageHeap(ctx context.Context) {
 // 800%.
 //
 // With less headroom, a process with a small heap would spend most of its time collecting garbage.
-// With more headroom, allocations would keep touching cold pages. Each resulting page fault costs
-// up to 16 µs under a hypervisor, far more than collecting garbage and reusing warm pages.
+// With more headroom, allocations would keep touching new pages, and each new page causes a page
+// fault. Under a hypervisor, a page fault costs up to 16 µs. It is far cheaper to collect garbage
+// and reuse pages.
 func gcPercent(live, headroom uint64) int {
 	return 100 * int(min(max(headroom/max(live, 1), 1), 8))
 }

@@ -60,7 +60,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 		reason := p.leaveReason(d, r)
 		switch {
 		case r.Role.Joint():
-			return nil, "" // the range leaves the joint configuration by itself
+			return nil, "" // the range will exit the Raft joint configuration automatically
 		case r.Role == base.RoleLearner && reason != "":
 			return without(d.Replicas, r), reason
 		case r.Role == base.RoleLearner:
@@ -76,8 +76,8 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	if n := len(learners); n > missing {
 		return without(d.Replicas, learners[n-1]), "it has enough replicas"
 	}
-	// If the range got all its learners before the user requested the move, remove one learner to
-	// make room for a learner on the requested node.
+	// The range may already have had all the learners that it needs when the user requested the
+	// move. In that case, remove one learner to make room for a learner on the requested node.
 	if h, _ := p.movesTo(d); h != nil && moved && len(learners) == missing {
 		return without(d.Replicas, learners[missing-1]), fmt.Sprintf("a user requested a replica on node %d instead",
 			h.id)
@@ -120,9 +120,9 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	return joint(d, learners, leave), cause
 }
 
-// movesTo reports whether a pending move still needs a new replica on its target node. It also
-// returns that node. The node is nil if it cannot accept the replica now, for example because it is
-// already receiving too many replicas.
+// movesTo returns the target node of the range's pending move. The result `moves` is true if the
+// move still needs a new replica on that node. h is nil if the node cannot accept the replica now,
+// for example because it is already receiving too many replicas.
 func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	move := p.moves[d.Range]
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
@@ -153,8 +153,8 @@ func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base
 }
 
 // surplus returns the index of the replica to remove when a range has too many. It never picks the
-// leader. It prefers the replica whose locality is nearest to the other replicas. Ties go to the
-// replica whose node has the most replicas.
+// leader. It prefers the replica that adds the least diversity, that is, whose locality is most
+// similar to those of the other replicas. Ties go to the replica whose node has the most replicas.
 func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
 	hosts := make([]*host, len(list))
 	for i, r := range list {
@@ -179,10 +179,12 @@ func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool
 	})
 }
 
-// Former reports whether a node should destroy a replica that has been removed from its range. All
-// live voters must have applied the removal first, because until then they may need the removed
-// replica's vote. Former does not wait for a voter whose creation is blocked by an older replica on
-// the same node.
+// Former reports whether a node should now destroy a replica that has been removed from its range.
+// All live voters must have applied the removal first, because until then they may need the removed
+// replica's vote.
+//
+// The exception is a voter that cannot be created yet, because its node still holds an older
+// replica of the range. Former does not wait for such a voter.
 func (v *View) Former(r Replica, now clock.Mono) bool {
 	d := v.Catalogue.Range(r.Range)
 	if d == nil || d.ConfigEpoch < r.ConfigEpoch ||
@@ -196,8 +198,8 @@ func (v *View) Former(r Replica, now clock.Mono) bool {
 			return false
 		}
 		has := v.replica(m.Node, r.Range)
-		// If the node has a different replica ID, an old replica there is blocking the creation of
-		// this member.
+		// If the member's node reports a different replica ID, it still holds an older replica of
+		// the range. The member cannot be created until that older replica is gone.
 		began := has.Replica == 0 || has.Replica == m.Replica
 		return began && has.ConfigEpoch < d.ConfigEpoch
 	})

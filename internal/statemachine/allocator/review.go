@@ -13,14 +13,16 @@ import (
 // to the node's heartbeat.
 type Review struct {
 	Remove []Replica // replicas that no range needs any more
-	// Create lists the descriptors from which the node must create or update a replica. These
-	// belong to new ranges whose initial replica is missing on the node, and to chains whose latest
-	// record the node has not installed.
+	// Create lists the range descriptors from which the node must create or update a replica. A
+	// descriptor is listed in two cases:
+	//   - The range is new, and the node has not created its initial replica yet.
+	//   - The range uses chain replication, and the node has not installed its latest
+	//     configuration.
 	Create   []base.RangeDescriptor
 	Describe []base.RangeID // ranges whose descriptors the node must send, because the catalogue is stale
-	// Except lists the ranges that the node's read lease must not cover. The node's replica of each
-	// is active in a different epoch than the catalogue shows, so the chain may have continued
-	// without that replica.
+	// Except lists the ranges that are excluded from the node's read lease for chain replication.
+	// For each of these ranges, the node's replica is active in a chain configuration that differs
+	// from the catalogue's. The chain may therefore have continued without that replica.
 	Except []base.RangeID
 }
 
@@ -34,8 +36,9 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		if d != nil {
 			own, _ = d.ReplicaOn(from)
 		}
-		// A replica that has reached the end of its old protocol's log needs the new protocol's
-		// record. It receives that record in the same way as a chain replica.
+		// During a protocol switch, a replica that has reached the end of its old log waits for the
+		// range's new descriptor. Treat it like a chain replica, which also receives its descriptor
+		// in the heartbeat response.
 		chain := d != nil && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
 		except := held.Active &&
 			(own.Replica != held.Replica || d.Protocol != base.ProtocolChain || d.ConfigEpoch != held.ConfigEpoch)
@@ -45,13 +48,14 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		switch {
 		case holds && (v.Catalogue.Dropped.Get(catalogue.DroppedKey(id)) != nil || v.Former(held, now)):
 			r.Remove = append(r.Remove, held)
-		// If the catalogue does not know the range, request the descriptor even from a follower,
-		// because the range may never elect a leader. This happens if it was split from a range of
-		// a deleted topic, and the other replicas were destroyed before they applied the split.
+		// If the range is missing from the catalogue, request its descriptor even from a follower,
+		// because the range may never elect a leader. For example, a split created the range, and
+		// its topic was then deleted. The other nodes destroyed their replicas before they applied
+		// the split, so the new range has no quorum.
 		case holds && d == nil, held.IsLeader && (held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch):
 			r.Describe = append(r.Describe, id)
-		// Only the initial replicas are created this way. After a membership change the range has a
-		// leader, which sends a new replica its state.
+		// The node creates a missing replica only if it is one of the range's initial replicas. A
+		// replica that is added later gets its state from the range's leader instead.
 		case !holds && own.Replica != 0 && d.ConfigEpoch == 1 && !v.Lost(own):
 			r.Create = append(r.Create, *d)
 		// Send the chain's record to the node. An existing replica installs the record, and a

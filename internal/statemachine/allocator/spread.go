@@ -15,8 +15,8 @@ import (
 // regardless of the counts.
 
 // spread starts a rebalancing move if one is worthwhile. It returns the range's members plus a new
-// learner on a better node, and the reason for the move. A later pass promotes that learner and
-// removes one voter.
+// learner on a better node, and the reason for the move. A later run of the allocator promotes that
+// learner and removes one voter.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
 	if len(p.spares) == 0 || p.NoRebalance || p.stayingNodes < 3 {
 		return nil, ""
@@ -52,10 +52,12 @@ func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 	})
 }
 
-// countMove counts a move in progress as complete, by subtracting the departing replica from its
-// node's count. A move that a user requested is found through its catalogue record. A rebalancing
-// move has no record, and is recognized by an extra learner in the range. That learner will replace
-// a voter if the replacement improves diversity or balance.
+// countMove adjusts the replica counts as if a range's move in progress had completed. It subtracts
+// the departing replica from its node's count.
+//
+// A move that a user requested has a catalogue record, which names the source node. A rebalancing
+// move has no record, so countMove infers it from an extra learner in the range. That learner will
+// replace a voter if doing so improves failure-domain diversity or balance.
 func (p *Pass) countMove(d *base.RangeDescriptor) {
 	if m, ordered := p.moves[d.Range]; ordered {
 		if _, member := d.ReplicaOn(m.From); member && p.hosts[m.From] != nil {

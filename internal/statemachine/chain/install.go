@@ -6,23 +6,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// place holds all of a replica's state for one epoch: its position in the chain and its replication
-// progress with its neighbours. Each newly installed configuration record starts a new place.
+// place holds all of a replica's state for one chain configuration (epoch). That includes its
+// position in the chain and its replication progress with its neighbours. The replica creates a new
+// place whenever it installs a new configuration.
 type place struct {
-	self        base.ReplicaID
-	config      replication.Configuration
-	active      bool // the replica participates in this epoch
-	role        base.Role
-	head, tail  base.ReplicaID
-	predecessor base.ReplicaDescriptor // the replica that sends the log to this one; zero at the head
-	links       []link                 // the replicas to which this one sends the log
+	self       base.ReplicaID
+	config     replication.Configuration
+	active     bool // the replica participates in this configuration of the chain
+	role       base.Role
+	head, tail base.ReplicaID
+	// the replica that sends log entries to this replica; zero if this replica is the head
+	predecessor base.ReplicaDescriptor
+	links       []link // the replicas to which this one sends the log
 
 	verified      uint64 // the log is known to match the head's up to this index
 	upstreamSaved uint64 // all predecessors have persisted the log up to this index
-	tailCommit    uint64 // the tail's commit index; used by syncing replicas
+	tailCommit    uint64 // the tail's commit index; used only while this replica is catching up from the tail
 
-	// matched is true once an append has matched the local log, which makes the field verified
-	// valid. It is always true at the head.
+	// matched is true once an append from the predecessor has matched the local log. The field
+	// `verified` is valid only from then on. At the head, matched is always true.
 	matched    bool
 	helloSince clock.Mono // when the replica began requesting entries with hello messages; 0 if it is not waiting
 	// invited is set once the predecessor has asked this replica for a hello message. The
@@ -33,24 +35,25 @@ type place struct {
 	lastAck ackState
 
 	down, up rounds
-	// roundWanted requests a new confirmation round (see rounds.go) as soon as the round in flight
-	// has returned.
+	// roundWanted is set if a new confirmation round (see rounds.go) must start as soon as the
+	// round in flight has completed.
 	roundWanted bool
 
 	saved bool // the epoch is durable
-	// publishing is set during the host iteration that first publishes a status with the durable
-	// epoch.
+	// publishing is set while the host is publishing the first replica status that shows this epoch
+	// as durable. It stays set for one iteration of the host's worker loop.
 	publishing bool
-	// publishedAt is a time by which the host had certainly published a status with the durable
-	// epoch, or 0 if it has not done so yet. Only heartbeats sent after this time are certain to
-	// report that this replica is active in the epoch.
+	// publishedAt is a time at which the host had certainly published a replica status that shows
+	// this epoch as durable. It is 0 until the host has published such a status. Heartbeats sent
+	// after publishedAt are certain to report that this replica is active in the epoch. Earlier
+	// heartbeats may not.
 	publishedAt clock.Mono
 }
 
 // ackState is the content of an acknowledgement to the predecessor. The replica sends a new
 // acknowledgement whenever this content changes.
 type ackState struct {
-	verified uint64 // set only by a syncing replica
+	verified uint64 // set only by a replica that is still catching up from the tail (RoleSyncing)
 	commit   uint64
 	rounds   rounds
 }
@@ -95,8 +98,8 @@ func (p *place) isHead() bool { return p.active && p.head == p.self }
 // isTail reports whether this replica is the active tail, which commits writes.
 func (p *place) isTail() bool { return p.active && p.tail == p.self }
 
-// install starts a new epoch from a configuration record. It ignores records that are stale or
-// invalid.
+// install starts a new epoch (a new configuration of the chain) from a configuration record. It
+// ignores records that are stale or invalid.
 func (m *Machine) install(c replication.Configuration) {
 	if c.Epoch <= m.epoch || checkConfiguration(&c) != nil {
 		return
@@ -108,8 +111,8 @@ func (m *Machine) install(c replication.Configuration) {
 		p.requestAppend(m.now)
 		return
 	}
-	// Each term has a single head, and a head that restarts may not continue its term. This
-	// guarantees that no two different entries have the same index and term.
+	// Each term must have a single head, and a head that has restarted must not resume its term.
+	// Otherwise, two different entries could get the same index and term.
 	if c.Term != c.Epoch && !continues {
 		p.active = false
 		return
@@ -120,7 +123,8 @@ func (m *Machine) install(c replication.Configuration) {
 	}
 }
 
-// fence stops this replica from participating in the given epoch and in all earlier epochs.
+// fence stops this replica from participating in the chain configuration with the given epoch
+// number, and in all earlier configurations.
 func (m *Machine) fence(epoch uint64) {
 	if epoch < m.epoch || epoch >= limit {
 		return

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// This file encodes, decodes and applies publish commands. The IDs of the partitions that a command
-// publishes to are stored in its write list.
+// This file encodes, decodes and applies publish commands. A publish command stores the IDs of its
+// target partitions in the command's list of writes.
 
 func encodePublish(pub *timeline.Publish) (p parts) {
 	size := binary.MaxVarintLen32
@@ -71,7 +71,7 @@ func decodePublish(d bodyDecoder) (*timeline.Publish, error) {
 			timeline.ReadNewEvent(&d.Reader, &batch.Events[j])
 		}
 	}
-	if d.Len() > 0 { // the optional request IDs follow
+	if d.Len() > 0 { // any remaining bytes are the optional request IDs
 		none := true
 		for i := range p.Batches {
 			d.parts(&p.Batches[i])
@@ -104,8 +104,8 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 }
 
 // partID returns the ID under which the RequestLog records one part of a publish request. A request
-// may be divided into several parts, and each needs its own ID. A hash collision is harmless: it
-// only causes an unnecessary search for an earlier attempt.
+// may be divided into several parts, and each needs its own ID. The ID is a hash, but a collision
+// is harmless: it only causes an unnecessary search for an earlier attempt.
 func partID(p base.Partition, part *timeline.Part) base.RequestID {
 	name := part.Request
 	name.Client += (uint64(p)<<32 | uint64(part.First)) * 0x9e3779b97f4a7c15

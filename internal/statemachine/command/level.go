@@ -39,8 +39,9 @@ const NamesLevel = 3
 // OutcomesLevel is the feature level from which nodes can count events by their outcome.
 const OutcomesLevel = 3
 
-// FollowLevel is the feature level from which all nodes support following a topic. Following
-// returns each event once it is due and no event with an earlier due time can still appear.
+// FollowLevel is the feature level from which all nodes support following a topic. A client that
+// follows a topic receives events in order of due time. It receives each event once the event is
+// due and no earlier event can still appear.
 const FollowLevel = 3
 
 // UpdateLevel is the feature level from which all nodes support optimistic transactions
@@ -56,8 +57,8 @@ const GuardLevel = 3
 // LoadLevel is the feature level from which all nodes support restoring ranges from a backup.
 const LoadLevel = 3
 
-// NameRefLevel is the feature level from which all nodes support event guards that refer to their
-// keyspace by name (catalogue.NameRef).
+// NameRefLevel is the feature level from which all nodes support event guards (conditions on keys)
+// that refer to their keyspace by name (catalogue.NameRef).
 const NameRefLevel = 4
 
 // CancelIfPendingLevel is the feature level from which all nodes support transactions that cancel
@@ -71,14 +72,17 @@ const ChangeOnceLevel = 4
 // ChangedLevel is the feature level from which all nodes support mvcc.RangeOptions.Changed.
 const ChangedLevel = 4
 
-// TraceLevel is the feature level from which all nodes support mvcc.Write.Trace. From this level, a
-// gateway also searches for other attempts of the same request before it commits a
-// compare/then/else transaction over several ranges.
+// TraceLevel is the feature level from which all nodes support mvcc.Write.Trace.
+//
+// This level also changes how a gateway commits a compare/then/else transaction that spans several
+// ranges. Before the commit, the gateway searches for other attempts of the same request.
 const TraceLevel = 4
 
 // Level returns the feature level that a range must reach before a command of this kind is appended
-// to its log. The parameter all is the highest level that every node supports. If every node
-// supports the kind's newer semantics, Level returns at least the level that introduced them.
+// to its log. The parameter `all` is the highest level that every node supports.
+//
+// Some kinds changed their semantics at a later level. Once every node supports that later level,
+// Level requires it too.
 func (k Kind) Level(all uint32) uint32 {
 	if changed := k.row().changedAt; changed <= all {
 		return max(k.row().level, changed)

@@ -13,9 +13,9 @@ import (
 )
 
 // Restore identifies one restore from a backup.
-//   - Name is a timestamp that serves as the ID of the restore. Ranges use it to ignore delayed
-//     commands, including commands of earlier restores.
-//   - Backup is the backup timestamp.
+//   - Name is a timestamp that serves as the ID of the restore. Ranges use it to recognize and
+//     ignore delayed commands, including commands of earlier restores.
+//   - Backup is the timestamp at which the backup was taken.
 //   - Until is the point in time to which keys are restored. It may be earlier than Backup.
 type Restore struct{ Name, Backup, Until base.Timestamp }
 
@@ -24,25 +24,26 @@ func (r Restore) sameContents(other Restore) bool {
 	return r != (Restore{}) && r.Backup == other.Backup && r.Until == other.Until
 }
 
-// Load is the command that writes records from a backup into a range, in their on-disk encoding.
-// The first Load sets Begins, which clears the range. The range then serves no reads and rejects
-// almost all other commands. The last Load sets Opens, which reopens the range.
+// Load is the command that writes records from a backup into a range, in their on-disk encoding. A
+// restore sends a series of Loads. The first Load sets Begins, which clears the range. The range
+// then serves no reads and rejects almost all other commands. The last Load sets Opens, which
+// reopens the range.
 //
-// Resumes is set to continue an interrupted restore. If Resumes is set, the first Load keeps the
-// data that has already been restored. A later Load with Resumes does not write its records, but
-// only checks that they are present.
+// Resumes is set to continue an interrupted restore. On the first Load, Resumes keeps the data that
+// has already been restored. On a later Load, Resumes means that the records are not written, but
+// only checked to be present.
 type Load struct {
 	Restore Restore
-	Span    base.Span // contains all records; the whole range if Begins or Opens is set
+	Span    base.Span // contains the keys of all records; must be the whole range if Begins or Opens is set
 	Begins  bool
 	Resumes bool
 	Records []byte // compressed by Pack
 	Loose   bool   // Records is uncompressed and unsorted, as in older versions of Almanac
 	Opens   bool
-	// GCThreshold and Gaps are used only if Opens is set. They describe the history that the
-	// restored range lacks. Versions below GCThreshold are missing, and Gaps lists the periods that
-	// the backup itself lacked. The restore adds one more gap, from Restore.Until to the command's
-	// time.
+	// GCThreshold and Gaps are used only if Opens is set. They describe which history the restored
+	// range lacks. Versions below GCThreshold are missing. Gaps lists the periods of history that
+	// were already missing from the backup. The restore adds one more such period, from
+	// Restore.Until to this command's timestamp.
 	GCThreshold base.Timestamp
 	Gaps        Gaps
 }
@@ -106,7 +107,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	if err := a.load(l); err != nil || !l.Opens {
 		return Result{}, err
 	}
-	// A delayed read may have cached versions while the range was only partly restored.
+	// Clear the range's cached key versions. A delayed read may have filled the cache while the
+	// range was only partly restored.
 	if forgetful, ok := a.view.(storage.Forgetter); ok {
 		forgetful.Forget(keys.FamilySpan(keys.FamilyVersion, st.Descriptor.Span))
 	}
@@ -133,7 +135,7 @@ func (a *application) begin(l *Load) error {
 			return err
 		}
 	}
-	st.Loading = l.Restore // the new Name fences off commands of the interrupted restore
+	st.Loading = l.Restore // changing the restore's ID (Name) fences off delayed commands of the interrupted restore
 	return nil
 }
 
@@ -146,8 +148,9 @@ func RestoringError(r base.RangeID) *fault.Error {
 		r).OnRange(r).WithRemedy(RestoringRemedy)
 }
 
-// loadGrows reports whether a Load needs disk space. The Load that aborts a restore does not, so
-// that aborting works on a full disk. That Load sets both Begins and Opens, and has no records.
+// loadGrows reports whether a Load command needs free disk space. The only exception is the Load
+// that aborts a restore, because aborting must work on a full disk. An aborting Load sets both
+// Begins and Opens, and has no records.
 func loadGrows(body any) bool {
 	l := body.(*Load)
 	return !l.Begins || !l.Opens || len(l.Records) > 0
@@ -165,7 +168,8 @@ func (st *State) restored(r Restore) bool {
 // load writes the records of a Load. If l.Resumes is set, it only checks that they are present.
 func (a *application) load(l *Load) error {
 	records, err := l.unpack()
-	// Every replica gets the same error, so it rejects the command instead of stopping the replica.
+	// Corrupt records produce the same error on every replica. It is therefore safe to reject the
+	// command, and the replica does not need to stop.
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "the backup records in a load command are corrupt")
 	}
@@ -206,8 +210,8 @@ func (a *application) clearRange() error {
 	for _, f := range keys.PersistentFamilies {
 		lower, upper := keys.FamilySpan(f, st.Descriptor.Span)
 		some, err := hasKeys(a.view, lower, upper)
-		// Delete the span only if it has keys. A range deletion has a cost: the engine must check
-		// it whenever it stores records in that span.
+		// Delete the span only if it has keys. DeleteRange leaves a range tombstone, which the
+		// engine must check whenever it later stores records in that span.
 		if some {
 			err = a.view.DeleteRange(lower, upper)
 		}

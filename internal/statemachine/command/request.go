@@ -17,8 +17,10 @@ var (
 )
 
 // checkRequestTime returns an error if the creation time in a request ID is too old, or is later
-// than the commit timestamp ts. A request must not commit before its creation time. A retry
-// searches only the versions written since that time, so it would miss such a commit.
+// than the commit timestamp ts.
+//
+// A request must not commit before its creation time, or deduplication would fail. A retry looks
+// for an earlier commit only among the versions written since the creation time.
 func checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
 	if first := id.Since(); first > ts {
 		return fault.New(fault.Unavailable,

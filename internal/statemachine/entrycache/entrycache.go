@@ -53,12 +53,12 @@ func (r *Cache[E]) Put(first uint64, entries []E) {
 	case first < r.end():
 		keep := first - r.first
 		r.free(r.list[keep:])
-		// Cap the slice, so that the append below copies it. Callers may still be reading the
-		// replaced entries.
+		// Limit the slice's capacity, so that the append below allocates a new array. Callers may
+		// still be reading the replaced entries in the old array.
 		r.list = r.list[:keep:keep]
 	}
 	r.list = append(r.list, entries...)
-	held, need := len(r.list)-len(entries), 0 // no memory is reserved for the new entries yet
+	held, need := len(r.list)-len(entries), 0 // held counts only the old entries, which already have memory reserved
 	for _, e := range entries {
 		need += r.cost(e)
 	}

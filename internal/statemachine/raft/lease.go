@@ -15,21 +15,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Leader leases. The leader tags each round of appends or heartbeats with its monotonic send time.
-// A follower that handles a round grants a vote lease, which is a promise not to help elect another
-// leader for voteLeaseDuration. During that time, the follower grants no votes or pre-votes, and
-// does not win a pre-vote itself. The follower's responses echo the latest round that it has
-// handled in the term.
+// Leader leases. A round is one broadcast of appends or heartbeats. The leader tags each round with
+// its monotonic send time. A follower that handles a round grants a vote lease, which is a promise
+// not to help elect another leader for voteLeaseDuration. During that time, the follower grants no
+// votes or pre-votes, and does not win a pre-vote itself. Each response from the follower echoes
+// the send time of the latest round that it has handled in the term.
 //
 // If a quorum has echoed a round, each member of that quorum started a vote lease after the round
 // was sent. Any two quorums overlap, so no other leader can be elected until the send time plus
 // voteLeaseDuration. The leader's lease ends somewhat earlier than that.
 //
-// The vote lease is measured in monotonic time, not in the Raft library's ticks. The library's own
-// protection is not enough, because the library forgets its leader whenever it sees a higher term.
-// Only votes for a leadership transfer bypass the vote lease, since the old leader has dropped its
-// lease first. A restarted replica does not remember its vote leases, so it acts as if it had just
-// granted one.
+// The vote lease is measured in monotonic time, not in the Raft library's ticks. The library also
+// rejects votes while it knows a leader. That is not enough, because the library forgets its leader
+// whenever it sees a higher term.
+//
+// Only votes for a leadership transfer bypass the vote lease. They are safe because the old leader
+// drops its lease before the transfer. A restarted replica does not remember its vote leases, so it
+// acts as if it had just granted one.
 
 // leaseDuration returns the length of a leader lease. It is 10 % shorter than the followers' vote
 // leases, so it tolerates clock drift of up to 10 %.
@@ -38,8 +40,9 @@ func leaseDuration(tick time.Duration, electionTicks int) time.Duration {
 }
 
 // voteLeaseDuration returns how long a follower promises not to help elect another leader. The
-// duration is one tick less than the election timeout. It therefore never delays an election,
-// wherever between two ticks the promise starts.
+// duration is one tick less than the election timeout, because the election timer may count its
+// first tick right after the promise starts. The promise therefore always expires in time, and
+// never delays an election.
 func voteLeaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return time.Duration(electionTicks-1) * tick
 }
@@ -50,18 +53,22 @@ type rounds struct {
 	self   base.ReplicaID
 	voters quorum.JointConfig
 
-	sent        clock.Mono                    // send time of the latest round in this term
-	begun       clock.Mono                    // when Confirm last started a round; 0 if not in this term
-	echoed      map[base.ReplicaID]clock.Mono // the latest round echoed by each replica
-	quorum      clock.Mono                    // the latest round echoed by a quorum
-	transferred bool                          // a leadership transfer was started in this term
-	declined    map[base.ReplicaID]bool       // replicas whose latest response declined leadership
+	sent clock.Mono // send time of the latest heartbeat round in this term
+	// when Confirm last started a heartbeat round; 0 if it has started none in this term
+	begun clock.Mono
+	// send time of the latest heartbeat round that each replica has acknowledged
+	echoed      map[base.ReplicaID]clock.Mono
+	quorum      clock.Mono // send time of the latest heartbeat round that a quorum has acknowledged
+	transferred bool       // a leadership transfer was started in this term
+	// replicas whose latest response said that they do not want to become leader
+	declined map[base.ReplicaID]bool
 
-	handled clock.Mono // the latest round received from this term's leader
+	handled clock.Mono // send time of the latest heartbeat round received from this term's leader
 }
 
-// always is the round that a leader counts as its own acknowledgement. It is later than every real
-// round, so the leader counts toward the quorum of each round.
+// always is a send time that is later than every real one. The leader uses it as its own latest
+// acknowledged heartbeat time, so that the leader counts toward the quorum of every heartbeat
+// round.
 const always = clock.Mono(math.MaxInt64)
 
 // reset clears the rounds for a new term, or for a configuration installed from a snapshot.
@@ -72,14 +79,14 @@ func (r *rounds) reset(voters quorum.JointConfig) {
 	r.count()
 }
 
-// change switches to a new set of voters. Vote leases already granted still count, including those
-// granted by learners.
+// change switches to a new set of voters. The acknowledgements received so far still count toward
+// the leader lease, including those from replicas that were learners at the time.
 func (r *rounds) change(voters quorum.JointConfig) {
 	r.voters = voters
 	r.count()
 }
 
-// echo records that a replica has echoed the round sent at sentAt.
+// echo records that a replica has acknowledged the heartbeat round that was sent at sentAt.
 func (r *rounds) echo(from base.ReplicaID, sentAt clock.Mono) {
 	if sentAt > r.echoed[from] {
 		r.echoed[from] = sentAt
@@ -110,8 +117,9 @@ func (r *rounds) soleVoter() bool {
 	return self && len(r.voters[0]) == 1 && len(r.voters[1]) == 0
 }
 
-// AckedIndex implements quorum.AckedIndexer. It presents echoed send times as log indexes, so that
-// the Raft library's commit calculation yields the latest round echoed by a quorum.
+// AckedIndex implements quorum.AckedIndexer. It returns the latest heartbeat send time that a
+// replica has echoed, disguised as a log index. The Raft library's commit index calculation then
+// yields the latest send time that a quorum has echoed.
 func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	if base.ReplicaID(id) == r.self {
 		return quorum.Index(always), true
@@ -120,8 +128,9 @@ func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	return quorum.Index(sentAt), ok
 }
 
-// leaseUntil returns when this leader's lease expires, or 0 if it holds none. A sole voter needs no
-// acknowledgements, so its lease starts at the latest time passed to the Machine.
+// leaseUntil returns when this leader's lease expires, or 0 if it holds none. If the leader is the
+// only voter, it needs no acknowledgements, so its lease always counts from the Machine's current
+// time.
 func (m *Machine) leaseUntil() clock.Mono {
 	switch {
 	case !m.status.IsLeader || m.rounds.transferred || m.rounds.quorum == 0:
@@ -139,12 +148,13 @@ func (m *Machine) leased() bool {
 }
 
 // Confirm reports whether this replica was certainly the leader at some instant at or after the
-// time since. The evidence is either the leader lease or a heartbeat round that was sent no earlier
-// than that time and acknowledged by a quorum. If byRound is set, only a round counts.
+// time `since`. It accepts two kinds of evidence:
+//   - The replica holds the leader lease. This does not count if byRound is set.
+//   - A quorum has acknowledged a heartbeat round that was sent at or after `since`.
 //
-// If the leader has no such evidence yet, Confirm ensures that a round is in flight and returns
-// false. Call it again after the next Step. If the round in flight started too early for some
-// callers, they all share the next round.
+// If the leader has no evidence yet, Confirm ensures that a heartbeat round is in flight and
+// returns false. Call it again after the next Step. The round in flight may have started before a
+// caller's `since`. All such callers then share the next round.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.at(now)
 	r := &m.rounds
@@ -157,7 +167,8 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 		return true
 	case r.begun == 0 || r.quorum >= r.begun:
 		r.begun = now
-		// Setting From marks the message as local. Step never accepts MsgBeat from the network.
+		// Set From to mark the message as local, because the Raft library accepts MsgBeat only from
+		// a local sender.
 		_ = m.node.Step(&pb.Message{Type: pb.MsgBeat.Enum(), From: new(etcdraft.LocalAppendThread)})
 		m.observe()
 	}
@@ -168,8 +179,8 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 // the read arrived. The leader serves the read once its leadership is confirmed. A follower
 // redirects the read to the leader, or to the target of a leadership transfer.
 //
-// The read index is the commit index as of the last Ready, because no other replica can know a
-// later commit index yet.
+// The read index is the commit index as of the last Ready. A later commit index is not needed,
+// because the leader has not told any other replica about it yet.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
 	case m.status.IsLeader && m.readyCommit >= m.status.TermStart && m.Confirm(now, since, false):
@@ -187,23 +198,25 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 // current one.
 func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 
-// voteLease keeps this replica from helping another replica to become leader while the current
-// leader may hold a lease.
+// voteLease is this replica's promise not to help elect a new leader while the current leader may
+// still hold its lease.
 type voteLease struct {
 	leaderLease, length time.Duration // durations of a leader lease and of a vote lease
-	until               clock.Mono    // expiry of the vote lease granted with the latest round
-	withheldUntil       clock.Mono    // expiry of the vote lease that a restarted replica assumes it has granted
-	joined              bool          // at startup, the log held unapplied changes that may add voters
+	until               clock.Mono    // when the vote lease expires; each heartbeat round from the leader renews it
+	// until this time, a restarted replica assumes that it granted a vote lease before the restart
+	withheldUntil clock.Mono
+	joined        bool // at startup, the log held unapplied membership changes, which may add voters
 }
 
-// voteLeaseActive reports whether a vote lease currently forbids this replica to help elect a
-// leader. This includes the vote lease that a restarted replica assumes it has granted.
+// voteLeaseActive reports whether this replica is currently bound by a vote lease, which is its
+// promise not to help elect a new leader. For a short time after a restart, the replica assumes
+// that it has made such a promise.
 func (m *Machine) voteLeaseActive() bool { return m.now < m.voteLease.until || m.withheld() }
 
-// withheld reports whether this replica must still withhold its vote after a restart, in case it
-// had granted a vote lease before. During this time, the replica does not campaign, and does not
-// vote even for a leadership transfer. A sole voter is exempt, because it cannot have granted a
-// vote lease.
+// withheld reports whether this replica must still withhold its vote after a restart. Before the
+// restart, it may have granted a vote lease (a promise not to help elect a new leader). While it
+// withholds its vote, the replica does not campaign, and does not vote even for a leadership
+// transfer. A range's only voter is exempt, because it cannot have granted a vote lease.
 func (m *Machine) withheld() bool {
 	return m.now < m.voteLease.withheldUntil && (m.voteLease.joined || !m.rounds.soleVoter())
 }

@@ -25,9 +25,9 @@ type applying struct {
 	then *pb.Message // the message to deliver to the Raft library once the batch is applied
 }
 
-// Ready returns the pending work for the host, or false if there is none. The caller must not
-// modify the result. The leader lease uses the argument now as the send time of the returned
-// appends and heartbeats.
+// Ready returns the pending work for the host (the code that drives the Machine), or false if there
+// is none. The caller must not modify the result. The argument now is recorded as the send time of
+// the returned appends and heartbeats, and the leader lease is calculated from it.
 func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.at(now)
 	if !m.status.Pending {
@@ -84,8 +84,8 @@ func (b *ballot) hardState(hs *pb.HardState) replication.HardState {
 // offers holds the metadata of the snapshots received since the last Ready.
 type offers []*replication.SnapshotMeta
 
-// taken returns the metadata of the snapshot that the Raft library accepted, or nil if that
-// snapshot was not received since the last Ready.
+// taken returns the metadata of s, the snapshot that the Raft library accepted. It returns nil if s
+// is not among the snapshots received since the last Ready.
 func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
 	i := slices.IndexFunc(o, func(meta *replication.SnapshotMeta) bool {
 		return meta.Mark == base.LogMark{Index: s.GetMetadata().GetIndex(), Term: s.GetMetadata().GetTerm()}
@@ -136,7 +136,8 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 	}
 }
 
-// release adds the delayed commit notices that are now due to the outgoing messages.
+// release adds commit notices to the outgoing messages once their delay has expired. A commit
+// notice is a message that only tells a follower the new commit index.
 func (m *Machine) release(out *replication.Ready) {
 	for _, msg := range m.notices.release(m.now) {
 		// The follower may have been removed while the notice was delayed.
@@ -146,8 +147,8 @@ func (m *Machine) release(out *replication.Ready) {
 	}
 }
 
-// saving registers the save requested by msg. The save is skipped if only the commit index changed
-// and no message depends on it.
+// saving registers the write to the log store that msg requests. The write is skipped if only the
+// commit index changed and no outgoing message has to wait for the write.
 func (m *Machine) saving(msg *pb.Message, rd *etcdraft.Ready, out *replication.Ready) {
 	s := save{entries: rd.Entries, snapshot: out.Snapshot}
 	for _, r := range msg.GetResponses() {
@@ -173,7 +174,8 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 	var snapshot *replication.SnapshotMeta
 	switch own.kind {
 	case pb.MsgApp, pb.MsgHeartbeat:
-		// A message queued in an earlier term must not count toward this term's lease.
+		// Tag the message with its send time only if it belongs to the current term. A message
+		// queued in an earlier term must not count toward this term's lease.
 		if current && m.status.IsLeader {
 			m.rounds.sent = max(m.rounds.sent, m.now)
 			own.round = m.now
@@ -184,8 +186,9 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 			own.declines = m.declines()
 		}
 	case pb.MsgSnap:
-		// The host sends the state as of this Ready. That state may have advanced since the Raft
-		// library requested the snapshot.
+		// Describe the currently applied state, because that is the snapshot that the host will
+		// send. It may be newer than the state at the time when the Raft library requested the
+		// snapshot.
 		snapshot = &replication.SnapshotMeta{Mark: m.storage.applied, Config: m.storage.members.Configuration}
 	}
 	return replication.Outgoing{Node: m.storage.members.nodeOf(to), Message: replication.Message{

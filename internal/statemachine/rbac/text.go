@@ -24,7 +24,8 @@ import (
 // Reserved characters and unprintable bytes in names and keys are percent-encoded, as in a URL.
 func (g Grant) String() string {
 	switch {
-	// See cannot be granted, so show `view`, which implies See and gives no access to data.
+	// Users cannot grant the action See directly. Show `view` instead, which includes See and gives
+	// no access to data.
 	case g.Action == See:
 		return View.String()
 	case g.Action.onCluster():
@@ -95,8 +96,9 @@ func unescape(s string) ([]byte, error) {
 // exampleGrants is the remedy for a grant whose intent is unclear.
 const exampleGrants = "write it like read:shop/orders/*, publish:mail or manage:shop/*"
 
-// suggest returns a remedy that proposes a corrected grant. If the keyspace or the keys are
-// malformed too, it returns general examples instead.
+// suggest returns the remedy (the advice in an error) for a malformed grant. The remedy shows a
+// corrected version of the grant. If the keyspace or the keys are also malformed, the remedy shows
+// general examples instead.
 func suggest(a Action, keyspace, keys, meaning string) string {
 	_, badName := unescape(keyspace)
 	if _, badKeys := span(keys); badName != nil || badKeys != nil {
@@ -141,7 +143,9 @@ func Parse(text string) (Grant, error) {
 		return reject(suggest(g.Action, "default", target,
 			"for the keyspace named default, if the keys begin with a slash"),
 			"it names no keyspace")
-	case slash && keyspace == "": // the grant would be on topics
+	case slash && keyspace == "":
+		// reject this, because a grant with an empty Keyspace would be interpreted as a grant on
+		// topics
 		return reject(suggest(g.Action, "default", "*", "for the keyspace named default"), "it names no keyspace")
 	case slash && strings.Contains(keyspace, "*"):
 		return reject("use one grant for each keyspace, like "+verb+":shop/*",
@@ -172,7 +176,7 @@ func span(text string) (base.Span, error) {
 					"write it like [a,m), which includes the key \"a\" and excludes the key \"m\"; leave the end " +
 						"empty for no upper bound")
 		}
-		if first == "" && end == "" { // probably the result of two unset shell variables
+		if first == "" && end == "" { // both bounds are empty, probably because a script used two unset shell variables
 			return base.Span{}, fault.New(fault.Invalid, "the span %q has neither a start nor an end", text).
 				WithRemedy("write * to grant everything")
 		}
@@ -222,7 +226,8 @@ func ParseAll(texts []string) ([]Grant, error) {
 	return Sorted(grants), nil
 }
 
-// Sorted sorts grants in place into the order that records require, and removes duplicates.
+// Sorted sorts grants in place and removes duplicates. Stored records require their grants in this
+// order.
 func Sorted(grants []Grant) []Grant {
 	slices.SortFunc(grants, compare)
 	return slices.CompactFunc(grants, func(a, b Grant) bool { return compare(a, b) == 0 })

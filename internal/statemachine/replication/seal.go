@@ -5,11 +5,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Seal is the data of the log entry that ends a range's log under its current replication protocol,
-// so that the range can switch to the protocol To. Entries after the seal are ignored.
+// Seal is the data of the final log entry that a range writes under its current replication
+// protocol. After a seal, the range can switch to the protocol in the field To. Entries after the
+// seal are ignored.
 //
-// A seal takes effect only if the range still has the given SpanEpoch and ConfigEpoch when the seal
-// is applied. Otherwise the seal is ignored and the log continues.
+// A seal takes effect only if the range's SpanEpoch and ConfigEpoch still match the seal's when the
+// seal is applied. Otherwise the seal is ignored and the log continues.
 type Seal struct {
 	To                     base.Protocol
 	SpanEpoch, ConfigEpoch uint64

@@ -19,9 +19,10 @@ import (
 // deletes them. The retention floor (the position up to which events are deleted) serves as the
 // first checkpoint.
 
-// checkpointEvery is the number of new events after which a partition writes a count checkpoint.
-// Writing a checkpoint scans up to 2*checkpointEvery due events. The factor of 2 lets the
-// checkpoints catch up when many events fall due long after they were published.
+// checkpointEvery is the number of new events after which a partition writes a count checkpoint. A
+// checkpoint covers only due events, and each one can advance by up to 2*checkpointEvery of them.
+// If many events fall due long after they were published, the checkpoints fall behind. Advancing
+// twice as fast as events are published lets them catch up.
 var checkpointEvery uint64 = 4096 // a variable so that tests can lower it
 
 func (p *partition) checkpointKey(pos base.Position) []byte {
@@ -37,7 +38,8 @@ func (e *editor) writeNextCheckpoint() error {
 	}
 	if _, pending, err := NextDue(e.v, e.p.id, e.clockMS); err != nil {
 		return err
-	} else if !pending && now == endOf(e.clockMS) { // all events are due, so the meta record has the sum
+	} else if !pending && now == endOf(e.clockMS) {
+		// all events are due, so the partition's totals in e.meta can serve as the checkpoint
 		return e.setCheckpoint(base.Position{DueMS: e.clockMS, Seq: e.meta.NextSeq - 1}, e.meta.cumulative())
 	}
 	from, total, err := e.p.checkpointBefore(e.v, &e.meta, now)
@@ -65,9 +67,10 @@ func (e *editor) writeNextCheckpoint() error {
 	return e.setCheckpoint(last, total)
 }
 
-// nextCheckpointTime returns when a Sweep command should write a count checkpoint, in Unix
-// milliseconds, or 0 if no checkpoint is needed. Checkpoints are normally written during publishes.
-// A Sweep is needed only for events that fall due long after the last publish.
+// nextCheckpointTime returns when the background Sweep command should write the next count
+// checkpoint, in Unix milliseconds. It returns 0 if no checkpoint is needed. Normally, publishes
+// write the checkpoints. Sweep has to write one only if events fall due long after the last
+// publish.
 func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS int64) (atMS int64, err error) {
 	if meta.Events < 2*checkpointEvery {
 		return 0, nil
@@ -86,8 +89,8 @@ func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS in
 	return atMS, w.Close()
 }
 
-// cumulative returns the totals of the partition's current events plus the events that retention
-// has deleted. Events that a cancel, move or replacement removed are not included.
+// cumulative returns the sum over the partition's current events and the events that retention has
+// deleted. It does not count events that were removed by a cancel, a reschedule or a replacement.
 func (s *Stats) cumulative() Sum {
 	total := s.Gone
 	total.add(s.Sum)
@@ -112,8 +115,9 @@ func (e *editor) setCheckpoint(at base.Position, total Sum) error {
 	return e.v.Set(e.p.checkpointKey(at), e.value)
 }
 
-// checkpointBefore returns the last count checkpoint at or before pos. If there is none, it returns
-// the position and totals of the events that retention has deleted (meta.Floor and meta.Gone).
+// checkpointBefore returns the position and totals of the last count checkpoint at or before pos.
+// If there is none, it returns the position up to which retention has deleted events (meta.Floor),
+// and the totals of those events (meta.Gone).
 func (p *partition) checkpointBefore(
 	r storage.Reader, meta *Stats, pos base.Position,
 ) (at base.Position, total Sum, err error) {

@@ -43,8 +43,8 @@ const (
 	DeadLettered DeliveryState = 4 // in the dead-letter queue
 )
 
-// Find returns the event that ref identifies; ok is false if there is none. clockMS is the range
-// clock.
+// Find returns the event that ref identifies; ok is false if there is none. clockMS is the range's
+// replicated current time.
 func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Found, ok bool, err error) {
 	p := newPartition(id)
 	pos, value, _, err := p.find(r, clockMS, ref)
@@ -98,8 +98,8 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 }
 
 // find returns the position and encoded value of the event that ref identifies. value is nil if
-// there is no such event. The result taken reports whether ref.MessageID has a deduplication entry,
-// which can outlive the event.
+// there is no such event. The third result, `taken`, reports whether ref.MessageID is in use for
+// deduplication. That can be the case even after the event has been deleted.
 func (p *partition) find(
 	r storage.Reader, clockMS int64, ref *Ref,
 ) (pos base.Position, value []byte, taken bool, err error) {
@@ -130,7 +130,7 @@ func (p *partition) find(
 }
 
 // movedTo looks up a rescheduled event by its original sequence number, and returns its current
-// position. ok is false if no event with that number has been rescheduled.
+// position. ok is false if no event with that sequence number has been rescheduled.
 func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, ok bool, err error) {
 	value, ok, err := r.Get(p.movedKey(first))
 	if !ok || err != nil {

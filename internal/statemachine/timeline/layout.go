@@ -16,7 +16,7 @@ type partition struct {
 	id      base.PartitionID
 	logical []byte
 	buf     []byte
-	// first is inline storage for the slices logical and buf, which saves allocations.
+	// first is the initial backing array of the fields `logical` and `buf`. It saves allocations.
 	first [keys.PartitionSize + 48]byte
 }
 
@@ -81,12 +81,13 @@ func (p *partition) deadKey(g base.GroupID, number uint64) []byte {
 	return p.buf
 }
 
-// events iterates over the events with after < position ≤ upTo.
+// events returns an iterator over the events whose positions are in the interval (after, upTo].
 func (p *partition) events(r storage.Reader, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.prefix(keys.FamilyTimeline), after, upTo)
 }
 
-// acked iterates over a group's out-of-order acks with after < position ≤ upTo.
+// acked returns an iterator over a group's out-of-order acks whose positions are in the interval
+// (after, upTo].
 func (p *partition) acked(r storage.Reader, g base.GroupID, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.groupPrefix(keys.FamilyAcked, g), after, upTo)
 }
@@ -112,7 +113,8 @@ type positions struct {
 	err       error
 }
 
-// newPositions returns an iterator over after < position ≤ upTo. It does not retain prefix.
+// newPositions returns an iterator over the positions in the interval (after, upTo]. It does not
+// retain prefix.
 func newPositions(
 	r storage.Reader, p base.PartitionID, prefix []byte, after, upTo base.Position,
 ) (*positions, error) {

@@ -6,17 +6,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// changesSuffix is the last key byte in the deduplication record of a cancel or a move. It keeps
-// these records apart from those of publishes, which have another format. The keys would otherwise
-// collide if a client reused a request ID.
+// changesSuffix is appended to the key of the deduplication record of a cancel or reschedule
+// request. Publish requests have deduplication records too, in a different format. Without the
+// suffix, the two kinds of record would share a key if a client reused a request ID.
 const changesSuffix = 1
 
-// ChangeOnce makes a cancel or a move idempotent. It calls the function change, and records the
-// results under the request ID. If an earlier attempt has left such a record, ChangeOnce returns
-// the recorded results instead.
+// ChangeOnce makes a request to cancel or reschedule events idempotent. It calls the callback
+// `change`, and records the results under the request ID. If an earlier attempt has left such a
+// record, ChangeOnce returns the recorded results instead.
 //
-// Results are recorded even if nothing changed. Otherwise, a delayed attempt could cancel or move
-// an event that was published after the first attempt.
+// Results are recorded even if nothing changed. Otherwise, a delayed attempt could cancel or
+// reschedule an event that was published after the first attempt.
 func ChangeOnce(v storage.View, id base.PartitionID, part Part, change func() ([]Changed, error)) ([]Changed, error) {
 	if part.Request == (base.RequestID{}) {
 		return change()
@@ -38,7 +38,8 @@ func ChangeOnce(v storage.View, id base.PartitionID, part Part, change func() ([
 	return changes, fatal(v.Set(key, AppendChanges([]byte{changesFormat}, changes)))
 }
 
-// decodeChanges decodes a record of ChangeOnce that has n results.
+// decodeChanges decodes a deduplication record that ChangeOnce wrote. The record must contain n
+// results.
 func decodeChanges(id base.PartitionID, n uint64, value []byte) ([]Changed, error) {
 	const what = "the record of a cancel or a move"
 	r := codec.NewReader(value)

@@ -131,7 +131,8 @@ func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // each result needs more than one byte
 		return bad
 	}
-	if events == 0 && len(value) > 1 { // a transaction's record; an empty publish stores only one byte
+	// a transaction wrote this record; a publish of zero events would store only one byte
+	if events == 0 && len(value) > 1 {
 		_, _, err = decodeEnded(p, value)
 	} else {
 		_, err = decodePublishResults(p, nil, int(events), value)

@@ -12,12 +12,12 @@ import (
 type ResetEffect struct {
 	Partition base.Partition
 	Cursor    base.Position // the group's cursor after the reset
-	Again     uint64        // settled events that will be delivered again
-	Skipped   uint64        // unsettled events that will no longer be delivered
+	Again     uint64        // events that the group had finished with and will receive again
+	Skipped   uint64        // events that the group has not finished with and will no longer receive
 }
 
-// GoneMS reports whether the reset asked to start at events that retention has already deleted. If
-// so, it returns the due time of the last deleted event. Otherwise it returns 0.
+// GoneMS detects a reset to a position whose events retention has already deleted. For such a
+// reset, it returns the due time of the last deleted event. Otherwise it returns 0.
 func (e *ResetEffect) GoneMS(to *Start) int64 {
 	if to.Rule == StartLatest || to.Behind.Compare(e.Cursor) >= 0 {
 		return 0
@@ -25,8 +25,9 @@ func (e *ResetEffect) GoneMS(to *Start) int64 {
 	return e.Cursor.DueMS
 }
 
-// ReadReset computes the effect of a reset without applying it; ok is false if the group does not
-// exist in the partition. clockMS is the range clock.
+// ReadReset computes the effect of resetting a consumer group, without applying the reset. ok is
+// false if the group does not exist in the partition. clockMS is the range's replicated current
+// time.
 func ReadReset(
 	r storage.Reader, id base.PartitionID, group base.GroupID, clockMS int64, to *Start,
 ) (e ResetEffect, ok bool, err error) {
@@ -39,9 +40,11 @@ func ReadReset(
 	if e.Cursor, err = p.start(r, clockMS, to); err != nil {
 		return e, false, err
 	}
-	// Count the events between the old and the new cursor. Then correct the count for two
-	// exceptions. Events that were acked out of order are settled, although they are above the old
-	// cursor. Events in the retry list are unsettled, even if the old cursor has passed them.
+	// Count the events between the old and the new cursor. Normally the group has finished with the
+	// events up to its cursor, and with no others. Correct the count for two exceptions:
+	//   - Events that were acked out of order are finished, although they come after the old
+	//     cursor.
+	//   - Events in the retry list are unfinished, even if the old cursor has passed them.
 	low, high := g.Cursor, e.Cursor
 	if high.Compare(low) < 0 {
 		low, high = high, low
@@ -79,7 +82,7 @@ func ReadReset(
 	return e, err == nil, err
 }
 
-// between counts the due events with after < position ≤ upTo.
+// between counts the due events whose positions are in the interval (after, upTo].
 func (p *partition) between(r storage.Reader, clockMS int64, after, upTo base.Position) (int, error) {
 	meta, _, err := p.readMeta(r)
 	if err != nil {

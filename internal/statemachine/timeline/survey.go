@@ -15,10 +15,10 @@ type Survey struct {
 
 // Backlog measures the events that a group has not processed successfully yet.
 type Backlog struct {
-	Lag      uint64 // number of unsettled due events, including the retry list
+	Lag      uint64 // number of due events that the group has not finished with, including those in the retry list
 	Retrying uint64 // number of entries in the retry list
 	Dead     uint64 // number of dead letters
-	OldestMS int64  // due time of the oldest unsettled event; 0 if there is none
+	OldestMS int64  // due time of the oldest event that the group has not finished with; 0 if there is none
 }
 
 // Add adds the backlog of other partitions.
@@ -29,15 +29,16 @@ func (b *Backlog) Add(o Backlog) {
 	}
 }
 
-// ReadSurvey returns the Survey of the partitions in span. It uses count checkpoints, so it reads
-// few events however large the partitions are. clockMS is the range clock.
+// ReadSurvey returns the Survey of the partitions in span. It uses count checkpoints (stored
+// running totals of events), so it reads only a few events even in a large partition. clockMS is
+// the range's replicated current time.
 func ReadSurvey(r storage.Reader, span base.Span, clockMS int64) (s Survey, err error) {
 	s.Groups = map[base.GroupID]Backlog{}
 	err = partitions(r, span, func(id base.PartitionID) error { return s.read(r, id, clockMS) })
 	return s, err
 }
 
-// partitions calls fn for each partition in span that has a meta record. It stops at the first
+// partitions calls fn for each partition in span that has a metadata record. It stops at the first
 // error.
 func partitions(r storage.Reader, span base.Span, fn func(base.PartitionID) error) (err error) {
 	it, err := r.NewIter(keys.FamilySpan(keys.FamilyPartition, span))
@@ -99,8 +100,8 @@ func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err err
 	return b, err
 }
 
-// oldest returns the due time of the first due event that a group has not settled; 0 if there is
-// none.
+// oldest returns the due time of a group's oldest event that is due but not yet settled (finished
+// with). It returns 0 if there is no such event.
 func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64, err error) {
 	if g.Retrying > 0 {
 		first, err := p.retries(r, g.Group)
@@ -112,7 +113,8 @@ func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64,
 			return 0, err
 		}
 	}
-	// The cursor is always advanced as far as possible, so the event after it is unsettled.
+	// The group's cursor always advances past all settled (finished) events, so the first event
+	// after the cursor is unsettled.
 	behind, err := p.events(r, g.Cursor, endOf(clockMS))
 	if err != nil {
 		return 0, err

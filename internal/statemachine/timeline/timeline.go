@@ -3,7 +3,8 @@
 // cursor in the timeline, a window of out-of-order acks, a retry list and a dead-letter queue.
 //
 // The package is deterministic and keeps no state between calls. It reads and writes only through
-// the storage view that it is given, and the caller passes in the range clock.
+// the storage interface that the caller provides. The caller also passes in the range clock, which
+// is the range's replicated current time.
 package timeline
 
 import (
@@ -31,16 +32,16 @@ type NewEvent struct {
 	Headers     []Header
 	Payload     []byte
 	DueMS       int64 // requested due time in Unix milliseconds; 0 to use DelayMS
-	DelayMS     int64 // delay relative to the range clock at apply time; used if DueMS is 0
+	DelayMS     int64 // delay from the range's replicated time when the command is applied; used if DueMS is 0
 	// Replace makes this event replace the pending event with the same message ID, instead of being
-	// dropped as a duplicate. The replacement keeps the old event's Event.Handle.
+	// dropped as a duplicate. The new event keeps the old event's stable identifier (Event.Handle).
 	Replace bool
 	// Expects makes the publish conditional (expect_last): the last event with this ordering key
 	// must have the sequence number LastSeq. If LastSeq is -1, the key must have no event.
 	Expects bool
 	LastSeq int64
-	// OnlyIf is the encoded guard, or empty if there is none. The event is delivered only if the
-	// guard holds when the event is due. See guard.go.
+	// OnlyIf is the encoded guard (a condition on keys), or empty if there is none. The event is
+	// delivered only if the guard holds when the event is due. See guard.go.
 	OnlyIf []byte
 	// RetryAfterMS is set by the leader if the event exceeds the topic's rate limit. Such an event
 	// is rejected, and the client may retry after this many milliseconds. The leader clears the
@@ -52,8 +53,8 @@ type NewEvent struct {
 type Batch struct {
 	Partition base.PartitionID
 	Events    []NewEvent
-	// Parts divides Events, in order, among the requests that they came from. It is nil if the
-	// events belong to no request.
+	// Parts records which request each event came from. Each Part covers the next run of
+	// consecutive elements of Events. Parts is nil if the events belong to no request.
 	Parts []Part
 }
 
@@ -62,18 +63,19 @@ type Batch struct {
 type Part struct {
 	Request base.RequestID // zero if the part is never retried
 	First   uint32         // index of the part's first event in the request
-	Events  uint32         // number of events in the part
+	Events  uint32         // number of events in this part of the batch
 	Atomic  bool           // publish all of the events or none
-	// New is set if it is certain that no earlier attempt was applied, which saves the lookup of
-	// the deduplication record. It is not encoded in the command.
+	// New is set if it is certain that no earlier attempt of the request was applied. The state
+	// machine can then skip the lookup of the deduplication record. The field is not encoded in the
+	// command.
 	New bool
 }
 
 // Publish is the command that adds events to partitions of one range.
 type Publish struct {
 	Batches []Batch
-	// Old is set if the range's feature level is below the constant Level, which selects the older
-	// behaviour. The field is not encoded in the command.
+	// Old selects the older behaviour of the command. It is set if the range's feature level is
+	// below this package's constant Level. The field is not encoded in the command.
 	Old bool
 	// Marked is set if transactions may hold locks in the range, so that the command must check for
 	// locks. The field is not encoded in the command.
@@ -87,7 +89,7 @@ type Published struct {
 	// Position is the event's position, or zero if the event was rejected. For a duplicate, it is
 	// the position of the earlier event with the same message ID.
 	Position base.Position
-	Handle   base.Position // position at which that event was first published
+	Handle   base.Position // position at which the event was first published; identifies it even after a reschedule
 	// LastSeq is set for OutcomeConflict. It is the sequence number of the ordering key's last
 	// event, or -1 if the key has no event.
 	LastSeq   int64
@@ -103,7 +105,7 @@ const (
 	OutcomePublished PublishOutcome = 1 // the event was added
 	OutcomeDuplicate PublishOutcome = 2 // an earlier event has the same message ID; nothing was changed
 	OutcomeReplaced  PublishOutcome = 3 // the event replaced the pending event with the same message ID
-	OutcomeConflict  PublishOutcome = 4 // the ordering key's last event does not match LastSeq
+	OutcomeConflict  PublishOutcome = 4 // the publish expected a different last event for its ordering key (LastSeq)
 	OutcomeRejected  PublishOutcome = 5 // the event was rejected; see Published.Rejection
 )
 
@@ -117,8 +119,8 @@ type Event struct {
 	OrderingKey []byte
 	Headers     []Header
 	Payload     []byte
-	OnlyIf      []byte         // the encoded guard; empty if there is none
-	Decided     base.Timestamp // when the guard was evaluated; 0 if it has not been
+	OnlyIf      []byte         // the encoded guard (a condition on keys); empty if there is none
+	Decided     base.Timestamp // when the guard (the event's condition on keys) was evaluated; 0 if not yet
 }
 
 // Flags is a bit set of an event's flags. The values are stored on disk; never renumber them.
@@ -127,8 +129,8 @@ type Flags uint8
 // Flags.
 const (
 	FlagCancelled Flags = 1 << iota
-	FlagSkipped         // the event's guard evaluated to false
-	FlagGuarded         // the event has a guard
+	FlagSkipped         // the event's guard (its condition on keys) evaluated to false
+	FlagGuarded         // the event has a guard (a condition on keys that decides whether it is delivered)
 )
 
 // Withdrawn reports whether the event must not be delivered, because it is cancelled or its guard

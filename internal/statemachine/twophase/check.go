@@ -11,20 +11,21 @@ import (
 // (Snapshot, At]. The check returns no data. It fails with Conflict if there is such a version, and
 // with Compacted if Snapshot is below the GC threshold.
 //
-// Tombstones count as versions. This matters for a key that was created after the snapshot and then
-// deleted again. If one attempt has reported a conflict on that key, a delayed attempt of the same
-// request must report it too.
+// Tombstones count as versions. Suppose that a key is created after the snapshot, and one attempt
+// of a request reports a conflict on it. If the key is then deleted, a delayed attempt of the same
+// request must still report the conflict.
 type Check struct {
 	Reads        []base.Span
 	Snapshot, At base.Timestamp
 }
 
-// Queries returns the two reads that validate a span of one range. The caller runs them at c.At and
-// passes the results to Verify. The second read fails if the snapshot is below the GC threshold.
+// Queries returns the two reads that validate one span of the read set. The span must lie within
+// one range. The caller runs the reads at c.At and passes the results to Verify. The second read
+// fails if the snapshot is below the GC threshold.
 //
-// Set legacy if the cluster's feature level is below command.ChangedLevel, where nodes cannot
-// search for tombstones. The reads then compare the keys at c.Snapshot with the keys at c.At. That
-// comparison misses a key that was created and deleted in between.
+// Set legacy if the cluster's feature level is below command.ChangedLevel, because older nodes
+// cannot search for tombstones. The reads then compare the keys at c.Snapshot with the keys at
+// c.At. That comparison misses a key that was created and deleted in between.
 func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
 	if legacy {
@@ -34,7 +35,9 @@ func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	}
 	now.Range = mvcc.RangeOptions{Changed: true, MinMod: c.Snapshot + 1}
 	then.Span, then.Range = base.PointSpan(span.Start), now.Range
-	then.Range.At = c.Snapshot // matches no version; only checks the GC threshold
+	// this read returns no keys; its only purpose is to fail if the snapshot is below the GC
+	// threshold
+	then.Range.At = c.Snapshot
 	return now, then
 }
 

@@ -6,14 +6,17 @@ import (
 )
 
 // This file contains helpers for package txn, which sends the messages of a Coordinator or a
-// Recovery. They are defined here so that the randomized test (TestWalk) runs the same code.
+// Recovery. The helpers are defined in this package so that its randomized test (TestWalk) can run
+// the same code as package txn.
 
 // Gone reports whether err means that the range for the requested keys has been deleted. Such an
-// error is a NotFound without a range ID; an existing range always puts its ID into its errors.
+// error has the kind NotFound and no range ID. A NotFound error from an existing range always
+// carries that range's ID.
 func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
 
 // ResponseOf extracts the single response from the result of a two-phase commit command. If the
-// range has been deleted, ResponseOf reports the commit attempt as aborted.
+// range has been deleted, ResponseOf returns a response that says that the transaction attempt is
+// aborted.
 func ResponseOf(responses []Response, err error) (Response, error) {
 	switch {
 	case Gone(err):
@@ -27,8 +30,8 @@ func ResponseOf(responses []Response, err error) (Response, error) {
 	return responses[0], nil
 }
 
-// First returns the key by which the outcome is routed to the next range: Anchor if it is set, and
-// otherwise the start of the first span.
+// First returns the key that determines which range receives the outcome next. That key is Anchor
+// if it is set, and otherwise the start of the first span.
 func (o *Outcome) First() []byte {
 	if o.Anchor != nil {
 		return o.Anchor
@@ -36,9 +39,9 @@ func (o *Outcome) First() []byte {
 	return o.Spans[0].Start
 }
 
-// Within divides the outcome at the end of the span `in`, which must be the span of the range that
-// holds o.First(). own is the outcome to send to that range. rest holds the spans that lie in later
-// ranges.
+// Within splits the outcome's spans into those inside one range and those after it. The argument
+// `in` must be the span of the range that holds o.First(). own is the outcome to send to that
+// range. rest holds the spans that lie in later ranges.
 func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 	own = *o
 	own.Spans = nil
@@ -52,9 +55,11 @@ func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 	return own, rest
 }
 
-// Next returns the outcome to forward to the remaining spans, after one range has responded. It
-// returns false if no span remains. It also returns false if o was only a proposal, and the
-// primary's transaction record holds the opposite outcome.
+// Next is called after one range has responded to the transaction outcome o. It returns the outcome
+// to send to the remaining spans. It returns false in two cases:
+//   - No span remains.
+//   - The outcome o was only a proposal, and the transaction record in the primary range holds the
+//     opposite outcome.
 func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, bool) {
 	next := *o
 	next.Anchor, next.Spans = nil, rest
@@ -62,8 +67,9 @@ func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, boo
 	return next, len(rest) > 0 && !overruled
 }
 
-// EndsRequest reports whether a failed attempt ends its request, so that the client may be told
-// that nothing was written. ambiguous is set if any attempt of the request may have committed.
+// EndsRequest reports whether the failure of a transaction attempt is final for the whole request.
+// If it is, the client may be told that nothing was written. The caller sets ambiguous if any
+// attempt of the request may have committed.
 func (v *Verdict) EndsRequest(ambiguous bool) bool {
 	kind := fault.KindOf(v.Cause)
 	return v.Final || !ambiguous && (kind == fault.NotFound || kind == fault.TooLarge)

@@ -12,23 +12,23 @@ import (
 )
 
 // TxnTable is a replica's in-memory index of the transaction attempts in its range. It lists an
-// attempt if the attempt holds locks in the range, or if the range stores a primary record that
-// other ranges may still need.
+// attempt if the attempt holds locks in the range. It also lists an attempt if the range stores its
+// primary record (the record of its outcome), which other ranges may still need.
 //
-// Applying a command keeps the table up to date. Rebuild reloads it from the state store after a
+// The table is updated as commands are applied. Rebuild reloads it from the state store after a
 // restart, a split or a snapshot. The result of a command never depends on the table.
 type TxnTable struct {
 	entries map[base.Attempt]*txnEntry
 	lowest  base.Timestamp // cached minimum timestamp of all locks; 0 if it must be recomputed
-	// nextSweep is the earliest time at which an abort record expires, so that a Sweep command can
-	// delete it. nextSweep is 0 if the range has no abort records.
+	// nextSweep is the earliest expiry time among the range's records of aborted transactions, or 0
+	// if there are none. After that time, the background Sweep command can delete the record.
 	nextSweep base.Timestamp
 }
 
 type txnEntry struct {
 	base.Holder
 	locks  int
-	record bool // the range holds the primary record of the attempt
+	record bool // the range holds the attempt's primary record, which stores its outcome
 }
 
 func (b *TxnTable) entry(id base.Attempt) *txnEntry {
@@ -95,7 +95,8 @@ func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	}
 }
 
-// Rebuild resets the table from the locks, event intents and transaction records stored in span.
+// Rebuild reloads the table from the locks, event intents (uncommitted event operations) and
+// transaction records stored in span.
 func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	*b = TxnTable{}
 	if err := mvcc.VisitLocks(r, span, func(l *mvcc.Lock) bool { b.lock(&l.Holder, 1); return true }); err != nil {
@@ -110,9 +111,9 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	return visit(r, span, b.record)
 }
 
-// PreparedBefore returns the attempts that were prepared in this range before the given timestamp,
-// oldest first. If an entry's Key is nil, the attempt has no locks left in the range, but its
-// primary record still has to be deleted.
+// PreparedBefore returns the transaction attempts that were prepared in this range before the given
+// timestamp, oldest first. An entry with a nil Key is an attempt that has no locks left in the
+// range. It is listed because its transaction record still has to be deleted.
 func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.entries) {
@@ -142,8 +143,9 @@ func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
 	return min(last, b.lowest-1)
 }
 
-// resetSweep clears nextSweep at the start of a Sweep command. The command then passes each
-// remaining abort record to TxnTable.record, which recomputes nextSweep.
+// resetSweep clears nextSweep when the Sweep command starts to delete expired records of aborted
+// transactions. The command then passes each remaining such record to TxnTable.record, which
+// recomputes nextSweep.
 func (b *TxnTable) resetSweep() {
 	if b != nil {
 		b.nextSweep = 0
@@ -156,8 +158,8 @@ func (b *TxnTable) Holds(id base.Attempt) bool {
 	return h != nil && h.locks > 0
 }
 
-// Sweeps reports whether the range has an abort record that has expired by the given time, so that
-// a Sweep command would delete it.
+// Sweeps reports whether the background Sweep command has work to do here at the given time. That
+// is the case if a record of an aborted transaction has expired.
 func (b *TxnTable) Sweeps(clock base.Timestamp) bool { return b.nextSweep != 0 && clock > b.nextSweep }
 
 // Needed reports whether a transaction still depends on the range, because it holds locks here or

@@ -35,7 +35,7 @@ type model struct {
 	visible    contentMap
 	durable    contentMap
 	events     []event
-	minDurable int // number of commits in events that must survive a crash
+	minDurable int // a crash preserves at least this many of the commits in the list `events`
 }
 
 func (m *model) after(k int) contentMap {

@@ -27,7 +27,8 @@ func RunProxied(t *testing.T, c transport.Carrier) {
 	})
 }
 
-// proxy serves HTTP/1.1 and HTTP/2 in the place of a node until the test ends.
+// proxy starts a server for HTTP/1.1 and HTTP/2 that stands in for the named node. The server runs
+// until the test ends.
 func (p *Peers) proxy(name string, h http.Handler) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
