@@ -32,7 +32,7 @@ func (a *Access) WhoAmI(ctx context.Context) (*almanacv1.WhoAmIResponse, error) 
 }
 
 // Login checks a user's password, and returns a temporary token and the token's lifetime. The
-// argument lasts is the requested lifetime; 0 means one hour. A client that has Options.User set
+// parameter `lasts` is the requested lifetime; 0 means one hour. A client that has Options.User set
 // logs in automatically.
 func (a *Access) Login(
 	ctx context.Context, user, password string, lasts time.Duration,

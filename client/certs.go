@@ -40,9 +40,8 @@ func (p tlsCredentials) ClientHandshake(
 		p.lastDial.Store(&dialResult{err, last != nil && errors.Is(last.err, syscall.ECONNRESET)})
 		return nil, nil, err
 	}
-	// If a node rejected an earlier connection with a TLS alert, keep that error for now. A
-	// finished handshake does not prove that the node accepts the client's certificate: see
-	// tlsConn.
+	// If the node rejected an earlier connection with a TLS alert, do not clear that error yet. The
+	// node can still reject the client's certificate after the handshake has finished: see tlsConn.
 	if last := p.lastDial.Load(); last == nil || remoteAlert(last.err) == nil {
 		p.lastDial.Store(&dialResult{})
 	}
@@ -160,8 +159,9 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	case errors.As(err, &own):
 		e.Message, e.Remedy = own.Message, own.Remedy
 	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.afterReset:
-		// A port without TLS resets every handshake. Two consecutive resets are required as
-		// evidence, because a node that crashes also causes one reset.
+		// A port without TLS resets the connection on every handshake. A node that crashes also
+		// causes a reset, but only one. The client therefore reports missing TLS only after two
+		// consecutive resets.
 		e.Message = address + " does not encrypt connections"
 		e.Remedy = "connect without certificates (--certs), or start the node with --certs"
 	case errors.As(err, &host):

@@ -126,9 +126,9 @@ func (k *consumer) step(ctx context.Context) error {
 			own = k.f(tx, slices.Clone(events))
 		}
 		if readErr = tx.readErr; own != nil {
-			// Hide f's error from update. The error could be a conflict from a call outside this
-			// transaction. update would mistake that for its own conflict, and retry f without a
-			// time limit.
+			// Do not return f's own error to the function update. If f made a call outside this
+			// transaction and got a conflict, update would mistake that error for a conflict of
+			// this transaction. It would then retry f without a time limit.
 			return errFunctionFailed
 		}
 		return nil
@@ -146,14 +146,15 @@ func (k *consumer) step(ctx context.Context) error {
 		k.push(events)
 		return nil
 	case own == nil && errors.As(err, &rejection) && rejection.Refused != nil && rejection.Refused.Call == 0:
-		// The cluster reports only the first ack that it rejects. The remaining acks may be stale
-		// too, so bisect the rest of the batch.
+		// The cluster rejected an ack, and reports only the first rejection in a transaction. Other
+		// acks in the batch may be rejected too, so retry the rest of the batch in two halves.
 		k.bisect(k.dropSettled(ctx, events, rejection.Refused.Event))
 		return nil
 	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
 		return k.fail(events, err) // a smaller batch may fit
 	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)):
-		// Check readErr too, because f may have replaced the read's error with its own.
+		// A timeout may appear only in readErr, because the application's function may have
+		// returned its own error instead of the error of the read.
 		if errors.Is(readErr, context.DeadlineExceeded) || errors.Is(own, context.DeadlineExceeded) {
 			k.bisect(events) // the batch may be too large for the timeout
 		} else {
@@ -183,17 +184,17 @@ func outage(err error) bool {
 	case ReasonUnknownOutcome, ReasonDiskFull, "quota_exceeded", "rate_limited":
 		return true
 	case ReasonUnauthenticated:
-		// The client will log in again. If that fails, the subscription ends, which ends the
-		// retries.
+		// Retrying is useful, because the client will log in again. The retries cannot continue
+		// forever: if the login fails, the subscription ends.
 		return true
 	}
 	return transient(e)
 }
 
-// clusterDown reports whether err indicates a cluster outage. err comes from a call that the
-// application's function made outside its transaction. Unlike outage, clusterDown is false for
-// quota and authentication errors, because nothing suggests that a retry of that call would
-// succeed.
+// clusterDown reports whether err indicates a cluster outage. The error comes from a call that the
+// application's function made outside its transaction. clusterDown differs from the function outage
+// in that it returns false for quota and authentication errors. For such a call, nothing suggests
+// that a retry would succeed.
 func clusterDown(err error) bool {
 	reason := rejectedFor(err)
 	return outage(err) && reason != "quota_exceeded" && reason != ReasonUnauthenticated
@@ -228,9 +229,11 @@ func (k *consumer) report(f ConsumeFailure) {
 	}
 }
 
-// dropSettled removes the event whose ack was rejected from the batch and the inbox, and returns
-// the events to retry. It also removes the following events, up to the first that the group has not
-// acked. A member that takes over events usually acks several in a row, and looking up an event is
+// dropSettled handles a batch in which the cluster rejected the ack of one event. It removes that
+// event from the batch and from the subscription's inbox, and returns the events to retry.
+//
+// It also removes the events that follow, for as long as the group has already acked them. A group
+// member that took over the rejected event has usually acked the next few too. Looking them up is
 // cheaper than running the application's function again.
 func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected int) []*Event {
 	settled := map[*Event]bool{}
@@ -248,15 +251,15 @@ func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected in
 // acked reports whether the group is known to have acked an event.
 func (k *consumer) acked(ctx context.Context, e *Event) bool {
 	if e.Replayed {
-		return false // an ack on record may be from before the replay
+		return false // the group may have acked the event before the replay, so a stored ack proves nothing
 	}
 	_, groups, _ := k.c.Events.Get(ctx, e.Topic, EventRef{Partition: e.Partition, Handle: e.Position})
 	return slices.ContainsFunc(groups, func(g EventGroup) bool { return g.Group == e.group && g.State == "acked" })
 }
 
-// stillHeld returns the events that the application is still responsible for. It omits events that
-// the application has acked or nacked, and events that were redelivered after a missed ack
-// deadline. It returns an error if the subscription has ended.
+// stillHeld returns those of the given events that the application must still ack or nack. It omits
+// events that the application has already acked or nacked, and events that were redelivered after a
+// missed ack deadline. It returns an error if the subscription has ended.
 func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -88,7 +88,7 @@ type dialResult struct {
 // dial connects to a server and records the result for later error messages.
 func (s *server) dial(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := connect(ctx, address)
-	if err != nil || s.certs == "" { // with TLS, ClientHandshake records a success
+	if err != nil || s.certs == "" { // with TLS, a success is recorded later, by ClientHandshake
 		s.lastDial.Store(&dialResult{err: err})
 	}
 	if err != nil {
@@ -115,7 +115,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 	}
 	d := s.lastDial.Load()
 	switch {
-	case d == nil: // DialOptions replace the client's dialer, so the cause is unknown
+	case d == nil: // no dial was recorded, because DialOptions replaced the client's dialer
 	case d.err != nil && e.explainTLS(d, s.address, s.certs):
 	case d.err != nil:
 		e.Message += ": " + dialReason(d.err)
@@ -128,8 +128,8 @@ func (s *server) unreachable(ctx context.Context) *Error {
 		case 0:
 			e.Message += ": the port is open, but does not speak the Almanac client protocol"
 		case http.StatusUpgradeRequired:
-			// The node requires TLS and the client already uses it, so the settings are not at
-			// fault. The node must have just restarted.
+			// The node responded that it requires TLS. If the client already uses TLS, its settings
+			// are correct, and the connection must have failed because the node has just restarted.
 			if s.certs != "" {
 				break
 			}

@@ -37,7 +37,7 @@ const (
 	EventPending   EventState = "pending"
 	EventDue       EventState = "due"
 	EventCancelled EventState = "cancelled" // cancelled after it fell due
-	EventSkipped   EventState = "skipped"   // its guard did not hold, so it is not delivered
+	EventSkipped   EventState = "skipped"   // its OnlyIf condition was false, so it is not delivered
 )
 
 // StoredEvent is an event as it is stored in a topic.
@@ -53,8 +53,9 @@ type StoredEvent struct {
 	Headers     []Header
 	Payload     []byte
 	Size        uint64 // stored size, in bytes
-	// OnlyIf is the event's guard: see [NewEvent]. If the guard's keyspace was deleted,
-	// OnlyIf.Keyspace contains the keyspace's ID instead of its name.
+	// OnlyIf is the event's guard, a condition on keys that must hold for the event to be
+	// delivered: see [NewEvent]. If the guard's keyspace was deleted, OnlyIf.Keyspace contains the
+	// keyspace's ID instead of its name.
 	OnlyIf  Guard
 	Decided uint64 // the revision at which OnlyIf was evaluated; 0 if it has not been yet
 	// OnlyIfHidden is set if the event has a guard on keys that the caller may not read. OnlyIf is
@@ -264,10 +265,10 @@ func rescheduling(topic string, ref *EventRef, to *NewEvent) *almanacv1.EventsRe
 	}
 }
 
-// EventStep is the width of the time buckets of a count.
+// EventStep is the width of the time buckets into which [Events.Count] groups events.
 type EventStep uint8
 
-// These are the bucket widths of a count.
+// These are the possible widths of the time buckets in [Events.Count].
 const (
 	AllTogether EventStep = iota
 	ByMinute

@@ -70,7 +70,7 @@ type attempts struct {
 	to               ReadSource // which replica of the key's range to use
 	key              []byte     // the routing key; nil means that any node will do
 	next             *server    // overrides routing for the next attempt; may be nil
-	unreachableSince time.Time  // when all servers became unreachable; otherwise zero
+	unreachableSince time.Time  // when all servers became unreachable; zero while any server is reachable
 	notified         bool       // Options.Trying has been called for this outage
 	singleServer     bool       // never connect to another server
 	// reserves is set if the call is a key reservation. A reservation has a request ID, but writes
@@ -84,8 +84,9 @@ func (a *attempts) writes() bool {
 }
 
 // expired returns an error if a call's context has ended or its deadline has passed, and nil
-// otherwise. The argument left is the time until the deadline, as returned by remaining(deadline).
-// Checking only ctx is not enough, because a context's timer fires slightly after the deadline.
+// otherwise. The argument `left` is the time that remains until the deadline, as computed by the
+// function remaining. Checking only ctx is not enough, because a context's timer fires slightly
+// after the deadline.
 func expired(ctx context.Context, left time.Duration) *Error {
 	err := ctx.Err()
 	if err == nil && left == overdue {
@@ -95,7 +96,8 @@ func expired(ctx context.Context, left time.Duration) *Error {
 		return nil
 	}
 	e := fromContext(err)
-	// Clear the cause, because backOff treats a deadline error with a cause as a hung server.
+	// Clear the cause. Otherwise backOff would conclude from the deadline error that the server is
+	// hung, although the request was never sent.
 	e.notSent, e.ended, e.cause = true, err, nil
 	return e
 }
@@ -159,13 +161,14 @@ func streamed[Request, Response any](
 		}
 	}
 	e = fromStatus(err)
-	e.lost = e.cause != nil // an error with a cause comes from gRPC, not from a server
+	e.lost = e.cause != nil // only errors from gRPC itself have a cause; errors that a server sent have none
 	return got, e
 }
 
 // resumeWithProgress is like Client.resume, but for a write that reports progress. Each attempt
-// calls its report function with the number of events that this attempt has changed so far. The
-// progress function receives the total over all attempts.
+// receives a function `report`, and calls it with the number of events that the attempt has changed
+// so far. resumeWithProgress adds the counts of earlier attempts, and passes the total to the
+// function `progress`.
 func (c *Client) resumeWithProgress(
 	ctx context.Context, progress func(done uint64), attempt func(s *server, report func(done uint64)) *Error,
 ) error {
@@ -295,23 +298,23 @@ func markAmbiguous(e *Error) *Error {
 }
 
 // ambiguous reports whether a write whose attempt failed with e may have taken effect, or may still
-// do so. That includes an attempt that the client stopped waiting for. It excludes a timeout that
-// the server itself reports, because the server has then written nothing. A server's timeout is
-// recognized by its nil cause.
+// do so. If the client timed out or cancelled after sending the write, the write is ambiguous. If
+// the server itself reports a timeout, the write is not ambiguous, because the server has written
+// nothing. A timeout from the server has a nil cause field.
 func (e *Error) ambiguous() bool {
 	stopped := (e.Reason == ReasonDeadline || e.Reason == ReasonCancelled) && e.cause != nil
 	return e.Reason == ReasonUnknownOutcome || stopped && !e.notSent
 }
 
-// final reports whether e proves that the earlier attempts of a write failed too. Most errors prove
-// nothing about earlier attempts, because conditions can change between attempts. For example, a
-// token can expire, a keyspace can be deleted, or a different node can be busy.
+// final reports whether the error e proves that no earlier attempt of the same write took effect.
+// Most errors prove nothing about earlier attempts, because conditions can change between attempts.
+// For example, a token can expire, a keyspace can be deleted, or a different node can be busy.
 func (e *Error) final() bool {
 	switch e.Reason {
 	case ReasonCompareFailed, ReasonConflict, ReasonItemRefused, ReasonCompacted, "future_revision":
-		return true // the range looks for an earlier attempt before it returns these
+		return true // a range returns these errors only after checking that no earlier attempt was applied
 	case ReasonInvalid:
-		return !e.unreachable // all attempts carry the same request
+		return !e.unreachable // the earlier attempts sent the same request, so they were invalid too
 	}
 	return false
 }

@@ -21,7 +21,7 @@ func buildVersion() string {
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
 		return info.Main.Version
 	}
-	if hash, at, ok := parseArchiveCommit(archive); ok { // the format of Go's pseudo-versions
+	if hash, at, ok := parseArchiveCommit(archive); ok { // build a version in the format of Go's pseudo-versions
 		return fmt.Sprintf("v0.0.0-%s-%.12s", at.Format("20060102150405"), hash)
 	}
 	return "dev"

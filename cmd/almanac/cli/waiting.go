@@ -27,9 +27,9 @@ func (w *WaitFlags) Flags(cmd *cobra.Command) {
 // pollInterval is how often Until checks the progress of an operation.
 const pollInterval = 300 * time.Millisecond
 
-// Until calls the poll function until the operation is done, and prints the operation's status
-// whenever the status changes. If the timeout expires first, Until returns a deadline error with
-// the given remedy. The operation itself continues in the cluster.
+// Until calls the function poll until the operation is done. It prints the operation's status
+// whenever the status changes. If the timeout expires first, Until returns a deadline error that
+// carries remedy as its advice to the user. The operation itself continues in the cluster.
 func (w *WaitFlags) Until(
 	ctx context.Context, a *App, remedy string, poll func(context.Context) (now string, done bool, err error),
 ) error {

@@ -42,9 +42,9 @@ func ParseEarlier(s string) (time.Time, error) {
 	return ParsePast(s, time.Date(y, m, d, 0, 0, 0, 0, zone), zone)
 }
 
-// ParseRevision parses a revision or a past time. For a time, it returns the first revision of that
-// millisecond. A plain number is unambiguous, because a time in milliseconds is far smaller than
-// any real revision.
+// ParseRevision parses either a revision or a past time. For a time, it returns the first revision
+// of that millisecond. A plain number may be a revision or a time in milliseconds. Its size shows
+// which one it is, because any real revision is far larger than such a time.
 func ParseRevision(s string) (uint64, error) {
 	if n, err := strconv.ParseUint(strings.TrimSpace(s), 10, 64); err == nil && base.Timestamp(n).Millis() >= year1973 {
 		return n, nil
@@ -80,9 +80,9 @@ func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 // time in seconds, given by mistake.
 const year1973 = 1e11
 
-// fromEpoch converts milliseconds since 1970 to a time. It rejects a number so small that it must
-// be in seconds. It does not detect microseconds or nanoseconds: those yield times so far ahead
-// that the nodes reject them.
+// fromEpoch converts milliseconds since 1970 to a time. It rejects a number that is so small that
+// the user probably meant seconds. It does not detect a number given in microseconds or
+// nanoseconds. Such a number yields a time so far in the future that the nodes reject it.
 func fromEpoch(s string, ms int64) (time.Time, error) {
 	if ms > 0 && ms < year1973 {
 		return time.Time{}, Usage(
@@ -103,9 +103,9 @@ func since1970(s string, t time.Time) (time.Time, error) {
 
 // calendar parses times relative to the current time and a time zone.
 type calendar struct {
-	now       time.Time // a time of day without a day is rejected if it is earlier than this
+	now       time.Time // the current time; a time of day without a date is rejected if it has already passed
 	zone      *time.Location
-	direction int // 1 selects the next occurrence of a recurring day, -1 the previous one
+	direction int // for a day such as "monday": 1 selects its next occurrence, and -1 its previous one
 }
 
 func (c calendar) time(s string) (time.Time, error) {
@@ -174,9 +174,9 @@ func timeOfDay(word string) (clock time.Time, err error) {
 	return clock, err
 }
 
-// day parses words as a day, and returns the zero time if it cannot. If the words mean today, it
-// returns c.now, so that the caller can reject a time that has passed. That does not apply if the
-// words are a full date.
+// day parses words as a date, and returns the zero time if it cannot. If the words mean today and
+// are not a full date, it returns c.now. The caller can then reject a time of day that has already
+// passed.
 func (c calendar) day(words []string) (time.Time, error) {
 	if len(words) > 1 { // a leading weekday, as in ClockText's "Thu 2026-12-17"
 		if name, ok := weekday(words[0]); ok {
@@ -216,8 +216,8 @@ func (c calendar) day(words []string) (time.Time, error) {
 	return dayOrMonthFirst(text)
 }
 
-// weekday returns the next or previous day with the given weekday, depending on c.direction. It
-// rejects today's weekday as ambiguous.
+// weekday returns the next date that falls on the given weekday, or the previous such date if
+// c.direction is -1. It rejects today's weekday as ambiguous.
 func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 	week := c.now.AddDate(0, 0, 7*c.direction)
 	if c.now.Weekday() == name {
@@ -234,8 +234,8 @@ func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 	return week, nil
 }
 
-// yearOf completes a date that has no year. It returns the next or previous day with that month and
-// day, depending on c.direction.
+// yearOf chooses the year for a date that has only a month and a day. It returns the next
+// occurrence of that date if c.direction is 1, and the previous occurrence if c.direction is -1.
 func (c calendar) yearOf(date time.Time) time.Time {
 	y, m, d := c.now.Date()
 	today := time.Date(y, m, d, 0, 0, 0, 0, time.UTC)

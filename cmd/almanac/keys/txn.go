@@ -132,9 +132,9 @@ almanac txn --exit-code --file lock.txt`,
 	return cmd
 }
 
-// warnOfWipes warns about each unbounded delete of a committed script, and explains how to read the
-// deleted keys. Unlike `kv del`, `txn` cannot ask for confirmation, because stdin may be in use for
-// the script.
+// warnOfWipes runs after a script has committed. It prints a warning for each delete in the script
+// that had no end key, and explains how to read the deleted keys. Unlike `kv del`, `txn` cannot ask
+// for confirmation beforehand, because it may be reading the script from stdin.
 func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 	for _, step := range steps {
 		w := step.wipes

@@ -37,7 +37,7 @@ type Batch struct {
 	// from 0, so the gateway sees a gap if a batch was lost on the way.
 	First      uint64
 	Deliveries []wire.Delivery
-	End        *fault.Error // if set, the session has ended for this reason and this is its last Batch
+	End        *fault.Error // if set, the session has ended with this error, and no more batches follow
 }
 
 // Options are the settings of a Dispatcher.
@@ -78,27 +78,30 @@ func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
 // Dispatcher delivers the due events of one range to sessions.
 type Dispatcher struct {
 	// Marked is set if transactions may hold locks on events. Pump then checks each event for a
-	// lock, and does not deliver locked events. The owning replica sets Marked before it calls
-	// Pump.
+	// lock, and does not deliver locked events. The replica that owns this Dispatcher must update
+	// Marked before it calls Pump.
 	Marked bool
 
 	opts       Options
 	sessions   []*session                                  // in the order in which they were opened
 	partitions map[base.PartitionID][]*partitionDispatcher // one per group, in order of opening
-	busy       []*partitionDispatcher                      // partition dispatchers that may have work
-	first      int                                         // round-robin offset into busy for the next Pump
-	// expiry holds the ack deadlines of the deliveries that applications have taken.
+	busy       []*partitionDispatcher                      // the partition dispatchers that may have events to deliver
+	// the index in busy at which the next Pump starts; rotates for fairness
+	first int
+	// expiry holds the ack deadlines of deliveries. A delivery gets a deadline when the application
+	// takes it from the client's prefetch buffer.
 	expiry expiry
-	// opened tracks the timeline.OpenGroup commands, which fence off earlier leaders' deliveries to
-	// ordered groups. An entry is added when this leader requests the command, and becomes true
-	// once the command has been applied.
+	// opened tracks this leader's timeline.OpenGroup commands. A new leader must commit such a
+	// command before it delivers to a group in ordered mode, to fence off the deliveries of earlier
+	// leaders. An entry is false once the leader has requested the command, and true once the
+	// command has been applied.
 	opened  map[timeline.GroupPartition]bool
 	toOpen  []timeline.GroupPartition // the entries for the next OpenGroup command
 	load    Load                      // totals as of the last call to Expire
-	reports []*item                   // items whose delivery failure is not in the log yet
-	// deliveredUpTo holds, for each partition, the highest position that may have been delivered.
-	// It is updated when a partitionDispatcher discards its state, so that MayHaveDelivered stays
-	// correct.
+	reports []*item                   // failed deliveries that the leader has not yet recorded in the log
+	// deliveredUpTo holds, for each partition, the highest event position that may have been
+	// delivered. When a partitionDispatcher discards its state, it records its position here, so
+	// that MayHaveDelivered can still give a correct answer.
 	deliveredUpTo map[base.PartitionID]base.Position
 }
 
@@ -107,13 +110,17 @@ type session struct {
 	topic      base.TopicID
 	group      base.GroupID
 	partitions []*partitionDispatcher
-	granted    uint64      // number of credits since the session opened
-	sent       uint64      // number of deliveries since the session opened
-	taken      uint64      // the application has taken all deliveries below this number
-	untaken    []*delivery // sent but not taken by the application yet; may include settled events
-	heartbeat  uint64      // the highest Heartbeat that the gateway has reported
-	// lastProgress is when the application last showed progress. It is also reset when a delivery
-	// is sent to a session without a backlog, so that idle time does not count as a stall.
+	granted    uint64 // total number of flow-control credits granted since the session opened
+	sent       uint64 // number of deliveries since the session opened
+	taken      uint64 // the application has taken all deliveries below this number from its prefetch buffer
+	// deliveries that the application has not taken from its prefetch buffer; some may be settled
+	untaken []*delivery
+	// the highest SessionUpdate.Heartbeat received, which is a counter of the application's
+	// progress
+	heartbeat uint64
+	// lastProgress is when the application last showed progress. It is also set to the current time
+	// when a session with no waiting deliveries gets a new one, so that idle time does not count as
+	// a stall.
 	lastProgress clock.Mono
 	stalled      bool // the application makes no progress, so its deliveries were reassigned
 	lastSeen     clock.Mono
@@ -138,15 +145,16 @@ func New(o Options) *Dispatcher {
 	}
 }
 
-// Idle reports whether the Dispatcher has no state to keep: there are no sessions, and it tracks no
-// events that earlier sessions returned.
+// Idle reports whether the Dispatcher has no state to keep. That is the case if it has no sessions,
+// and no longer tracks any unacked events of closed sessions.
 func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 }
 
 // Sessions returns the number of open sessions.
 func (d *Dispatcher) Sessions() int { return len(d.sessions) }
 
-// Open opens a session, initially without credits. It does nothing if the session is already open.
-// The group must exist in every partition in parts.
+// Open opens a subscriber's session, which starts with no flow-control credits. It does nothing if
+// the session is already open. The caller must ensure that the consumer group g exists in every
+// partition in parts.
 func (d *Dispatcher) Open(
 	now clock.Mono, r storage.Reader, id SessionID, parts []base.PartitionID, g base.GroupID,
 ) error {
@@ -174,16 +182,17 @@ func (d *Dispatcher) Open(
 
 // SessionUpdate is a gateway's report about an open session. Updates may be delayed or duplicated.
 type SessionUpdate struct {
-	Granted   uint64         // number of credits since the session opened
-	Taken     uint64         // the application has taken all deliveries with lower numbers
-	Heartbeat uint64         // increases while the application makes progress on events of any range
+	Granted   uint64         // total number of flow-control credits granted since the session opened
+	Taken     uint64         // the application has taken all deliveries below this number from its prefetch buffer
+	Heartbeat uint64         // a counter that increases while the application processes events, from any range
 	Returned  []wire.Numbers // deliveries that never reached an application, to be redelivered
 	Extended  []wire.Extension
 }
 
-// Refresh applies an update to a session, keeps it alive, and returns the number of its next
-// delivery. ok is false if the session is not open. The ack deadline of a delivery starts when an
-// update reports that the application has taken it.
+// Refresh applies a gateway's update to a session and keeps the session alive. It returns the
+// number that the session's next delivery will have. ok is false if the session is not open. The
+// ack deadline of a delivery starts when an update reports that the application has taken the
+// delivery from its prefetch buffer.
 func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (next uint64, ok bool) {
 	s := d.session(id)
 	if s == nil {
@@ -267,7 +276,8 @@ func (d *Dispatcher) updateLoad() {
 	}
 }
 
-// extend sets new ack deadlines for deliveries that the session's application has taken.
+// extend sets new ack deadlines for deliveries that the session's application is already
+// processing.
 func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 	for _, e := range list {
 		l := d.partitionFor(base.PartitionID{Topic: s.topic, Partition: e.Partition}, s.group)
@@ -289,8 +299,8 @@ func (d *Dispatcher) Return(id SessionID, numbers ...wire.Numbers) {
 	}
 }
 
-// giveBack makes the events of the given deliveries available to the group again. No application
-// has received these deliveries, so they do not count as attempts.
+// giveBack makes the events of the given deliveries available to the consumer group again. These
+// deliveries never reached an application, so they do not count as delivery attempts.
 func (s *session) giveBack(numbers []wire.Numbers) {
 	byNumber := func(del *delivery, n uint64) int { return cmp.Compare(del.number, n) }
 	for _, n := range numbers {
@@ -309,8 +319,9 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 	}
 }
 
-// take records that the application has taken all deliveries with a number less than the last
-// argument. It starts the ack deadlines of those deliveries.
+// take records that the application has taken deliveries from the client's prefetch buffer, and
+// starts their ack deadlines. It covers all deliveries whose number is less than the argument
+// `below`.
 func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	if below = min(below, s.sent); below > s.taken {
 		s.taken, s.lastProgress, s.stalled = below, now, false
@@ -327,10 +338,12 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	}
 }
 
-// Close ends a session, and immediately returns all its unsettled deliveries to their groups. The
-// parameter returned lists the deliveries that never reached the member. Any other delivery whose
-// number is less than the parameter taken counts as an attempt, because the application received
-// it.
+// Close ends a session, and immediately makes all its unsettled events available to their groups
+// again.
+//
+// The deliveries listed in `returned` never reached the subscriber, so they do not count as
+// delivery attempts. Any other delivery with a number less than `taken` counts as an attempt,
+// because the application received it.
 func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) {
 	if s := d.session(id); s != nil {
 		s.giveBack(returned)
@@ -348,12 +361,13 @@ func (d *Dispatcher) drop(s *session, taken uint64) {
 	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
 }
 
-// reassignStalled takes prefetched deliveries away from a stalled session, so that another member
-// can process them. A session is stalled if its application has made no progress for a whole ack
-// deadline. Nothing is reassigned unless another member has credits.
+// reassignStalled takes prefetched deliveries away from a stalled session, so that another group
+// member can process them. A session is stalled if its application has made no progress for longer
+// than the ack deadline. Nothing is reassigned unless another member has flow-control credits.
 //
-// The stalled application may still take those events later. Each reassignment is therefore
-// recorded in the log, so that the redelivery gets a new attempt number.
+// The stalled application still has those events in its buffer, and may process them later. Each
+// reassignment is therefore recorded in the log, so that the redelivery gets a different attempt
+// number.
 func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
 		if !del.inFlight() {
@@ -439,8 +453,8 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	if err != nil {
 		return err
 	}
-	// The group was deleted, or its generation changed because of a reset or an OpenGroup command.
-	// All deliveries in flight are invalid.
+	// The group was deleted, or it has a new generation because it was reset or a new leader fenced
+	// it with an OpenGroup command. In each case, all deliveries in flight are invalid.
 	if !ok || rec.Generation != l.group.Generation {
 		for _, it := range l.items {
 			l.end(it)
@@ -467,7 +481,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		if err != nil {
 			return err
 		}
-		if ok { // if the entry is gone, a later command in the same batch has settled the event
+		if ok { // a missing retry entry means that a later command in this batch already settled the event
 			l.retry(&e)
 		}
 	}
@@ -479,9 +493,10 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	return err
 }
 
-// Released makes the blocked events of a partition deliverable again. The replica calls it after a
-// transaction has released its locks or a guard has been evaluated. Released also rereads the
-// groups' records, because their cursors may have advanced.
+// Released notifies the Dispatcher that blocked events of a partition may be deliverable again. The
+// replica calls it after a transaction has released its locks, or after an event's guard (its
+// condition on keys) has been evaluated. Released also rereads the consumer groups' records,
+// because their cursors may have advanced.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 	for _, l := range slices.Clone(d.partitions[p]) {
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group}); err != nil {
@@ -515,7 +530,8 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		byID := func(a, b base.PartitionID) int {
 			return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 		}
-		// deterministic order; early drops free memory
+		// Memory is full, so discard the state of idle partitions. Each discard frees memory, which
+		// can affect the later ones. Sort the partitions to keep the result deterministic.
 		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) {
 			for _, l := range slices.Clone(d.partitions[p]) {
 				d.dropIfIdle(l)
@@ -544,8 +560,9 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 }
 
 // NextReady returns the earliest time at which a waiting event reaches its due time or retry time.
-// The result is oracle time in Unix milliseconds. Events for which no member has credits are
-// ignored. NextReady returns 0 if no event is waiting.
+// The result is in Unix milliseconds, on the timestamp oracle's clock. NextReady ignores events
+// that cannot be delivered because no group member has flow-control credits. It returns 0 if no
+// event is waiting.
 func (d *Dispatcher) NextReady() int64 {
 	next := int64(math.MaxInt64)
 	for _, l := range d.busy {
@@ -565,8 +582,9 @@ func (d *Dispatcher) NextReady() int64 {
 	return next
 }
 
-// Pump delivers due events to sessions that have credits. An event is deliverable once both the
-// range clock (clockMS) and the oracle time (nowMS) have reached its due time.
+// Pump delivers due events to the sessions that have flow-control credits. An event is due once two
+// clocks have reached its due time: the range's replicated clock (clockMS) and the timestamp
+// oracle's clock (nowMS).
 //
 // Before the first delivery, Pump calls confirm once to check that the replica is still the leader.
 // If confirm returns false, the leader lease may have been lost, and Pump delivers nothing. Pump
@@ -591,7 +609,8 @@ func (d *Dispatcher) Pump(
 			return false, err
 		}
 		if len(picked) == 0 {
-			more = more || l.ready(nowMS) // the events read so far were blocked, but more may follow
+			// none of the events read so far can be delivered yet, but later ones may be ready
+			more = more || l.ready(nowMS)
 			continue
 		}
 		if !confirmed {

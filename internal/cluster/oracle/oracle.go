@@ -44,11 +44,13 @@ type Options struct {
 	// SampleEvery is the interval between clock sampling rounds after oracle time has first been
 	// set. The default is 1 s.
 	SampleEvery time.Duration
-	// SlewPerMille is how much slower or faster than monotonic time oracle time may run during a
-	// correction, in parts per thousand. The default is 1.
+	// SlewPerMille limits how fast the oracle corrects its time. During a correction, the oracle's
+	// time runs slower or faster than monotonic time by at most this many parts per thousand. The
+	// default is 1.
 	SlewPerMille int
-	// StepRounds controls when oracle time steps forward. It steps once this many consecutive
-	// sampling rounds have found it more than MaxClockOffsetMS behind the median. The default is 3.
+	// StepRounds controls when the oracle's time jumps forward instead of being corrected
+	// gradually. It jumps after this many consecutive polls of the voters' clocks have found it
+	// more than MaxClockOffsetMS behind their median. The default is 3.
 	StepRounds int
 }
 
@@ -101,9 +103,9 @@ type Effects struct {
 	// or 0 if there is none. The oracle repeats the request if the proposal is lost.
 	Bound base.Timestamp
 	// Transfer is the node to which the caller must transfer leadership of the system range, or 0
-	// if there is none. The oracle requests a transfer when this node's wall clock exceeds the
-	// maximum clock offset and the target's clock does not. It requests at most one transfer per
-	// term.
+	// if there is none. The oracle requests a transfer when this node's wall clock is off by more
+	// than the maximum clock offset, and the target's clock is not. It requests at most one
+	// transfer per term.
 	Transfer base.NodeID
 	// Events lists what has happened, for logs and metrics. The caller owns the slice.
 	Events []Event
@@ -114,19 +116,20 @@ type Oracle struct {
 	opt      Options
 	windowMS int64 // Options.Election in milliseconds
 
-	term              uint64 // 0 if this node does not lead the system range
-	self              base.NodeID
-	now               clock.Mono // the latest monotonic time that a caller has passed
-	time              slewedClock
-	anchored          bool
-	round             round
-	maxLag            time.Duration // how far network delay may have set oracle time behind the median
-	roundsBehind      int           // consecutive rounds in which oracle time was too far behind
+	term     uint64 // 0 if this node does not lead the system range
+	self     base.NodeID
+	now      clock.Mono // the latest monotonic time that a caller has passed
+	time     slewedClock
+	anchored bool
+	round    round
+	// the most that network delay may have put the oracle's time behind the voters' median clock
+	maxLag            time.Duration
+	roundsBehind      int // consecutive clock polls that found the oracle's time too far behind
 	transferRequested bool
 
 	ready   bool
 	readyAt clock.Mono     // when this node applied the first entry of its term
-	floor   base.Timestamp // earlier terms may have issued any timestamp below this
+	floor   base.Timestamp // earlier leaders may have issued any timestamp below this one
 	waiting bool           // the WaitingForBound event has been emitted in this term
 	serving bool           // the oracle may issue timestamps
 
@@ -135,7 +138,7 @@ type Oracle struct {
 	proposedAt clock.Mono
 	latest     base.Timestamp // highest timestamp that this node has issued, in any term
 
-	retiringUntil clock.Mono // until then, the bound stays close to oracle time; see Retire
+	retiringUntil clock.Mono // until this time, new upper bounds are placed close to the oracle's time; see Retire
 
 	counters Counters
 	events   []Event
@@ -183,8 +186,9 @@ func (o *Oracle) StepDown() {
 }
 
 // Sampled passes a voter's wall clock reading to the oracle. The argument now is when the response
-// arrived, and the oracle assumes that the clock was read at that time. Network delay can therefore
-// make oracle time late, but never early.
+// arrived. The oracle assumes that the voter read its clock at that moment, although the voter read
+// it earlier. Network delay can therefore put the oracle's time behind the true time, but never
+// ahead of it.
 func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -192,9 +196,9 @@ func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	}
 }
 
-// Failed notifies the oracle that a clock request to a voter has failed, so that the sampling round
-// does not wait for that voter. The argument sentAt is when the request was sent. The voter is
-// polled again in the next round.
+// Failed notifies the oracle that a request for a voter's wall clock has failed. The current round
+// of clock polling then stops waiting for that voter, and the next round polls the voter again. The
+// argument sentAt is when the request was sent.
 func (o *Oracle) Failed(node base.NodeID, sentAt, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -227,13 +231,15 @@ func (o *Oracle) Tick(now clock.Mono) Effects {
 	return e
 }
 
-// endWait lets a new oracle start issuing timestamps once its time has passed the previous oracle's
-// upper bound (o.floor). The oracle waits at most one election timeout after applying the first
-// entry of its term. If its time is still below the bound, it then steps forward to the bound.
+// endWait decides when a newly elected oracle may start issuing timestamps. The oracle's time must
+// first reach o.floor, the upper bound on the timestamps of the previous oracle. The oracle waits
+// for that for at most one election timeout, counted from when it applied the first entry of its
+// term. If its time is then still below o.floor, its time jumps forward to o.floor.
 //
-// That step is safe. The previous oracle's bound was at most one election timeout ahead of its
-// time, so that oracle would have reached the bound by now too. The wait therefore delays events by
-// at most one election timeout, and the step never makes an event fire early.
+// The jump is safe. The previous oracle kept its bound at most one election timeout ahead of its
+// own time. If that oracle were still running, its time would have reached the bound by now. The
+// jump therefore never makes an event fire early, and the wait delays events by at most one
+// election timeout.
 func (o *Oracle) endWait() {
 	if o.serving || !o.ready || !o.anchored {
 		return
@@ -247,7 +253,7 @@ func (o *Oracle) endWait() {
 			return
 		}
 		jump := o.time.raiseTo(msCeil(o.floor), o.now)
-		o.proposed = o.bound // the pending upper bound is too low after the step, so allow a new proposal
+		o.proposed = o.bound // the proposed upper bound is too low after the jump, so allow a new proposal
 		o.counters.Continued++
 		o.emit(Event{Kind: ContinuedFromBound, By: jump})
 	}
@@ -255,12 +261,13 @@ func (o *Oracle) endWait() {
 	o.emit(Event{Kind: Serving, By: o.now.Sub(o.readyAt)})
 }
 
-// Retire notifies the oracle that this node is about to transfer leadership. The next leader must
-// wait until its time passes the persisted upper bound. To shorten that wait, new bounds are placed
-// only a tenth of the usual distance ahead of oracle time. This lasts for one election timeout.
+// Retire notifies the oracle that this node is about to transfer leadership. The next leader cannot
+// issue timestamps until its time passes the persisted upper bound. To shorten that wait, the
+// oracle places new bounds only a tenth of the usual distance ahead of its time. It does so for one
+// election timeout after the call.
 //
-// Retire reports whether the current bound is within the shorter distance. Call it repeatedly until
-// it returns true.
+// Retire reports whether the current bound is already that close. The caller should call Retire
+// repeatedly until it returns true.
 func (o *Oracle) Retire(now clock.Mono) (near bool) {
 	o.observe(now)
 	o.retiringUntil = o.now.Add(o.opt.Election)
@@ -275,9 +282,10 @@ func (o *Oracle) aheadMS() int64 {
 	return o.windowMS
 }
 
-// renewBound returns the next upper bound to propose, or 0 if none is due. The new bound is
-// normally one election timeout ahead of oracle time. It is proposed when half of that distance
-// remains to the current bound, so that Issue rarely has to wait for replication.
+// renewBound returns the next upper bound on timestamps to propose, or 0 if it is too early for
+// one. A new bound is normally one election timeout ahead of the oracle's time. The oracle proposes
+// it while the current bound is still half that distance ahead, so that Issue rarely has to wait
+// for replication.
 func (o *Oracle) renewBound() base.Timestamp {
 	if o.renewAt() > o.now {
 		return 0
@@ -306,10 +314,10 @@ func (o *Oracle) renewAt() clock.Mono {
 	return at
 }
 
-// Issue returns the first of n consecutive timestamps. They are above all timestamps that this or
-// any earlier term has issued, and below the persisted bound. Issue fails with fault.Unavailable if
-// the oracle cannot issue timestamps at the moment, and with fault.Invalid if n is not between 1
-// and MaxBatch.
+// Issue allocates n consecutive timestamps and returns the first. They are higher than all
+// timestamps issued before, in any term, and lower than the persisted upper bound. Issue fails with
+// fault.Unavailable if the oracle cannot issue timestamps at the moment, and with fault.Invalid if
+// n is not between 1 and MaxBatch.
 func (o *Oracle) Issue(n int, now clock.Mono) (base.Timestamp, error) {
 	o.observe(now)
 	if n < 1 || n > MaxBatch {
@@ -357,9 +365,9 @@ func (o *Oracle) Unavailable() error {
 	return nil
 }
 
-// Latest returns a timestamp that separates past timestamps from future timestamps. Every timestamp
-// issued so far, in any term, is at or below the result, and every future timestamp is above it.
-// Latest returns 0 if the oracle does not know this value yet.
+// Latest returns a timestamp that is at or above every timestamp issued so far, in any term. Every
+// timestamp issued later will be higher. Latest returns 0 if the oracle does not know such a value
+// yet.
 func (o *Oracle) Latest() base.Timestamp {
 	if !o.ready {
 		return 0

@@ -56,8 +56,8 @@ func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 // response.
 const responseMargin = 500 * time.Millisecond
 
-// never is a time that is never reached. It is the expiry time of the nodes' cached permissions
-// while access control is disabled.
+// never is a time that is never reached. While access control is disabled, the permissions that
+// nodes cache do not expire, so their expiry time is set to this value.
 const never = clock.Mono(1<<63 - 1)
 
 // permissionsReport records the number of the latest permission change that a node enforces, and
@@ -67,15 +67,16 @@ type permissionsReport struct {
 	reportedAt clock.Mono
 }
 
-// awaitPermissions responds to r once every node enforces the given permission change. The argument
-// ends is the time by which all older cached permissions have expired. They expire sooner on a node
-// whose last heartbeat preceded the change.
+// awaitPermissions responds to r once every node enforces the given permission change. A node
+// enforces the change once it has confirmed the change or its cached permissions have expired. The
+// argument `ends` is the latest time at which any node's outdated permissions expire. They expire
+// earlier on a node that had already stopped sending heartbeats before the change.
 func (t *owners) awaitPermissions(r *request, change uint64, ends clock.Mono) {
 	var lagging []base.NodeID
 	last := t.now // when the old permissions will have expired on every node
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		known, until := t.permissions[n.Node], ends
-		if ends != never { // the previous leader may have renewed the node's permissions until this term began
+		if ends != never { // count from the term's start at the earliest: the old leader may have renewed them
 			until = min(ends, max(known.reportedAt, t.view.Since).Add(wire.PermissionsValidity))
 		}
 		if known.change < change && until > t.now {

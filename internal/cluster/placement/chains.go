@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// chains executes the allocator's steps for chain-replicated ranges. A range starts a new step only
-// after its previous step has completed or been abandoned.
+// chains executes the reconfiguration steps that the allocator plans for chain-replicated ranges.
+// It starts a range's next step only after the previous step has completed or been abandoned.
 type chains struct{ *term }
 
 const (
@@ -37,9 +37,10 @@ func (t *chains) execute(steps []allocator.ChainStep) {
 	}
 }
 
-// begin starts a step and adds it to the chain's history. If the step fences a replica, begin sends
-// the fence request. It returns true if the step contains a new configuration record, which the
-// caller must then write.
+// begin starts one reconfiguration step of a chain, and adds the step to the chain's history. If
+// the step must stop a replica from serving, begin sends that replica a fence request. begin
+// returns true if the step contains a new configuration, which the caller must then write to the
+// catalogue.
 func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
 	changed := past.Reason != s.Reason
@@ -60,18 +61,20 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	t.call(s.Fence.Node, wire.MethodFence, s.Range, &wire.Fence{Epoch: s.Chain.Epoch}, fenceTimeout, func(err error) {
 		delete(t.changing, s.Range)
 		if err != nil {
-			// withhold the lease until the next fence attempt has ended
+			// The replica did not confirm the fence. Stop renewing its node's read lease until the
+			// next attempt has ended, so that the lease can expire.
 			t.view.Leases.Deny(s.Fence, t.now.Add(2*fenceTimeout))
 			return
 		}
 		past.Fenced(s.Fence.Replica, s.Chain.Epoch)
-		t.planner.scheduleAt(t.now) // plan immediately: writes are blocked until the replica is evicted
+		t.planner.scheduleAt(t.now) // plan now: the fenced replica blocks writes until it is removed
 	})
 	return false
 }
 
-// endLogs starts protocol switches by asking the leader of each range to end (seal) its log. If a
-// request fails, a later planning pass retries it.
+// endLogs starts switching ranges to another replication protocol. It asks the leader of each range
+// to append a seal, which is the final entry of the log under the old protocol. If a request fails,
+// a later planning pass retries it.
 func (t *chains) endLogs(list []allocator.Ending) {
 	for _, x := range list {
 		if t.changing[x.Range] || t.splitting[x.Range] || t.sizes.halving[x.Range] {
@@ -91,9 +94,11 @@ func (t *chains) endLogs(list []allocator.Ending) {
 	}
 }
 
-// write stores the new records of chains in the catalogue, and then calls done. The error has kind
-// Conflict if every record was already outdated. Some records assume that a node's lease has
-// expired. Those nodes get no new lease until the outcome of the write is known.
+// write stores new chain configurations in the catalogue, and then calls done. If all of them were
+// already outdated, done receives a Conflict error.
+//
+// A configuration may be safe only because some node's read lease has expired. Such a node gets no
+// new lease until the outcome of the write is known.
 func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	var lapsed []base.ReplicaDescriptor
 	for _, s := range steps {
@@ -153,8 +158,9 @@ func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timesta
 	for _, d := range written {
 		for _, r := range d.Replicas {
 			if r.Role == base.RoleOrphan {
-				// Skip replicas that a recovery left out of the chain. They get the record in a
-				// heartbeat response, which also updates their node's router.
+				// Do not notify a replica that a forced recovery left out of the chain. Its node
+				// receives the new chain record in a heartbeat response instead, which also updates
+				// that node's routing cache.
 				continue
 			}
 			t.call(r.Node, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: d, AsOf: asOf},
@@ -163,14 +169,16 @@ func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timesta
 	}
 }
 
-// lease responds to a heartbeat, and grants a read lease if the node has active chain replicas.
+// lease responds to a node's heartbeat. If the node has active chain replicas, the response grants
+// it a read lease.
 //
-// Before granting a lease or renewing the sender's cached permissions, it confirms that the local
-// node still leads the system range. Otherwise a newer placement leader might already assume that
-// the lease or the permissions have expired.
+// Before granting a lease or renewing the node's cached permissions, the placement service confirms
+// that it still leads the system range. Otherwise a newer leader might already assume that the
+// lease or the permissions have expired.
 //
-// A node whose feature level is below command.ExceptLevel cannot exclude ranges from its lease.
-// That node gets no lease at all while any range has to be excluded.
+// Sometimes a lease must not cover certain ranges (reply.Except). A node whose feature level is
+// below command.ExceptLevel does not understand such exceptions, so it gets no lease at all in that
+// case.
 func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatReply) {
 	reads := from.Level >= command.ExceptLevel || len(reply.Except) == 0
 	if !reads {

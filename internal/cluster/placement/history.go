@@ -34,11 +34,13 @@ func (t *histories) raisingIn(k base.KeyspaceID) bool {
 }
 
 func (t *histories) raise(pass *allocator.Pass) {
-	// Skip this pass during a catalogue write, which may be changing a policy to keep more history.
+	// Do not raise GC thresholds while a catalogue write is in flight, because that write may be
+	// changing a keyspace's policy to keep more history.
 	if t.writing || len(pass.Aged(t.opts.Store.Clock().WallMS())) == 0 {
 		return
 	}
-	// Getting oracle time may need a remote request, so the check above uses the local clock.
+	// Getting the timestamp oracle's time may need a remote request. To avoid needless requests,
+	// the first call of pass.Aged used the local clock instead.
 	nowMS := t.opts.Store.Timestamps().OracleTime()
 	for _, d := range pass.Aged(nowMS) {
 		if t.raising[d.Range] {

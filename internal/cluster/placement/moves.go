@@ -19,8 +19,9 @@ import (
 // of a membership change or leadership transfer.
 const resubmitDelay = 20 * time.Millisecond
 
-// operators handles users' requests to move ranges and drain nodes, and reports the progress of
-// changes to ranges.
+// operators is the component that tracks placement tasks, such as replica moves. It handles users'
+// requests to move ranges and to drain nodes of their replicas, and reports the progress of those
+// tasks.
 type operators struct {
 	*term
 	watched map[base.RangeID]watched
@@ -61,7 +62,7 @@ func allOf[T any](list []T, ok func(T) bool) bool {
 
 func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	switch {
-	case t.Placement.term != t.term: // the system range has a new leader, so the service has moved too
+	case t.Placement.term != t.term: // this node's term as the placement leader has ended
 		r.respond(nil, notReady())
 	case t.view.Leader(m.Range, t.now) == m.To:
 		r.respond(&wire.PlacementReply{}, nil)
@@ -129,10 +130,12 @@ type watched struct {
 	began, progressed clock.Mono
 }
 
-// stuckTimeout is how long a running operator may make no progress before it is reported as stuck.
+// stuckTimeout is how long a running operator (a placement task) may make no progress before it is
+// reported as stuck.
 const stuckTimeout = 5 * time.Minute
 
-// watch records when each operator first appeared and when it last made progress.
+// watch records when each operator (a placement task, such as a replica move) first appeared and
+// when it last made progress.
 func (t *operators) watch(all []allocator.Operator) {
 	known := t.watched
 	t.watched = make(map[base.RangeID]watched)
@@ -160,7 +163,8 @@ func (t *operators) all() (list []wire.Operator) {
 	return list
 }
 
-// unfinished returns a problem report for each drain and each stuck operator.
+// unfinished returns a problem report for each node that is being drained of its replicas, and for
+// each operator (placement task) that is stuck.
 func (t *operators) unfinished() (list []wire.Problem) {
 	status := t.view.Status(t.now)
 	for _, d := range t.view.Catalogue.Drains.All() {
@@ -186,7 +190,8 @@ func (t *operators) unfinished() (list []wire.Problem) {
 	return list
 }
 
-// stuck reports whether a running operator has made no progress for stuckTimeout.
+// stuck reports whether a running operator (a placement task, such as a replica move) has made no
+// progress for stuckTimeout.
 func (t *operators) stuck(o allocator.Operator) bool {
 	w, known := t.watched[o.Range]
 	return known && o.Runs && t.now.Sub(w.progressed) > stuckTimeout

@@ -57,7 +57,8 @@ type Placement struct {
 }
 
 const (
-	// tickInterval is how often placement checks for a new term and for expired requests.
+	// tickInterval is how often the placement service checks whether the system range has entered a
+	// new Raft term, and whether queued requests have expired.
 	tickInterval = 50 * time.Millisecond
 	// resolution is the granularity of placement's timers.
 	resolution = 5 * time.Millisecond
@@ -112,9 +113,9 @@ func (p *Placement) tick() {
 	p.after(tickInterval, p.tick)
 }
 
-// lead returns the current term if this node leads the system range and has read the catalogue.
-// Otherwise it returns an error. When the system range enters a new term, lead discards the
-// service's state, because reports received in an earlier term may be outdated (R1).
+// lead returns the service's state for the current Raft term of the system range. It returns an
+// error unless this node leads that range and has read the catalogue. When a new term begins, lead
+// discards the old state, because the node reports in it may be outdated (R1).
 func (p *Placement) lead() (*term, error) {
 	v := p.opts.Store.Replica(base.SystemRange)
 	var err *fault.Error

@@ -16,13 +16,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// term is the placement service's state during one term in which this node leads the system range.
-// It reads the catalogue once, and then keeps the in-memory copy current by applying each of its
-// own writes to the copy.
+// term is the state of the placement service during one Raft term in which this node leads the
+// system range. The service reads the catalogue (the cluster's metadata) once per term. It then
+// keeps its in-memory copy current by applying each of its own writes to the copy.
 //
-// A term begins by rewriting the cluster record, whose revision then serves as a fencing token:
-// every later write is conditional on that revision. A write by an earlier leader therefore cannot
-// take effect after the catalogue has been read.
+// At the start of a term, the service rewrites the catalogue's cluster record. That record's
+// revision serves as a fencing token: every later write succeeds only if the revision is unchanged.
+// A delayed write by an earlier leader therefore cannot take effect after this leader has read the
+// catalogue.
 type term struct {
 	*Placement
 	number      uint64
@@ -61,8 +62,9 @@ func notReady() *fault.Error {
 		WithRemedy("retry in a moment; if the error persists, check that a majority of the nodes in --join is running")
 }
 
-// begin starts a term: it rewrites the cluster record and then reads the catalogue. The first
-// leader of the system range also writes the initial records.
+// begin starts the service for a new Raft term of the system range. It rewrites the catalogue's
+// cluster record, which fences off earlier leaders, and then reads the catalogue. The first leader
+// of the system range also writes the initial records.
 func (p *Placement) begin(number uint64) {
 	t := &term{
 		Placement:   p,
@@ -99,7 +101,8 @@ func (p *Placement) begin(number uint64) {
 	})
 }
 
-// read copies the catalogue as of the term's first write.
+// read loads the catalogue into memory. It reads at the timestamp `at`, which is the revision of
+// this term's first write.
 func (t *term) read(at base.Timestamp) error {
 	all := []wire.Read{{Span: keys.KeyspaceSpan(base.SystemKeyspace)}}
 	reply, err := t.opts.Store.ReadLocal(nil, base.SystemRange, all, at)
@@ -151,10 +154,10 @@ func (t *term) rejectIfExpired(r *request) bool {
 	return true
 }
 
-// next runs queued requests until one of them starts a catalogue write, so each request sees all
-// earlier changes. Only writes to the system range hold up the queue. A request that waits for
-// another range or node does so outside the queue, so an unresponsive node does not block other
-// requests.
+// next runs queued requests until one of them starts a write to the catalogue. The remaining
+// requests wait for that write, so that each request sees all earlier changes. Only catalogue
+// writes block the queue. A request that waits for another range or node leaves the queue first, so
+// an unresponsive node does not block other requests.
 func (t *term) next() {
 	for !t.writing && len(t.waiting) > 0 {
 		r := t.waiting[0]

@@ -94,8 +94,8 @@ func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
 }
 
-// topicReady records that all ranges of a topic have applied its limits, unless the limits have
-// changed again since.
+// topicReady records in the catalogue that all ranges of a topic have applied the topic's limits.
+// It records nothing if the limits have changed again in the meantime.
 func (t *owners) topicReady(r *request, ready *catalogue.Topic) error {
 	known := t.view.Catalogue.Topics.Get(catalogue.TopicKey(ready.Name))
 	if known == nil || known.ID != ready.ID {
@@ -111,8 +111,8 @@ func (t *owners) topicReady(r *request, ready *catalogue.Topic) error {
 		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
 }
 
-// complete reports whether placement knows which nodes are alive. If it does not yet, complete
-// resubmits the request after a short delay.
+// complete reports whether the placement service already knows which nodes are alive. If not,
+// complete schedules the request r to be submitted again after a short delay.
 func (t *term) complete(r *request) bool {
 	if t.view.Complete(t.now) {
 		return true

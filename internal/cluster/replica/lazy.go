@@ -9,14 +9,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// lazyQueue defers the commands that resolve transactions whose clients already know the outcome.
-// No client waits for these commands. They are appended just before the next write, or before a
-// read of their keys, so they need no replication message or log write of their own. Without the
-// deferral, a client's next transaction would queue behind the log write that resolves its previous
-// transaction.
+// lazyQueue delays lazy commands. A lazy command resolves a transaction whose client already knows
+// the outcome, so no client waits for it. The leader appends the queued commands just before the
+// next write, or before a read of their keys. They can then share a replication message and a log
+// write with other commands. Without the delay, a client's next transaction would have to wait for
+// the log write that resolves its previous transaction.
 type lazyQueue struct {
 	list     []*Proposal
-	deadline clock.Mono // when the commands are appended at the latest; 0 if the queue is empty
+	deadline clock.Mono // the time by which the leader must append the commands; 0 if the queue is empty
 }
 
 // maxLazyDelay is the longest time for which a lazy command is deferred.
@@ -38,8 +38,8 @@ func (l *lazyQueue) affects(read []base.Span) bool {
 	})
 }
 
-// mayDeferLazy reports whether lazy commands may be deferred. They must be appended immediately in
-// these cases:
+// mayDeferLazy reports whether the leader may delay lazy commands, which are commands that no
+// client waits for. The leader must append them immediately in these cases:
 //   - The range's writes are paused.
 //   - A write is waiting for a lock.
 //   - The range stores events, so consumers may be waiting for the command.
@@ -56,9 +56,10 @@ func (l *leaderState) appendLazy() {
 	}
 }
 
-// appendWithoutTimestamp appends a command that needs no timestamp from the oracle. If the command
-// commits transactions, lastTimestamp is raised to their highest commit timestamp. This keeps the
-// leader from appending a later write with a lower timestamp, which the state machine would reject.
+// appendWithoutTimestamp appends a command that needs no timestamp from the oracle. Such a command
+// may still commit transactions that already have commit timestamps. The function raises
+// lastTimestamp to the highest of those timestamps. Otherwise the leader could append a later write
+// with a lower timestamp, which the state machine would reject.
 func (l *leaderState) appendWithoutTimestamp(p *Proposal) {
 	l.append(p, 0)
 	l.lastTimestamp = max(l.lastTimestamp, command.CommitsUpTo(p.Envelope))

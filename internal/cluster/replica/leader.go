@@ -20,7 +20,8 @@ type leaderState struct {
 	r *Replica
 
 	fetches timestampFetches
-	// awaitingTimestamp holds the writes that are not part of a timestamp fetch yet.
+	// awaitingTimestamp holds the writes for which the leader has not yet requested a timestamp
+	// from the timestamp oracle.
 	awaitingTimestamp []*Proposal
 	// timestampRetries counts the writes that are waiting for a new timestamp because their
 	// previous timestamp was too low. New reads wait while the count is nonzero.
@@ -28,14 +29,14 @@ type leaderState struct {
 	// lastTimestamp is the highest write timestamp so far. It covers the writes appended in this
 	// term and those applied before the term began.
 	lastTimestamp base.Timestamp
-	// lastTime is the oracle time in the most recently appended command that needs only the current
-	// time, not a write timestamp.
+	// lastTime is the most recent reading of the timestamp oracle that this leader has put into a
+	// command's Time field. Such a command needs only the current time, not a write timestamp.
 	lastTime base.Timestamp
 	// readWatermark is the highest timestamp at which a read was admitted in this term. Every later
 	// write must have a higher timestamp (K4).
 	readWatermark base.Timestamp
 	lastSplit     uint64 // index of the last split appended in this term
-	beganMS       int64  // the range clock, in ms, when this replica began to serve the term
+	beganMS       int64  // the range's replicated time, in ms, when this replica started to serve as leader
 
 	lazy         lazyQueue
 	inFlight     inFlightCommands
@@ -51,21 +52,23 @@ type leaderState struct {
 	oracle       *oracleRole          // nil unless this is the system range
 
 	hold             *backupHold // a backup's current pause of the range, or nil
-	sweepingAttempts bool        // a KindSweepAttempts command is in flight
+	sweepingAttempts bool        // a command that deletes old two-phase commit records (KindSweepAttempts) is in flight
 
 	effects command.Effects // side effects of the entries that are being applied
-	// dispatchConfirmSince is when the current batch of deliveries first requested leadership
-	// confirmation, or 0 if no batch is waiting for one.
+	// dispatchConfirmSince is when the leader started waiting for confirmation that it still leads,
+	// which it needs before it delivers the next batch of events. It is 0 if no batch is waiting.
 	dispatchConfirmSince clock.Mono
 }
 
 // startLeading creates the leader state after the first entry of the term has been applied. The
-// read watermark can start at zero, because any timestamp fetched from now on is above the
-// watermarks of all earlier terms (K4).
+// read watermark, which is the highest timestamp of an admitted read, can start at zero. That is
+// safe because every timestamp that this leader fetches from the oracle is higher than those of
+// reads in earlier terms (K4).
 func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
 	l.sweeps.leader, l.guards.leader = l, l
-	// The previous leader may have set the range clock up to MaxLeadMS ahead of the oracle.
+	// The previous leader may have advanced the range clock (the range's replicated current time)
+	// up to MaxLeadMS beyond the timestamp oracle's time.
 	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
 	if len(r.partitions) > 0 {
 		l.events = dispatch.New(r.opts.Dispatch)
@@ -83,7 +86,7 @@ func (r *Replica) restoreFinished(now clock.Mono) {
 	r.applier.requestLog = r.opts.RequestLog.Above(r.state.LastTimestamp)
 	if l := r.leader; l != nil {
 		l.end(r.notLeader())
-		r.startLeading(now) // also invalidates the timestamp fetches in flight
+		r.startLeading(now) // the new leader state also ignores replies to earlier timestamp requests
 	}
 }
 
@@ -127,7 +130,8 @@ func (r *Replica) stopLeading(cause *fault.Error) {
 //   - It was rejected, because this replica is not the leader.
 //   - It was queued, because this replica is campaigning or is not ready to serve yet.
 func (r *Replica) leaderFor(q Item) *leaderState {
-	// r.status may be stale, because a message earlier in this iteration may have changed the role.
+	// r.status may be stale: a message handled earlier in this iteration of the worker loop may
+	// have made the replica a leader or candidate. Check the current status before rejecting.
 	if !r.status.IsLeader {
 		if now := r.switching.status(); !now.IsLeader && !now.Campaigning {
 			q.Reject(r.notLeader())
@@ -165,7 +169,8 @@ func (r *Replica) deliverHeld(now clock.Mono) {
 	}
 }
 
-// notReady returns the error for a request whose deadline passed while it was queued in r.held.
+// notReady returns the error for a request that timed out while it waited for this replica to
+// become ready to serve it.
 func (r *Replica) notReady(Item) *fault.Error {
 	switch {
 	case r.status.Successor != 0:
@@ -180,8 +185,9 @@ func (r *Replica) notReady(Item) *fault.Error {
 	return fault.New(fault.Deadline, "range %d has a new leader that is not ready yet", r.id).OnRange(r.id)
 }
 
-// hasWork reports whether a tick or a message may let the leader make progress. That is the case if
-// anything is waiting for leadership confirmation, a timestamp or a timeout.
+// hasWork reports whether the leader has pending work that a tick or a message may advance. Such
+// work is anything that waits for a timestamp, for a timeout, or for confirmation that this replica
+// still leads.
 func (l *leaderState) hasWork() bool {
 	return l.oracle != nil || l.guards.notified || !l.reservations.Empty() ||
 		l.events != nil && l.events.Sessions() > 0 ||
@@ -225,8 +231,8 @@ func (l *leaderState) expire(now clock.Mono) {
 	}
 }
 
-// work serves the requests that this iteration has unblocked, and delivers events that are due. It
-// returns true if another iteration should follow immediately.
+// work serves the requests that became ready during this iteration of the worker loop, and delivers
+// events that are due. It returns true if the worker should run another iteration immediately.
 func (l *leaderState) work(now clock.Mono) bool {
 	l.respondToHold()
 	l.resumeReads(now)

@@ -24,15 +24,16 @@ const queueFullRetryDelay = 2 * time.Millisecond
 // lock or key reservation. When that transaction finishes, the leader proposes the waiting commands
 // again, oldest first. They pass through all checks again, so safety does not depend on the queue.
 //
-// Deadlocks are prevented by wait-die. A waiting command holds no locks itself. Only a prewrite can
-// belong to a transaction that holds locks in other ranges, and a prewrite waits only for a younger
-// transaction.
+// The wait-die rule prevents deadlocks. A waiting command holds no locks itself, but the
+// transaction of a prewrite may hold locks in other ranges. A prewrite may therefore wait only for
+// a younger transaction. No other kind of command belongs to a transaction that holds locks
+// elsewhere.
 type lockWaiter struct {
 	*Proposal
 	request  base.RequestID
 	writes   []base.Span
 	since    clock.Mono
-	conflict *fault.Error // its Holder field is the lock's owner, or nil for a key reservation
+	conflict *fault.Error // the rejection; its Holder field is the lock's owner, or nil if the key is only reserved
 }
 
 // enqueueLockWaiter adds a rejected command, which had no effect, to the lock wait queue. It
@@ -94,8 +95,8 @@ func (l *leaderState) resumeLockWaiters(now clock.Mono) {
 		} else if l.reservations.Allow(now, w.request, w.writes) != nil {
 			return false
 		}
-		// Copy the command before it gets a new timestamp: the rejected entry may still be sent to
-		// followers.
+		// The retry writes a new timestamp into the encoded command. Copy the command first,
+		// because the rejected log entry shares those bytes and may still be sent to followers.
 		w.Envelope = bytes.Clone(w.Envelope)
 		w.savesBegun = l.r.savesBegun
 		l.awaitingTimestamp = append(l.awaitingTimestamp, w.Proposal)

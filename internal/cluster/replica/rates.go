@@ -42,7 +42,7 @@ func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
 // limitPublish applies the rate limits to a publish command. It marks the events that exceed the
 // limits, so that only those events are rejected. The events of an atomic publish request are
 // admitted or rejected together. Events that the topic would not store anyway, such as duplicates,
-// cost no tokens and are left unmarked.
+// use no tokens and are never marked.
 func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
 	policy := &l.r.state.Policy
 	if policy.RateEvents == 0 && policy.RateBytes == 0 {
@@ -92,8 +92,10 @@ func (l *leaderState) rateWait(now clock.Mono) int64 {
 		l.rates.bytes.wait(now, float64(policy.RateBytes)*share))
 }
 
-// limitPrewrite rejects a prewrite that publishes events while the rate limit is exhausted. It
-// takes no tokens, because the transaction may still abort; the events are charged when it commits.
+// limitPrewrite applies the topic's rate limit to a prewrite, the first phase of a two-phase
+// commit. It rejects a prewrite that publishes events while the limit is exhausted. It deducts no
+// tokens, because the transaction may still abort. The tokens are deducted when the transaction
+// commits.
 func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
 	if policy := &l.r.state.Policy; policy.RateEvents == 0 && policy.RateBytes == 0 {
 		return nil
@@ -114,10 +116,10 @@ func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
 	return timeline.RateLimited(wait)
 }
 
-// eachPart calls the function pass for the events of a batch. A part is the share of the batch that
-// came from one publish request. The events of an atomic part are passed in a single call, and all
-// other events one at a time. A part is skipped if an earlier attempt of its request has already
-// published it.
+// eachPart calls the function `pass` for the events of a batch. A batch consists of parts, each of
+// which holds the events from one publish request. For an atomic part, eachPart calls `pass` once
+// with all of the part's events. For any other part, it calls `pass` once per event. It skips a
+// part that an earlier attempt of the same request has already published.
 func eachPart(
 	r storage.Reader, st *command.State, b *timeline.Batch, pass func(*timeline.Forecast, []timeline.NewEvent) error,
 ) error {

@@ -48,8 +48,8 @@ func (s *snapshots) drop() {
 }
 
 func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
-	// The store is exactly at the applied index here, because a worker iteration collects messages
-	// before it applies entries.
+	// The store reflects exactly the entries up to the applied index here, because each iteration
+	// of the worker loop collects outgoing messages before it applies more entries.
 	out.Message.Snapshot.Mark = r.state.Applied
 	if r.snap.sending || !r.env.SendSnapshot(*out) {
 		r.machine.Notice(now, replication.SnapshotSent{To: out.Message.To})
@@ -69,8 +69,9 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	if r.snap.arrived != nil {
-		// Another snapshot arrived earlier in this iteration. The replication protocol may have
-		// accepted it, so its files must be kept. Drop this one; its sender will retry.
+		// Another snapshot arrived earlier in this iteration of the worker loop. The replication
+		// protocol may have accepted that snapshot, so its files must be kept. Drop the new
+		// snapshot instead; its sender will retry.
 		s.Files.Abort()
 		return
 	}
@@ -80,9 +81,10 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// install replaces this replica's state with a received snapshot (S2, S3). It ingests the files and
-// the state record in one atomic, durable step. It then resets the log. The reset is part of this
-// iteration's log write, and precedes the iteration's new entries.
+// install replaces this replica's state with a received snapshot (S2, S3). It ingests the
+// snapshot's files and the state record in one atomic, durable step. It then resets the log. The
+// reset goes into the log write of the current worker iteration t, before any new entries of that
+// iteration.
 func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {
@@ -112,17 +114,20 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.partitions = partitionsOf(&st.Descriptor)
 	r.appended.failAmbiguous(meta.Mark.Index, r.id)
 	r.appended.rejectOlderTerms(meta.Mark.Term, r.notLeader())
-	r.publish() // must precede the completion of any waiting read
+	r.publish() // publish the new state before any waiting read completes
 	r.opts.Observe.SnapshotInstalled(observe.Snapshot{Range: r.id, Index: meta.Mark.Index, To: r.state.Replica})
 }
 
-// deleteSplitOffData deletes the keys that the replica owned before a snapshot but no longer owns.
-// Such keys exist if the snapshot includes a split that this replica never applied. The new range
-// does not need the local data: its replica on this node, if any, starts from its own snapshot.
-// That replica cannot start until this replica has published its narrower span.
+// deleteSplitOffData deletes the keys that this replica no longer owns after installing a snapshot.
+// Such keys exist if the range was split while this replica lagged behind, so that the snapshot
+// covers a narrower span.
 //
-// A crash before the next flush restores the deleted data, which then wastes space but is never
-// read. Any range that later owns those keys on this node starts from a snapshot, and installing a
+// The range that the split created does not need these keys. If that range has a replica on this
+// node, that replica receives its own snapshot. It cannot start until this replica has published
+// its narrower span.
+//
+// If the node crashes before the next flush, the deleted keys reappear. They waste space but are
+// never read: any range that later owns them on this node starts from a snapshot, and installing a
 // snapshot first deletes the range's whole span.
 func (r *Replica) deleteSplitOffData(span base.Span) error {
 	was := r.state.Descriptor.Span

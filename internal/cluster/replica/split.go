@@ -13,14 +13,16 @@ import (
 // A split (R2, R4) narrows this range and writes the initial state of the new range in one batch.
 // The new range's replica then starts on its own worker.
 //
-// The new range may elect a leader on another node before this leader has applied the split. Reads
-// and writes remain safe: the log orders them, and those that follow the split see the narrower
-// span. The log does not order event deliveries, so the leader suspends delivery from appending the
-// split until applying it.
+// The new range may elect a leader on another node before this leader has applied the split. That
+// is safe for reads and writes, because the log orders them: those that follow the split see the
+// narrower span. Event deliveries do not go through the log, so both leaders could deliver the same
+// events. This leader therefore stops delivering when it appends the split, and resumes after
+// applying it.
 
 // split describes the split that the applier is currently applying.
 type split struct {
-	right   base.RangeID   // the new range, claimed on this node; 0 if there is no split
+	// the ID of the new range, which claimSplit has reserved on this node; 0 if there is no split
+	right   base.RangeID
 	removed bool           // this node's replica of the new range has already been removed
 	first   *command.State // initial state of the new range's replica; nil if none is created
 }
@@ -39,12 +41,13 @@ func kindOf(e base.Entry) command.Kind {
 	return h.Kind
 }
 
-// claimSplit reserves the new range on this node. It returns false if another operation currently
-// has a conflicting claim.
+// claimSplit reserves the range that a split will create, so that no other operation on this node
+// creates it concurrently. It returns false if another operation currently holds a conflicting
+// reservation.
 func (a *applier) claimSplit(e *base.Entry) bool {
 	c, err := command.Decode(e.Data)
 	if err != nil {
-		return true // applying the entry reports the error
+		return true // continue: the same decoding error is reported when the entry is applied
 	}
 	body := c.Body.(*command.Split)
 	removed, ok := a.r.env.ClaimSplit(a.r.id, body)

@@ -53,7 +53,7 @@ type Waiter struct {
 type Table struct {
 	granted   []grant
 	waiting   []Waiter
-	preempted []grant // reservations lost to older transactions; their owners are not notified
+	preempted []grant // reservations that older transactions took over; the previous owners are not notified
 }
 
 type grant struct {
@@ -179,9 +179,10 @@ func (t *Table) end(now clock.Mono, matches func(*grant) bool) {
 
 // Allow returns an error if another transaction has reserved a key that the request writes.
 //
-// There is an exception for a transaction whose own reservation in this range was preempted:
-// younger transactions do not block it. They may be waiting for it in another range, so blocking it
-// could cause a deadlock.
+// There is one exception. If the request's own reservation in this range was preempted, the
+// reservations of younger transactions do not block the request. A younger transaction may be
+// waiting for the request's transaction in another range, so blocking the request could cause a
+// deadlock.
 func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
 	var first base.RequestID // set only if the request's reservation was preempted
 	if i := slices.IndexFunc(t.preempted, func(h grant) bool { return h.Request == request }); i >= 0 {
@@ -201,9 +202,9 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 	return nil
 }
 
-// senior reports whether a write began long before a transaction's first attempt. Such a write
-// ignores the transaction's reservations. Without this rule, a continuous stream of reservations
-// would starve all writes that reserve nothing.
+// senior reports whether a write began more than seniorityMargin before the first attempt of a
+// transaction. That transaction's key reservations do not block such a write. Without this rule, a
+// continuous stream of reservations would starve the writes that make no reservation.
 func senior(write, first base.RequestID) bool {
 	return write != base.RequestID{} && first.Since().Millis()-write.Since().Millis() > seniorityMargin.Milliseconds()
 }

@@ -11,7 +11,7 @@ type mail struct {
 	rng   base.RangeID
 	item  Item
 	run   func(*Worker) // set if the mail is for the worker
-	saved *save         // set if the mail is from the committer
+	saved *save         // set if the mail is the Committer's notice about a log write
 	// isResponse is set if the item is the response to one of the replica's own requests.
 	isResponse bool
 }
@@ -31,8 +31,10 @@ func newMailbox(limit int) *mailbox {
 }
 
 // post adds an item, and returns false if the mailbox is full or closed. Three kinds of mail are
-// exempt from the size limit, because their volume is low: responses, mail from the committer, and
-// mail for the worker itself.
+// exempt from the size limit, because their volume is low:
+//   - responses to a replica's own requests;
+//   - notices from the Committer about log writes;
+//   - mail for the worker itself.
 func (b *mailbox) post(m mail) bool {
 	b.mu.Lock()
 	if b.closed || (m.run == nil && m.saved == nil && !m.isResponse && len(b.items) >= b.limit) {

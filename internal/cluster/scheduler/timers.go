@@ -9,7 +9,7 @@ import (
 // member is a replica together with the worker's scheduling state for it.
 type member struct {
 	Replica
-	active    bool          // the replica takes part in the current iteration
+	active    bool          // the replica takes part in the current iteration of the worker loop
 	quiescent bool          // the replica ticks at the reduced rate
 	phase     time.Duration // offset of its ticks within the tick interval
 	tick      clock.Handle  // timer for its next tick
@@ -26,12 +26,13 @@ type timer struct {
 
 const (
 	timerGrain = 100 * time.Microsecond
-	// tickGroups is the number of groups across which ticks are staggered, so that no iteration has
-	// to tick all replicas. The replicas of one group share an iteration, and therefore their
-	// messages to other nodes are batched.
+	// tickGroups is the number of groups into which a worker divides its replicas. The groups tick
+	// at staggered times, so that no iteration of the worker loop has to tick all replicas. The
+	// replicas of one group tick in the same iteration, so their messages to other nodes can be
+	// batched.
 	tickGroups = 10
-	// tickGroupSize is how many replicas are added to a group before moving on to the next. A
-	// worker with few replicas therefore has a single group.
+	// tickGroupSize is how many replicas a worker adds to one tick group before it starts to fill
+	// the next group. A worker with few replicas therefore ticks them all at the same time.
 	tickGroupSize = 256
 	// quiescentTickIntervals is the number of tick intervals between two ticks of a quiescent
 	// replica.

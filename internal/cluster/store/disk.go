@@ -39,8 +39,9 @@ func (d *Disk) Set(c allocator.Capacity) {
 	if (old == nil) != (f == nil) {
 		d.observe.DiskScarce(observe.Space{Scarce: f != nil, Free: c.DiskFree, Reserve: c.Reserve()})
 	}
-	// Drop the engine snapshots of backups only at the moment when free space falls below a
-	// threshold. A node that stays low on space can then still be backed up.
+	// Engine snapshots that are held for backups use disk space, so release them when free space
+	// falls below a threshold. Do this only at the transition, so that a node that stays low on
+	// space can still be backed up.
 	if old == nil && f != nil || full && !wasFull {
 		d.dropBackups()
 	}

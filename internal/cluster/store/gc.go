@@ -44,21 +44,22 @@ type collector struct {
 	mu          sync.Mutex // held during a step
 	closed      bool
 	lastRoundAt clock.Mono
-	pass        *pass          // nil if no pass is in progress
-	queue       []base.RangeID // ranges that the current round has yet to consider
-	last        map[base.RangeID]passRecord
+	pass        *pass // nil if no pass is in progress
+	// ranges that garbage collection has not yet visited in the current round over all ranges
+	queue []base.RangeID
+	last  map[base.RangeID]passRecord
 }
 
-// passRecord describes the last completed garbage collection pass over a range. The field limit is
-// the timestamp up to which the pass deleted old versions. The field clock is the range clock when
-// the pass began. Versions between the two timestamps were left in place.
+// passRecord describes the last completed garbage collection pass over a range. The pass deleted
+// old versions up to the timestamp `limit`. The field `clock` is the range's replicated time when
+// the pass began. The pass kept all versions between these two timestamps.
 type passRecord struct {
 	limit, clock base.Timestamp
 	at           clock.Mono
 }
 
-// pass is one garbage collection scan of a range. It is divided into pieces, each of which reads
-// one consistent view of the store.
+// pass is one garbage collection scan of a range. The scan covers the range in consecutive pieces,
+// and reads each piece from one consistent snapshot of the store.
 type pass struct {
 	initial   *replica.Visible // the replica's state when the pass began
 	limit     base.Timestamp
@@ -67,12 +68,12 @@ type pass struct {
 	walk      *mvcc.Collection
 	freed     int64      // bytes deleted in the current piece
 	toCompact *base.Span // keys that have been scanned but not compacted yet
-	old       int64      // bytes of superseded versions found in the completed pieces of the scan
+	old       int64      // total size of the superseded versions in the part of the range that has been scanned
 }
 
-// beginRound starts a round over all ranges, unless one is in progress or the last one began
-// recently. Each range gets at most one pass per round, so ranges with many writes cannot starve
-// the others.
+// beginRound starts a round of garbage collection, which visits all ranges in turn. It does nothing
+// if a round is in progress or the last round began recently. A round scans each range at most
+// once, so ranges with many writes cannot starve the others.
 func (c *collector) beginRound() {
 	if !c.mu.TryLock() {
 		return
@@ -128,10 +129,10 @@ func (c *collector) oracleMS(now clock.Mono) int64 {
 }
 
 // worthwhile reports whether a range needs a garbage collection pass. There are two cases:
-//   - The range has many old versions, and enough of them have become collectable since the last
-//     pass.
-//   - The range has at least MinBytes of data and the size of its old versions is unknown. The pass
-//     then measures that size.
+//   - The range has many old versions, and enough of them have become old enough to delete since
+//     the last pass.
+//   - The range has at least MinBytes of data, and the total size of its old versions is unknown.
+//     The pass then measures that size.
 func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
 	least := c.s.opts.Collect.MinBytes
 	if !v.OldCounted {
@@ -144,17 +145,18 @@ func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.
 	if limit < v.GCThreshold && v.Serving {
 		c.raiseClock(now, v)
 	}
-	// The last pass left a time window of history in place. Normally, wait until a quarter of that
-	// window has become collectable. As an exception, collect a smaller window if it reaches the GC
-	// threshold and the last pass was at least HistoryKept ago.
+	// The last pass kept the versions between last.limit and last.clock. Normally, the next pass
+	// waits until limit has advanced through a quarter of that interval. It may start earlier if
+	// limit has reached the GC threshold and the last pass was at least HistoryKept ago.
 	remainder := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
 	return limit > last.limit && (remainder || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
-// raiseClock advances the range clock of an idle range, so that garbage collection can proceed up
-// to the GC threshold. A version is collectable only once it is HistoryKept older than the range
-// clock, and that clock stops when there are no writes. raiseClock acts once the oracle's time is
-// HistoryKept past the GC threshold.
+// raiseClock advances the range clock (the range's replicated current time) of an idle range.
+// Garbage collection may delete a version only if the version is at least HistoryKept older than
+// the range clock. That clock stops when there are no writes, so collection might never reach the
+// GC threshold. raiseClock acts once the timestamp oracle's time is more than HistoryKept past the
+// GC threshold.
 func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
 	enough := v.GCThreshold.Millis() + command.HistoryKept.Milliseconds()
 	if v.Clock.Millis() > enough || c.oracleMS(now) <= enough {
@@ -220,8 +222,9 @@ func (c *collector) walk() (err error) {
 	}}
 	p.finished = !more
 	if p.finished && !p.initial.OldCounted {
-		// Correct the replica's running total of superseded bytes to the total that this pass
-		// measured. Writes during the pass can make the correction slightly inaccurate.
+		// This pass has measured the true size of the old versions. Send the replica the difference
+		// from its running total, so that it can correct the total. Writes during the pass can make
+		// the correction slightly inaccurate.
 		item.Counted, item.Missing = true, p.old-p.initial.Old
 	}
 	if len(garbage.Keys) == 0 && !item.Counted {
@@ -232,9 +235,9 @@ func (c *collector) walk() (err error) {
 	return nil
 }
 
-// endPiece finishes the current piece of the scan. If at least an eighth of the piece's bytes were
-// deleted, the piece is marked for compaction. The argument next is the key at which the following
-// piece starts.
+// endPiece finishes the current piece, which is the part of the range that was scanned with one
+// iterator. If garbage collection deleted at least an eighth of the piece's bytes, endPiece marks
+// the piece for compaction. The argument next is the key at which the following piece starts.
 func (p *pass) endPiece(next []byte) {
 	if p.freed >= p.walk.Bytes/8 && p.freed > 0 {
 		p.toCompact = &base.Span{Start: p.remaining.Start, End: next}

@@ -43,9 +43,9 @@ type route struct {
 	leader base.NodeID // 0 if unknown
 }
 
-// known returns up to maxRoutes routes. The route of range r comes first, followed by the routes of
-// other ranges that overlap the given spans. A range is included only if it has a replica on this
-// node, or is about to get one from a split.
+// known returns the routing information that this node has about up to maxRoutes ranges. Range r
+// comes first, followed by the other ranges that overlap the given spans. A range is included only
+// if it has a replica on this node, or is about to get one from a split.
 func (t *spanTable) known(r base.RangeID, spans []base.Span) []route {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

@@ -7,9 +7,9 @@ type Protocol uint8
 const (
 	ProtocolRaft  Protocol = 1
 	ProtocolChain Protocol = 2
-	// NoProtocol means that no protocol follows the current one: the range's log has ended
-	// permanently, because the range's topic or keyspace is being deleted. The value is the highest
-	// that a range's state record can store in one byte.
+	// NoProtocol is used as a range's next protocol when the range's log has ended permanently,
+	// because its topic or keyspace is being deleted. 127 is the highest value that the range's
+	// state record can encode in one byte.
 	NoProtocol Protocol = 127
 )
 
@@ -24,8 +24,9 @@ func (p Protocol) String() string {
 	return "unknown"
 }
 
-// Has reports whether a replica can have role r under protocol p. If p is unknown, Has returns true
-// for every role, because a later version of Almanac may have introduced p.
+// Has reports whether a replica can have role r under protocol p. For a protocol that it does not
+// know, Has accepts every role, because a later version of Almanac may have introduced that
+// protocol.
 func (p Protocol) Has(r Role) bool {
 	switch p {
 	case ProtocolRaft:
@@ -50,9 +51,9 @@ const (
 	RoleDemoting Role = 5 // votes only in the old set, and then becomes a learner
 
 	// These are the roles in a chain. The descriptor lists a chain's replicas in chain order.
-	RoleServing Role = 6 // in the write path, and holds every committed entry
-	RoleJoining Role = 7 // in the write path, but may lack committed entries
-	RoleSyncing Role = 8 // copies missing data from the chain's tail; not in the write path yet
+	RoleServing Role = 6 // writes pass through this replica, and it holds every committed entry
+	RoleJoining Role = 7 // writes pass through this replica, but it may lack committed entries
+	RoleSyncing Role = 8 // copies missing data from the chain's tail; writes do not pass through it yet
 	RoleOut     Role = 9 // has stale data and does not participate in the chain
 	// RoleOrphan marks a replica that a chain has left behind, because a user forced the chain to
 	// continue without that replica's data. The replica serves no requests. It keeps its data until
@@ -77,7 +78,7 @@ func (r Role) Writes() bool { return r == RoleServing || r == RoleJoining }
 // Reads reports whether replicas with this role serve reads.
 func (r Role) Reads() bool { return r.Newest() || r.IsOldVoter() || r.IsNewVoter() }
 
-// Newest reports whether replicas with this role can serve reads of the newest versions without
+// Newest reports whether a replica with this role can read the latest value of a key without
 // contacting the leader.
 func (r Role) Newest() bool { return r == RoleServing }
 
@@ -98,8 +99,8 @@ func (r Role) IsOldVoter() bool { return r == RoleVoter || r == RoleOutgoing || 
 func (r Role) IsNewVoter() bool { return r == RoleVoter || r == RoleIncoming }
 
 // ReplicaDescriptor describes where a replica is located. A replica belongs to one instance of a
-// node (see InstanceID). If the node loses its stores, the replica is lost permanently. The node
-// may later get a new replica of the same range.
+// node, and a node becomes a new instance when it loses its stores (see InstanceID). The replica is
+// then lost permanently, but the node may later get a new replica of the same range.
 type ReplicaDescriptor struct {
 	Node     NodeID
 	Instance InstanceID
@@ -132,8 +133,8 @@ type RangeDescriptor struct {
 // MaxChain is the maximum number of replicas in a chain.
 const MaxChain = 9
 
-// FirstEpoch is the initial value of both ConfigEpoch and Term in a chain's descriptor. It is
-// higher than the term with which any range's log starts.
+// FirstEpoch is the initial value of both ConfigEpoch and Term in a chain's descriptor. The log of
+// a new range starts with a nonzero term, and FirstEpoch is higher than that term.
 const FirstEpoch = 6
 
 // Shares shows where a chain's writes come from. It has one value per replica, in chain order. The
@@ -181,7 +182,8 @@ func (d *RangeDescriptor) Ends() (head, tail NodeID) {
 	return head, tail
 }
 
-// Orphaned reports whether the range has a replica with RoleOrphan.
+// Orphaned reports whether the range has a replica that a forced recovery left out of the chain
+// (see RoleOrphan).
 func (d *RangeDescriptor) Orphaned() bool {
 	for i := range d.Replicas {
 		if d.Replicas[i].Role == RoleOrphan {

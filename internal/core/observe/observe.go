@@ -69,7 +69,7 @@ const (
 	Conflict      // another transaction wrote a key that this transaction had read
 	Unknown       // the deadline expired before the outcome was known
 	Failed        // the transaction failed for any other reason
-	Ends          // number of values
+	Ends          // the number of End values
 )
 
 // String returns the outcome's label value in metrics.
@@ -85,7 +85,7 @@ const (
 	RecoveredAborted
 	Unanswered // a range did not respond, so the recovery will be retried
 	Alive      // the coordinator is still working on the transaction, so it was left alone
-	Recoveries // number of values
+	Recoveries // the number of Recovery values
 )
 
 // String returns the outcome's label value in metrics.
@@ -121,7 +121,7 @@ type Limit uint8
 const (
 	Quota  Limit = iota // the storage quota, in bytes
 	Rate                // the publish rate, in events or bytes per second
-	Limits              // number of values
+	Limits              // the number of Limit values
 )
 
 // String returns the limit's label value in metrics.
@@ -162,8 +162,8 @@ type Means uint8
 // These are the catch-up mechanisms.
 const (
 	BySnapshot Means = iota
-	ByLog            // log entries sent to a chain replica that is not in the write path yet
-	AllMeans         // number of values
+	ByLog            // catch-up from log entries, for a chain replica that writes do not pass through yet
+	AllMeans         // the number of Means values
 )
 
 // String returns the mechanism's label value in metrics.
@@ -180,11 +180,12 @@ const (
 	Failing                   // a replica is delaying the others, or its node is shutting down
 	Restarted                 // a replica has restarted
 	Repaired                  // a replica has returned or has caught up
-	Replaced                  // a replica is added to fill a vacancy, or removed after being replaced
-	Unfed                     // the tail cannot reach a replica that needs to catch up
-	Balance                   // the head moves to a better-suited node
-	Protocol                  // the range switches to or from chain replication
-	Causes                    // number of values
+	// a replica is added in place of a missing one, or is removed because it has been replaced
+	Replaced
+	Unfed    // the tail cannot reach a replica that needs to catch up
+	Balance  // the head moves to a better-suited node
+	Protocol // the range switches to or from chain replication
+	Causes   // the number of Cause values
 )
 
 // String returns the cause's label value in metrics.
@@ -225,8 +226,8 @@ type Share uint8
 // These are the limited resources.
 const (
 	Memory Share = iota // the part of the memory budget that is reserved for requests
-	Range               // the capacity of one range for concurrent requests
-	Shares              // number of values
+	Range               // the limit on concurrent requests to one range
+	Shares              // the number of Share values
 )
 
 // String returns the resource's label value in metrics.
@@ -248,7 +249,7 @@ type Connections struct {
 type Cut struct {
 	Port, Address string
 	Reason        string
-	Closed        int64 // number of connections that this port has cut off since the node started
+	Closed        int64 // total number of connections that the node has closed in this way on this port
 }
 
 // PeerConnection describes a connection from another node that this node closed. Node is 0 if the
@@ -305,8 +306,8 @@ func Join(all ...Listener) *Listener {
 	}
 }
 
-// join combines one callback of several listeners into a single function. The last argument selects
-// the callback from a Listener. Listeners that have not set the callback are skipped.
+// join returns a function that calls the same callback of each listener. The function `of` selects
+// that callback from a Listener. Listeners that have not set the callback are skipped.
 func join[E any](all []Listener, of func(*Listener) func(E)) func(E) {
 	var callbacks []func(E)
 	for i := range all {

@@ -75,7 +75,7 @@ type pebbleBatch struct {
 	spare        *pebbleIter // a closed iterator that the next NewIter reuses
 	filter       batchFilter
 	spareFlushed *pebbleIter // like spare, for iterators that read only SSTables
-	last         *sequence   // the key sequence of the latest write, cached to save a map lookup
+	last         *sequence   // the write counter that the latest write updated, cached to save a map lookup
 }
 
 // NewBatch implements Engine.
@@ -267,8 +267,8 @@ func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
 		p.fail(err)
 		return err
 	}
-	// If Pebble cannot write to its write-ahead log, it calls the logger's Fatalf and returns no
-	// error.
+	// If Pebble cannot write to its write-ahead log, it calls the logger's Fatalf but returns no
+	// error. Return any failure that was reported in that way.
 	return p.err()
 }
 

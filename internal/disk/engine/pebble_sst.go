@@ -176,8 +176,8 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 	}
 	p.version.Add(1)
 	if p.memFilter != nil {
-		// Stop open batches from using their SSTable-only iterators, which cannot see the ingested
-		// files.
+		// Open batches may have cached iterators that read only SSTables. Those iterators cannot
+		// see the ingested files, so invalidate them.
 		p.memFilter.epoch.Add(1)
 	}
 	for _, path := range paths {

@@ -198,8 +198,8 @@ func (j *Journal) Close() error {
 		return nil
 	}
 	if j.failed == nil && j.sync() == nil {
-		// Record where the journal ends, so that recovery cannot mistake corruption of the last
-		// commit for a torn write.
+		// Record where the journal ends. If the last commit is later corrupted, recovery can then
+		// report the corruption, instead of discarding the commit as a torn write.
 		_ = j.saveHead()
 	}
 	j.failed = errClosed

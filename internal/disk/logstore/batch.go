@@ -114,8 +114,8 @@ func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 }
 
 // BeginProtocolEpoch restarts the log after the range has switched to another replication protocol
-// (C7). It empties the log, so that the next entry has index mark.Index+1. It also stores the new
-// protocol epoch and the hard state hs.
+// (C7). It empties the log, so that the next entry has index mark.Index+1. It also stores the hard
+// state hs, and the record `epoch`, which names the new protocol and the replicas.
 func (b *Batch) BeginProtocolEpoch(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
@@ -198,9 +198,9 @@ func (b *Batch) SetTombstone(t Tombstone) {
 // ForgetTombstones deletes the listed tombstones and stores the timestamp asOf, which
 // Store.Forgotten later returns.
 //
-// A tombstone keeps a delayed request from recreating a removed replica. Afterwards, the caller
-// must provide that protection by rejecting every request to create a replica that is based on a
-// catalogue older than asOf.
+// A tombstone keeps a delayed request from recreating a removed replica. Once the tombstones are
+// deleted, the caller must provide that protection itself. It must reject a request to create a
+// replica if the request is based on a version of the catalogue older than asOf.
 func (b *Batch) ForgetTombstones(list []Tombstone, asOf base.Timestamp) {
 	for _, t := range list {
 		b.recordError(b.b.Delete(appendTombstone(nil, t.Range, t.Replica)))
@@ -226,8 +226,8 @@ func (b *Batch) Commit(sync bool) error {
 }
 
 // Finalize marks the batch as complete, so that the worker can start the next batch for the same
-// logs. Entries that this batch truncates become unreadable immediately, because Write may delete
-// them at any time.
+// logs. If the batch truncates a log, the truncated entries become unreadable immediately. This is
+// necessary because Write may run on another goroutine and delete those entries at any time.
 func (b *Batch) Finalize() {
 	for i := range b.logs {
 		l := b.logs[i].l

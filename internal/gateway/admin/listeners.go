@@ -17,8 +17,8 @@ type traffic struct {
 }
 
 // TransportListener returns callbacks that update the transport metrics. The callbacks neither
-// block nor allocate. If the caller installs a listener of its own, that listener must invoke these
-// callbacks.
+// block nor allocate. If the caller gives the transport a different listener, that listener must
+// invoke these callbacks.
 func (s *Server) TransportListener() transport.Listener {
 	var counts []traffic // indexed by message class
 	m := s.metrics

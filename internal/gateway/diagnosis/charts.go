@@ -30,12 +30,14 @@ func latest(f *wire.Stats) map[string]float64 {
 	return now
 }
 
-// charts combines the series of all nodes into cluster-wide series. The last argument is the number
-// of the latest sampling interval that any node has reported.
+// charts combines the metric series of all nodes into cluster-wide series. The argument end
+// identifies the latest sampling interval that any node has reported, in the unit of
+// wire.Stats.Step.
 func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	for _, f := range of {
-		// This node responded just before it sampled the latest interval. Drop that interval for
-		// all nodes, because the cluster-wide total would be incomplete.
+		// This node responded just before it took its sample for the latest interval. The
+		// cluster-wide total for that interval would be incomplete, so drop the interval for all
+		// nodes.
 		if f.Step == end-1 {
 			end--
 			break
@@ -60,9 +62,9 @@ func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	return list
 }
 
-// addPoints merges one node's points into the slice sum, which is ordered newest first. It adds
-// rates and takes the maximum of durations. The last argument is the number of sampling intervals
-// by which the node's newest point is older than sum[0].
+// addPoints merges one node's series into the cluster-wide series `sum`, which is ordered newest
+// first. Rates are added up; for durations, the maximum is kept. The argument late is the number of
+// sampling intervals by which the node's newest point lags behind sum[0].
 func addPoints(sum []float64, s *wire.Series, late int64) []float64 {
 	const maxPoints = int64(time.Hour / wire.SeriesStep)
 	for i, n := range s.Points {

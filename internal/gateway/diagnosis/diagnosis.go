@@ -51,8 +51,8 @@ type Node interface {
 	Problems(context.Context, base.NodeID) ([]string, error)
 	// Locks returns the transaction locks in the ranges that a node leads.
 	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
-	// Parts returns the records about two-phase commit transactions that are stored in the ranges
-	// that a node leads.
+	// Parts returns the two-phase commit records that are stored in the ranges that a node leads.
+	// Each record describes one range's part of a transaction.
 	Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error)
 }
 

@@ -31,7 +31,8 @@ func StatusOf(ctx context.Context, err error) error {
 		return rpctypes.ErrGRPCTimeout
 	}
 	f := fault.As(err)
-	// Both of the etcd errors below make a client that has a password log in and retry.
+	// An etcd client that has a password reacts to either of the following two errors by logging in
+	// and retrying.
 	if f.Kind == fault.Unauthenticated {
 		if auth.Token(ctx) == "" {
 			return rpctypes.ErrGRPCUserEmpty

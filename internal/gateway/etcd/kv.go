@@ -39,8 +39,9 @@ func (s *kvServer) forSelectedKeyspace(ctx context.Context) (*kvServer, error) {
 }
 
 // selectedKeyspace returns the keyspace that the caller selected with keyspaceHeader. A missing or
-// empty header selects the default keyspace. Its name is returned as "default", because an empty
-// keyspace name in a grant would refer to topics.
+// empty header selects the default keyspace. The returned name is then "default" rather than "".
+// Callers put the name into an rbac.Grant, where an empty keyspace name means a permission on
+// topics instead of keys.
 func (s *Server) selectedKeyspace(ctx context.Context) (id base.KeyspaceID, name string, err error) {
 	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
 	if len(names) == 0 || names[0] == "" {
@@ -154,7 +155,7 @@ func (s *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Co
 		return nil, err
 	}
 	if r.Revision <= 0 {
-		return nil, rpctypes.ErrGRPCCompacted // such a revision precedes all history
+		return nil, rpctypes.ErrGRPCCompacted // a revision of 0 or less is older than any stored version
 	}
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()

@@ -98,9 +98,9 @@ type Options struct {
 	MemoryLimiter *admission.MemoryLimiter
 	// Authorizer authenticates and authorizes calls. If it is nil, all calls are allowed.
 	Authorizer *auth.Authorizer
-	// LargeEventDelay is how long the server waits after it sends a stream's first event above
-	// gRPC's default size limit. If the stream is then still open, the server assumes that the
-	// client accepts large events. The default is one second.
+	// LargeEventDelay is how long the server pauses a stream after sending its first event that
+	// exceeds gRPC's default message size limit. If the stream is still open after the pause, the
+	// server assumes that the client accepts large events. The default is one second.
 	LargeEventDelay time.Duration
 }
 
@@ -206,8 +206,8 @@ func New(o Options) *Server {
 }
 
 // Stop ends all streams, which clients would otherwise keep open. Each stream first responds to the
-// calls and acks that the server has received, and then ends with the error reason `stopped`. From
-// that reason, the client can conclude that its remaining requests were not executed.
+// calls and acks that the server has received. It then ends with an error whose reason is
+// `stopped`. That reason tells the client that any request without a response was not executed.
 func (s *Server) Stop() {
 	s.stop(errStopping())
 	s.events.receivers.end()

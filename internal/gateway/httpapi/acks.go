@@ -26,7 +26,7 @@ type settlement struct {
 type ackItem struct {
 	settlement
 	line int   // the line on which the value starts
-	err  error // set if the value could not be parsed as a settlement
+	err  error // set if the JSON value is not a valid ack or nack
 }
 
 // ackResult is the response line for an ack or nack that succeeded.

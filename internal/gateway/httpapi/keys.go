@@ -219,8 +219,8 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 }
 
 // invalidValueError returns the error for a parameter or header value that cannot be parsed. The
-// first argument names the parameter or header in the error message. The last argument is the key
-// of the remedy in the remedies map.
+// argument `what` names the parameter or header in the error message. The argument `parameter`
+// selects the advice from the remedies map.
 func invalidValueError(what, value, parameter string) error {
 	return fault.New(fault.Invalid, "the %s has the invalid value %q", what, value).WithRemedy("%s",
 		remedies[parameter])

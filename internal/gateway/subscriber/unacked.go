@@ -74,7 +74,7 @@ func (h *unackedSet) remove(partition uint32, settled []base.Position) {
 	for _, p := range settled {
 		switch i := indexOf(list, p); i {
 		case -1:
-		case 0: // fast path: clients mostly ack events in order
+		case 0: // the event is first in the list; this is the usual case, because clients mostly ack in order
 			list = list[1:]
 		default:
 			list = slices.Delete(list, i, i+1)
@@ -105,9 +105,11 @@ func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before in
 	h.partitions[base.Partition(partition)] = list
 }
 
-// upTo removes the deliveries that a cumulative ack (up_to) covers, and returns them as an explicit
-// list of acks. The event that up_to names may be missing from the set, because the client has
-// already settled it or received it on another stream. The ack then covers only that one event.
+// upTo expands a cumulative ack (up_to) into an explicit list of acks, and removes those deliveries
+// from the set.
+//
+// The event named in up_to may be missing from the set, because the client has already acked or
+// nacked it, or received it on another stream. In that case, the list contains only that event.
 func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -120,8 +122,8 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	}
 	batch := timeline.SettleBatch{Generation: list[end-1].generation}
 	for _, e := range list[:end] {
-		// Skip deliveries from another generation of the group. A new generation starts when the
-		// group is reset, so the group will receive those events again.
+		// Skip a delivery if the consumer group was reset since then, which starts a new
+		// generation. The group will receive that event again.
 		if e.generation == batch.Generation {
 			batch.Acks, batch.Attempts = append(batch.Acks, e.position), append(batch.Attempts, e.attempt)
 		}

@@ -119,8 +119,8 @@ type run struct {
 	Load
 	start                 time.Time
 	ops, rejected, failed atomic.Int64 // operations, by outcome
-	claimed               atomic.Int64 // operations that clients have claimed towards Count
-	scheduled             atomic.Int64 // requests that have been given a slot in the schedule
+	claimed               atomic.Int64 // how many of the Load.Count operations have been assigned to clients
+	scheduled             atomic.Int64 // number of requests that have been assigned a send time
 
 	mu    sync.Mutex
 	total Tally // each client merges its own results into it when it exits

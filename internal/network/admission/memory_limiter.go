@@ -25,9 +25,9 @@ type MemoryLimiter struct {
 	part *Pool // the share of Bytes that this limiter's calls may use together; nil means no cap
 }
 
-// Part returns a MemoryLimiter for the calls that one stream carries. All those calls together get
-// the memory limit of a single call. A client that does not read its responses therefore cannot
-// exhaust the node's budget.
+// Part returns a MemoryLimiter for the calls that are multiplexed on one stream. Together, those
+// calls may use only as much memory as a single call may. Without this cap, a client that does not
+// read its responses could exhaust the node's memory budget.
 func (in *MemoryLimiter) Part() *MemoryLimiter {
 	if in.Bytes == nil {
 		return in

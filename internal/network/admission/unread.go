@@ -90,7 +90,7 @@ func (w *Waits) end(x *wait) {
 // NotePressure records that a request was rejected for lack of memory. The next call of Sweep then
 // uses the shorter timeout, MaxWaitUnderPressure.
 func (w *Waits) NotePressure() {
-	if !w.pressed.Load() { // avoids most writes to the shared variable
+	if !w.pressed.Load() { // read first, to avoid writing to the shared variable on every call
 		w.pressed.Store(true)
 	}
 }
@@ -146,16 +146,17 @@ func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
 }
 
 const (
-	// largeReply is the size in bytes at which a reply counts as large. The node keeps the memory
-	// of a large reply reserved until the reply has been sent, because gRPC queues a whole reply
-	// regardless of its size.
+	// largeReply is the size in bytes from which a reply counts as large. gRPC accepts a reply of
+	// any size into its send queue, where the reply keeps using memory. The node therefore keeps
+	// the memory of a large reply reserved until the reply has been sent.
 	largeReply = 32 << 10
-	replyPiece = 256 << 10 // a client makes progress each time that it has read a piece of this size
+	// replies are sent in pieces of this size; each piece that the client reads counts as progress
+	replyPiece = 256 << 10
 )
 
-// outgoing is a reply whose transmission this node tracks. The encoded reply is split into pieces,
-// and outgoing acts as their buffer pool. gRPC returns each piece to the pool after sending it, so
-// each call of Put signals progress.
+// outgoing tracks the sending of one reply. The encoded reply is split into pieces, and outgoing
+// acts as the buffer pool of those pieces. gRPC returns each piece to the pool after sending it.
+// Each call of Put therefore shows that the client is still reading.
 type outgoing struct {
 	message any
 	now     func() time.Time
@@ -199,7 +200,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	o.pieces.Store(1)
 	for len(rest) > 0 {
 		n := len(rest)
-		if n > 2*replyPiece { // gRPC does not call Put for very small pieces, so keep the last one large
+		if n > 2*replyPiece { // avoid a tiny last piece, because gRPC would not call Put for it
 			n = replyPiece
 		}
 		piece := rest[:n:n]

@@ -17,7 +17,7 @@ import (
 // and the expiry time.
 type loginClaims struct {
 	jwt.RegisteredClaims
-	Made     uint64 `json:"made"`     // the value of rbac.Rules.Changes when the token was issued
+	Made     uint64 `json:"made"`     // the number of the latest access control change when the token was issued
 	Password string `json:"password"` // see passwordFingerprint
 }
 
@@ -32,13 +32,14 @@ func passwordFingerprint(hash []byte) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-// secretDelay is how long login tokens are still signed with the previous secret after a new secret
-// was added. After this delay, every node either knows the new secret or has stopped serving users
-// because its records are stale.
+// secretDelay is how long nodes keep signing login tokens with the previous secret after a new
+// secret was added. The delay gives all nodes time to learn the new secret. A node that has not
+// learned it by then has stopped serving users, because its cached access control records are
+// stale.
 const secretDelay = 5 * time.Minute
 
-// Sign returns a login token for a user who has presented the correct password. The last argument
-// is the token's lifetime. Changing the password invalidates the token earlier.
+// Sign returns a login token for a user who has presented the correct password. The token expires
+// after the duration validity, or as soon as the user's password changes.
 func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
 	t := jwt.NewWithClaims(jwt.SigningMethodHS256, &loginClaims{

@@ -116,7 +116,7 @@ func (p *Port) removeIdle(c *conn) {
 
 func (p *Port) reject(tcp *net.TCPConn) {
 	_ = tcp.SetWriteDeadline(time.Now().Add(time.Second))
-	_, _ = tcp.Write(p.rejection) // fits into the socket buffer
+	_, _ = tcp.Write(p.rejection) // does not block: the message fits into the socket buffer
 	_ = tcp.Close()
 	p.rejections.Add(1)
 	p.report()
@@ -198,8 +198,8 @@ func (u *portListener) accept() {
 	}
 }
 
-// temporary reports whether an accept error is likely to pass: the process is out of file
-// descriptors or memory, or the connection was aborted before it was accepted.
+// temporary reports whether an accept error is probably transient. That is the case if the process
+// is out of file descriptors or memory, or if the connection was aborted before it was accepted.
 func temporary(err error) bool {
 	return slices.ContainsFunc([]error{
 		syscall.EMFILE, syscall.ENFILE, syscall.ECONNABORTED, syscall.ENOBUFS, syscall.ENOMEM,
@@ -218,8 +218,9 @@ func (u *portListener) backOff(wait *time.Duration) bool {
 	}
 }
 
-// dispatch waits until a connection has sent data, and then passes the connection to the server or
-// to the callback u.peers. It closes a connection that sends nothing in time.
+// dispatch waits until a new connection has sent data. It then passes a node-to-node connection to
+// the callback u.peers, and any other connection to the server. It closes a connection that sends
+// nothing before the timeout.
 func (u *portListener) dispatch(c *conn) {
 	if err := u.port.encrypt(c); err != nil {
 		c.remote.Cut(err.Error())

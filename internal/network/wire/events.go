@@ -23,16 +23,17 @@ type EventRead struct {
 	Status      base.GroupID    // queries the progress of this consumer group; 0 if not requested
 	Reset       *timeline.Start // if set, the Status query previews resetting the group to this start
 	DeadLetters *DeadLetters    // lists dead letters of the partition numbered From
-	// At, if not 0, raises the range's read watermark to this timestamp (K4). The range then writes
-	// nothing at or below At, so no event that is due before At can appear after the response. The
-	// field requires feature level command.FollowLevel.
+	// At, if not 0, raises the range's read watermark (its highest read timestamp) to this value
+	// (K4). All later writes to the range then get higher timestamps. As a result, no event that is
+	// due before At can be added after the response. The field requires feature level
+	// command.FollowLevel.
 	At base.Timestamp
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
 type DeadLetters struct {
 	Group base.GroupID
-	From  uint64 // the number of the first entry to return
+	From  uint64 // the sequence number of the first dead letter to return
 	Limit int    // maximum number of entries; 0 means as many as fit into a page
 }
 

@@ -13,7 +13,7 @@ const SeriesStep = 10 * time.Second
 // Stats is the response to MethodStats. It holds a node's recent metrics, and the lag of the
 // consumer groups in the ranges that the node leads.
 type Stats struct {
-	Step   int64 // time of each series' last point, in units of SeriesStep since 1970 (oracle time)
+	Step   int64 // Unix time of the last point of every series, by the timestamp oracle, divided by SeriesStep
 	Series []Series
 	Groups []GroupLag // the groups with the most lag; a last, unnamed entry sums up the other groups
 }
@@ -86,8 +86,8 @@ type GroupHour struct {
 }
 
 // GroupMinute holds one minute of a node's statistics for a consumer group. Delivered and Acked
-// count events of this node's clients. Lag is measured at the end of the minute, in the ranges that
-// this node leads.
+// count the events that were delivered to and acked by the clients of this node. Lag is the group's
+// backlog at the end of the minute, in the ranges that this node leads.
 type GroupMinute struct {
 	Delivered, Acked uint32
 	Lag              uint32

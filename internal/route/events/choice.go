@@ -16,7 +16,7 @@ import (
 
 // PartitionOf returns the partition of an event (E4). This is the FNV-1a 64 hash of the ordering
 // key, modulo the number of partitions. Without an ordering key, the message ID is hashed instead.
-// If the event has no message ID either, PartitionOf returns its last argument.
+// If the event has no message ID either, PartitionOf returns the argument keyless.
 func PartitionOf(e *timeline.NewEvent, partitions uint32, keyless base.Partition) base.Partition {
 	switch {
 	case len(e.OrderingKey) > 0:
@@ -46,8 +46,8 @@ type choice struct {
 	bytes     int // bytes left until another partition is chosen
 }
 
-// The sticky partitioner switches to another partition after choiceTTL has passed or choiceBytes
-// have been published.
+// The sticky partitioner switches to another partition after the time choiceTTL, or once
+// choiceBytes bytes have been published to the current partition.
 const (
 	choiceTTL   = 50 * time.Millisecond
 	choiceBytes = 64 << 10
@@ -71,9 +71,10 @@ func (g *Gateway) keylessPartition(
 	return g.chosen(t, events, g.store.Clock().Mono())
 }
 
-// chosen returns this node's current sticky partition for a topic. Requests that arrive close
-// together get the same partition, so that they can share a command. It prefers a partition whose
-// range this node leads, which saves a network hop.
+// chosen returns the partition to which this node currently sends a topic's events that have no
+// ordering key or message ID (the sticky partition). Requests that arrive close together get the
+// same partition, so that they can share a log command. It prefers a partition whose range this
+// node leads, which saves a network hop.
 func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clock.Mono) base.Partition {
 	g.choices.mu.Lock()
 	defer g.choices.mu.Unlock()

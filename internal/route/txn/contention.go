@@ -10,20 +10,22 @@ import (
 
 const (
 	// reserveAfter is the number of conflicts after which this node reserves a transaction's keys,
-	// so that other writers must wait. It applies to transactions that the node evaluates itself.
-	// The Go client uses the same number.
+	// so that other writers must wait. It applies to transactions whose logic runs on the node
+	// rather than in a client. The Go client uses the same number for its own transactions.
 	reserveAfter = 2
 	// firstPause is the first delay of an exponential backoff that ends at maxPause.
 	firstPause = 2 * time.Millisecond
 )
 
-// contend runs a transaction that this node evaluates, and retries it after conflicts until ctx
-// ends. It returns the error of the last attempt. The function attempt makes one attempt. After a
-// conflict, that function returns retry = true and the spans that it read or wrote.
+// contend runs a transaction whose logic executes on this node, and retries it after conflicts
+// until ctx ends. It returns the error of the last attempt. The callback `attempt` runs the
+// transaction once. After a conflict, the callback returns retry = true and the spans that it read
+// or wrote.
 //
 // Optimistic retries never succeed if other writers change the keys during every attempt. After
-// repeated conflicts, contend therefore reserves the keys. The reservation is identified by id, and
-// an attempt that writes keys must commit with id as its request ID.
+// repeated conflicts, contend therefore reserves the keys, which blocks other writers. The
+// reservation belongs to the request ID `id`, so the callback must commit its writes with that
+// request ID.
 func (t *Transactions) contend(
 	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
 ) error {
@@ -38,7 +40,7 @@ func (t *Transactions) contend(
 				continue
 			}
 		}
-		if reserved { // if the release is lost, the reservations expire
+		if reserved { // release the reserved keys; if this request is lost, the reservations expire anyway
 			t.beginReservation(context.Background(), messageTimeout, reservation, true, func(error) {})
 		}
 		return err

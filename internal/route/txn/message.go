@@ -20,9 +20,9 @@ type machine interface {
 	HandleResponse(m twophase.Message, a twophase.Response, err error) []twophase.Message
 }
 
-// runMachine drives a Coordinator or a Recovery: it sends the messages and feeds back the
-// responses. The callback `after` runs once per response and must not block. Its argument is true
-// if no message is outstanding.
+// runMachine drives a Coordinator or a Recovery: it sends the machine's messages and passes the
+// responses back to the machine. It calls the callback `after` once per response, with true if no
+// further response is expected. The callback must not block.
 func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(last bool)) {
 	var mu sync.Mutex
 	open := 0 // messages still waiting for a response
@@ -36,7 +36,8 @@ func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(
 				after(open == 0)
 				mu.Unlock()
 				if len(next) > 0 {
-					t.run.Background(func() { send(next) }) // do not hold up a worker's goroutine
+					// this callback may run on a replica worker, which must not block
+					t.run.Background(func() { send(next) })
 				}
 			})
 		}
@@ -80,7 +81,8 @@ func (t *Transactions) lookUp(key []byte, done func(error)) {
 	t.router.Begin(context.Background(), messageTimeout, &q.Request)
 }
 
-// lookup is a router request that sends nothing and succeeds as soon as its range is found.
+// lookup is a router request that only resolves the route to a key's range. It sends no message to
+// the range, and succeeds as soon as the router has found the range.
 type lookup struct {
 	router.Request
 	done func(error)
@@ -139,7 +141,7 @@ func (o *proposal) Done(err error) {
 
 // mayTakeEffect reports whether the command may still take effect, although the proposal failed
 // with err. That is the case if any attempt had an unknown outcome. err describes only the last
-// attempt, so o.ambiguous is checked too.
+// attempt, and o.ambiguous covers the earlier ones.
 func (o *proposal) mayTakeEffect(err error) bool {
 	return fault.KindOf(err) == fault.UnknownOutcome || o.ambiguous
 }
@@ -187,7 +189,7 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 					part.End, left.Start = rt.Desc.Span.End, rt.Desc.Span.End
 				}
 			} else {
-				more = false // no cached route; the router fails the read if it spans ranges
+				more = false // the range is unknown, so send one read; the router rejects it if it spans ranges
 			}
 			i, ok := at[id]
 			if !ok || id == 0 {
@@ -202,8 +204,8 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 	return requests
 }
 
-// verifyReply returns a Conflict if the reply to one of the checkRequests shows that a span has
-// changed.
+// verifyReply checks the reply to a read that validates a transaction's read set (see
+// checkRequests). It returns a Conflict error if any span in the read set has changed.
 func verifyReply(c *twophase.Check, req wire.ReadRequest, reply wire.ReadReply) error {
 	for i := 0; i < len(reply.Results); i += 2 {
 		if err := c.Verify(req.Reads[i].Span, reply.Results[i], reply.Results[i+1]); err != nil {

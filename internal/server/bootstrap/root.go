@@ -34,15 +34,17 @@ func (s *Self) SavedRoot() (*rbac.Snapshot, error) {
 
 func encodeRoot(b *rbac.Snapshot) []byte {
 	root := b.Users[rbac.Root]
-	// Access control changes are numbered, and a login of root is valid if its number is at least
-	// root.Since. Save root.Since rather than the latest change number, so that changes to other
-	// users do not alter this record.
+	// Access control changes are numbered, and each login token records the latest change number at
+	// the time of the login. A login token of root is valid if that number is at least root.Since.
+	// Save root.Since instead of the latest change number, so that changes to other users do not
+	// alter the saved record.
 	rules := rbac.Rules{On: true, Changes: root.Since, Secrets: b.Rules.Secrets}
 	record := rbac.AppendRules([]byte{rootFormat}, &rules)
 	record = codec.AppendList(record, slices.Sorted(maps.Keys(b.Tokens)), func(record []byte, name *string) []byte {
 		return rbac.AppendToken(record, b.Tokens[*name])
 	})
-	return rbac.AppendUser(record, root) // last, because it ends with optional fields
+	// the user must be encoded last, because its encoding ends with optional fields
+	return rbac.AppendUser(record, root)
 }
 
 func decodeRoot(record []byte) (*rbac.Snapshot, error) {

@@ -234,8 +234,8 @@ func (c *converter) replica(r replica) error {
 	b := c.log.NewBatch()
 	l := c.log.Log(st.Descriptor.Range)
 	b.Reset(l, st.Applied)
-	// The old Raft vote is not converted. Dropping the vote is safe if the term is incremented,
-	// because a vote is valid only in the term in which it was cast.
+	// The replica's Raft vote is not converted. Without it, the replica could vote twice in the
+	// same term. Incrementing the term prevents that.
 	b.SetHardState(l, replication.HardState{Term: r.term + 1, Commit: st.Applied.Index})
 	if err := b.Commit(true); err != nil {
 		return err

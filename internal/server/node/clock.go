@@ -59,8 +59,8 @@ type clockSample struct {
 
 const (
 	resampleInterval = 10 * time.Millisecond
-	// maxDivergence is how far wall time may move relative to monotonic time before Mono queries
-	// the kernel. It is far below the safety margin of leases.
+	// maxDivergence is how far wall time may drift from Go's monotonic time before Mono asks the
+	// kernel whether the machine was suspended. It is far below the safety margin of leases.
 	maxDivergence = time.Millisecond
 	// suspendPrecision is the precision with which the suspended time is measured.
 	suspendPrecision = 100 * time.Microsecond
@@ -92,8 +92,9 @@ func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
 	// Read Go's clocks before the kernel's clock. If the machine is suspended between the two
 	// readings, the next call of Mono then detects the suspend.
 	_, aheadNow := c.both()
-	// Use the larger of the two measured wall time offsets. A measurement is too small if the
-	// thread was preempted between reading wall time and reading monotonic time.
+	// The offset of wall time from monotonic time has now been measured twice. Use the larger
+	// value, because a measurement is too small if the thread was preempted between reading the two
+	// clocks.
 	l := &clockSample{ahead: max(ahead, aheadNow), slept: slept}
 	for {
 		l.at = c.System.Coarse()

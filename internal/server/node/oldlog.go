@@ -28,9 +28,9 @@ func (s *stores) upgradeLog() error {
 	return nil
 }
 
-// journalInUse reports whether the journal holds any record, which means that the old log store is
-// obsolete. The journal's mere existence is not enough. The release with data format 9 created an
-// empty journal if the old log store was not mounted.
+// journalInUse reports whether the journal (the current log store) holds any record. If it does,
+// the old log store is obsolete. It is not enough to check that the journal exists: the release
+// with data format 9 created an empty journal if the old log store was not mounted.
 func (s *stores) journalInUse() (bool, error) {
 	if _, err := os.Stat(s.dir.Log()); errors.Is(err, os.ErrNotExist) {
 		return false, nil
@@ -68,8 +68,8 @@ func (s *stores) convertLog() error {
 		err = errors.Join(copyAll(from, to), to.Close())
 	}
 	if err := errors.Join(err, from.Close()); err != nil {
-		// Remove the partial copy now. The next conversion would also remove it, but a corrupt old
-		// store is never converted again.
+		// Remove the partial copy now. The next conversion would also remove it, but there will be
+		// no next conversion if the old store is corrupt.
 		_ = os.RemoveAll(fresh)
 		return fault.Wrap(fault.KindOf(err), err, "cannot convert the log store")
 	}

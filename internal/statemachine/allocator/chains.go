@@ -30,15 +30,17 @@ func Replicating(p base.Protocol, ranges []base.RangeDescriptor) []base.RangeDes
 type ChainStep struct {
 	Range  base.RangeID
 	Chain  *Chain
-	Target uint8 // the replica count requested by a user, stored with the record; 0 to follow the policy
-	More   bool  // the user's request needs a further step
-	// Then is a move to carry out once the new replica has caught up, or nil if there is none. The
-	// move is stored in the same catalogue write as the chain's record.
+	Target uint8 // the replica count that a user requested for this chain; 0 means the policy's count
+	More   bool  // another step must follow this one to complete the user's request
+	// Then is a follow-up move to carry out once the replica that this step adds has caught up, or
+	// nil if there is none. The move is stored in the same catalogue write as the chain's new
+	// configuration.
 	Then *catalogue.Move
 	Decision
 }
 
-// Chains returns a step for each visited chain that needs a change or is waiting for a node.
+// Chains plans the next step for the chain-replicated ranges in this pass. It returns one step for
+// each chain that needs a change or is waiting for a node.
 func (p *Pass) Chains() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
@@ -67,7 +69,8 @@ func Unavailable(steps []ChainStep) (n int) {
 	return n
 }
 
-// chain builds the Chain for a range from its record, the reports and the chain's history.
+// chain builds the Chain that describes a range's current state. It combines the range's catalogue
+// record, the nodes' reports and the history of earlier decisions about the chain.
 func (p *Pass) chain(s visitedRange) *Chain {
 	d := s.RangeDescriptor
 	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term,
@@ -104,15 +107,15 @@ func (p *Pass) chain(s visitedRange) *Chain {
 // placeEnds chooses the preferred head and tail of a chain. In order of preference, the head goes
 // to:
 //  1. the node that a user requested;
-//  2. the node through which most writes arrive;
+//  2. the node to which clients send most writes;
 //  3. a node that leads few ranges.
 //
-// A head that was moved to follow the writes stays on that node. A high share of writes at the
-// current head is not by itself a reason to keep that head. Clients that send their writes directly
-// to the head would make any head look well placed.
+// A head that was moved because of rule 2 stays on its new node. Rule 2 does not protect a head
+// that is on its node for any other reason. Some clients send their writes directly to the head, so
+// the head's node would satisfy rule 2 wherever the head was.
 //
-// The tail goes to the node that leads the fewest ranges, because it must serve version queries
-// from the other replicas.
+// The tail goes to the node that leads the fewest ranges, because the tail must answer the other
+// replicas' version queries.
 func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	past := p.Pasts.Of(s.Range)
 	if c.head().Report.Writes != (base.Shares{}) && c.dominantWriter() != past.followedWriter {
@@ -142,12 +145,13 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	}
 }
 
-// dominantWritePercent is the share of a chain's writes that must enter through one node for the
-// head to move there.
+// dominantWritePercent is a threshold for moving a chain's head. If clients send more than this
+// percentage of the chain's writes to one node, the head moves to that node.
 const dominantWritePercent = 60
 
-// dominantWriter returns the node through which more than dominantWritePercent of the writes
-// arrive. It returns 0 if there is no such node, or if that node's replica is not serving.
+// dominantWriter returns the node that receives more than dominantWritePercent of the chain's
+// writes from clients. It returns 0 if there is no such node, or if that node's replica is not
+// serving.
 func (c *Chain) dominantWriter() base.NodeID {
 	for i, m := range c.Members {
 		if m.Role == base.RoleServing && c.share(i) > dominantWritePercent {
@@ -157,7 +161,8 @@ func (c *Chain) dominantWriter() base.NodeID {
 	return 0
 }
 
-// share returns the percentage of recent writes that entered through the node of member i.
+// share returns the percentage of the chain's recent writes that clients sent to the node of member
+// i.
 func (c *Chain) share(i int) uint8 {
 	if head := c.head(); i < base.MaxChain && head.effective(c.Epoch) {
 		return head.Report.Writes[i]
@@ -212,8 +217,8 @@ func noSpace(on base.NodeID) string {
 	return fmt.Sprintf("node %d is low on disk space", on)
 }
 
-// orphan builds the Member for a replica that a recovery left out of the chain. Unlike a normal
-// member, this replica does not count as lost when its node stays unreachable for a long time.
+// orphan builds the Member for a replica that a forced recovery left out of the chain. A normal
+// member counts as lost if its node stays unreachable for a long time, but an orphan does not.
 func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if !p.mayReturn(r) {

@@ -7,23 +7,25 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Leases tracks the read leases that the placement service grants to nodes during one term. While a
-// node holds a lease, its chain replicas serve reads from their local stores. A replica must
-// therefore stay in the write path until it is fenced or its node's lease has certainly expired.
+// Leases tracks the read leases that one leader of the placement service grants to nodes. While a
+// node holds a lease, its chain replicas serve reads from their local stores. Writes must therefore
+// keep passing through such a replica, or its reads would be stale. A chain may bypass the replica
+// only after the replica is fenced or its node's lease has certainly expired.
 type Leases struct {
 	length time.Duration
-	begun  clock.Mono // start of the term; the previous leader may have granted leases up to this time
+	begun  clock.Mono // when this placement leader's term began; its predecessor may have granted leases until then
 	last   map[holder]clock.Mono
-	barred map[holder]int        // number of in-flight catalogue writes that forbid a new lease
+	// for each node, the number of in-flight catalogue writes that assume its lease has expired
+	barred map[holder]int
 	denied map[holder]clock.Mono // no lease is granted before this time
 }
 
-// LeaseLength is the duration of a node lease. It is longer than an election and than several
-// heartbeat intervals.
+// LeaseLength is the duration of the read lease that the placement service grants to a node. It is
+// longer than a leader election takes, and spans several heartbeat intervals.
 const LeaseLength = 3 * time.Second
 
-// holder identifies a lease holder by node ID and instance ID. A node that has lost its stores gets
-// a new instance ID, so it counts as a different holder.
+// holder identifies a lease holder by node ID and instance ID. The instance ID changes when a node
+// loses its stores, so such a node counts as a different holder.
 type holder struct {
 	node     base.NodeID
 	instance base.InstanceID
@@ -31,9 +33,10 @@ type holder struct {
 
 func holderOf(r base.ReplicaDescriptor) holder { return holder{r.Node, r.Instance} }
 
-// NewLeases returns the lease table for a term that begins at the time now. The argument length is
-// the lease duration that the table assumes. To be safe, a node assumes a shorter duration, and
-// measures it from when it sent the heartbeat that obtained the lease.
+// NewLeases returns the lease table for a placement leader whose term begins at `now`. The table
+// treats each lease as valid for the duration `length`. The node that holds a lease gives it up
+// earlier, for safety: it uses a shorter duration, and measures from when it sent the heartbeat
+// that obtained the lease.
 func NewLeases(length time.Duration, now clock.Mono) *Leases {
 	return &Leases{
 		length: length,
@@ -59,8 +62,9 @@ func (l *Leases) Grant(node base.NodeID, instance base.InstanceID, now clock.Mon
 	return true
 }
 
-// Deny stops renewing the lease of a replica's node until the given time, so that the lease
-// expires. The chain can then evict the replica even if it never responds to a fence request.
+// Deny stops renewing the read lease of the node that hosts replica r, until the given time. The
+// lease then expires. After that, the replica can be removed from its chain even if it never
+// confirms that it has stopped serving.
 func (l *Leases) Deny(r base.ReplicaDescriptor, until clock.Mono) { l.denied[holderOf(r)] = until }
 
 // Over reports whether the lease of a replica's node has certainly expired.
@@ -73,9 +77,10 @@ func (l *Leases) Left(r base.ReplicaDescriptor, now clock.Mono) time.Duration {
 	return max(0, l.length-now.Sub(max(l.begun, l.last[holderOf(r)])))
 }
 
-// Bar withholds leases from the nodes of these replicas until the returned function is called. Use
-// it while writing a chain record that assumes that those leases have expired (see Over). If the
-// outcome of that write remains unknown, the placement service must end its term.
+// Bar withholds read leases from the nodes of these replicas until the caller calls the returned
+// function. Use it while writing a chain configuration that is safe only if those leases have
+// expired (see Over). If the outcome of that write remains unknown, the placement service must end
+// its term.
 func (l *Leases) Bar(replicas []base.ReplicaDescriptor) (lift func()) {
 	for _, r := range replicas {
 		l.barred[holderOf(r)]++

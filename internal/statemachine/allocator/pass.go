@@ -10,22 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Pass is one planning pass over all nodes and a subset of the ranges. Later decisions in a pass
-// assume that the changes planned earlier in the pass have completed. A Pass is valid only during
-// the iteration of the placement service's event loop that created it.
+// Pass is one planning pass over all nodes and a subset of the ranges. Each decision in a pass
+// assumes that the changes planned earlier in the same pass have completed. The placement service
+// creates a Pass in one iteration of its event loop, and must not use it in a later iteration.
 type Pass struct {
 	*View
 	now    clock.Mono
 	busy   []visitedRange // Raft ranges that need a membership change or a user-requested transfer
-	steady []visitedRange // the other Raft ranges visited in this pass
+	steady []visitedRange // Raft ranges in this pass that need no membership change or user-requested transfer
 	chains []visitedRange
-	// switching holds the ranges that have ended (sealed) their logs in order to switch to another
-	// replication protocol. No other change is planned for these ranges until the switch is
-	// complete.
-	switching    []visitedRange
-	hosts        map[base.NodeID]*host // all nodes except removed ones
-	moves        map[base.RangeID]catalogue.Move
-	stayingNodes int            // number of nodes that are neither being drained nor replaced by a new node
+	// switching holds the ranges that are switching to another replication protocol, and have
+	// already appended the final entry of their old log (the seal). No other change is planned for
+	// these ranges until the switch is complete.
+	switching []visitedRange
+	hosts     map[base.NodeID]*host // all nodes except removed ones
+	moves     map[base.RangeID]catalogue.Move
+	// number of nodes that are neither being decommissioned nor being replaced by a new node
+	stayingNodes int
 	spares       []*host        // nodes that can accept another replica now
 	lowestCache  map[area]*host // caches the results of lowest
 
@@ -42,7 +43,7 @@ type Pass struct {
 // visitedRange is a range in a pass, together with its leader's report.
 type visitedRange struct {
 	*base.RangeDescriptor
-	leader *report // valid only during the current placement iteration
+	leader *report // valid only during the current iteration of the placement service's event loop
 }
 
 // host is the state of a node during a pass, including the changes planned so far.
@@ -50,7 +51,7 @@ type host struct {
 	id          base.NodeID
 	instance    base.InstanceID
 	at          base.Locality
-	around      []base.Locality // the localities that enclose the node's own locality
+	around      []base.Locality // the wider failure domains that contain the node's locality
 	alive       bool
 	leaveReason string // why its replicas should be replaced; empty if they should not
 	mayLead     bool   // it is eligible to receive range leadership
@@ -59,8 +60,8 @@ type host struct {
 	leaders     int // number of ranges that it leads, excluding the system range
 }
 
-// Pass starts a planning pass over all nodes, the dirty ranges, and the next round-robin batch of
-// the other ranges.
+// Pass starts a planning pass. The pass covers all nodes and all ranges that are marked dirty
+// because they may need work. It also covers a batch of the other ranges, chosen round-robin.
 func (v *View) Pass(now clock.Mono) *Pass {
 	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
 	p.lowestCache, p.minNearness = make(map[area]*host), make(map[replicaShape]int64)
@@ -143,9 +144,9 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	return h
 }
 
-// NextTimeout returns the earliest time at which another node would count as dead if no more
-// heartbeats arrived. Lease expiry needs no separate timeout, because a node's lease expires at the
-// same time as the node starts to count as dead. This also holds for leases that the previous
+// NextTimeout returns the earliest time at which a node that is now alive would count as dead, if
+// no more heartbeats arrived. Read leases need no separate timeout, because a node's lease expires
+// at the moment when the node starts to count as dead. This also holds for leases that the previous
 // placement leader granted.
 func (p *Pass) NextTimeout() clock.Mono {
 	next := p.now.Add(p.DeadAfter) + 1
@@ -160,8 +161,8 @@ func (p *Pass) NextTimeout() clock.Mono {
 	return next
 }
 
-// countTransfers counts recently requested leadership transfers as if they had completed. It
-// forgets requests that are older than transferInterval.
+// countTransfers updates the nodes' leader counts as if the recently requested leadership transfers
+// had completed. It forgets requests that are older than transferInterval.
 func (p *Pass) countTransfers() {
 	for id, m := range p.Moved {
 		d := p.Catalogue.Range(id)
@@ -201,9 +202,9 @@ func (p *Pass) leaveReason(d *base.RangeDescriptor, r base.ReplicaDescriptor) st
 	}
 }
 
-// wanted returns the target number of voters for a range (R6). The default target rises as nodes
-// join. Once a range has three replicas, its default target stays at three or more even if nodes
-// leave.
+// wanted returns the target number of voters for a range (R6). Unless a user has set a target, the
+// target grows as nodes join the cluster. Once a range has three replicas, this default target
+// stays at three or more even if nodes leave.
 func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	switch t, k := p.Catalogue.Topic(d.Topic), p.Catalogue.Keyspace(d.Keyspace); {
 	case d.Target > 0:

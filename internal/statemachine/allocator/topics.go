@@ -17,8 +17,9 @@ type Hosts struct {
 	Replicas int
 }
 
-// Complete reports whether the view shows reliably which nodes are alive. That is the case once all
-// nodes have reported in this term, or once the term has lasted longer than DeadAfter.
+// Complete reports whether the placement service knows reliably which nodes are alive. That is the
+// case once every node has sent a heartbeat to the current placement leader, or once that leader
+// has been in office for longer than DeadAfter.
 func (v *View) Complete(now clock.Mono) bool {
 	return len(v.alive(now)) >= v.Catalogue.Nodes.Len() || now.Sub(v.Since) > v.DeadAfter
 }
@@ -63,8 +64,9 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 	return Hosts{nodes, n}, nil
 }
 
-// Ranges divides a new topic's partitions into min(partitions, nodes) ranges. It allocates their
-// IDs from the counters.
+// Ranges divides a new topic's partitions among ranges. It creates one range per node, or one per
+// partition if there are fewer partitions than nodes. It allocates the range IDs from the counters
+// c.
 func (h Hosts) Ranges(t *catalogue.Topic, c *catalogue.Counters) []base.RangeDescriptor {
 	n := min(int(t.Partitions), len(h.Nodes))
 	var ranges []base.RangeDescriptor
@@ -76,8 +78,9 @@ func (h Hosts) Ranges(t *catalogue.Topic, c *catalogue.Counters) []base.RangeDes
 	return ranges
 }
 
-// KeyspaceRanges splits a new keyspace at the keys in cuts, which must be sorted. It allocates the
-// range IDs from the counters. The first range ID is also the keyspace ID.
+// KeyspaceRanges returns the descriptors of a new keyspace's ranges, split at the keys in cuts. The
+// caller must sort cuts. The range IDs are allocated from the counters c, and the ID of the first
+// range also becomes the keyspace ID.
 func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.RangeDescriptor {
 	id := base.KeyspaceID(c.Range)
 	var ranges []base.RangeDescriptor
@@ -91,8 +94,8 @@ func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.Range
 	return ranges
 }
 
-// place creates the descriptor of a new range, with its replicas in failure domains as far apart as
-// possible. Consecutive ranges get their preferred leaders on different nodes.
+// place creates the descriptor of a new range, and spreads its replicas over failure domains as
+// widely as possible. Consecutive ranges get their preferred leaders on different nodes.
 func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *catalogue.Counters) base.RangeDescriptor {
 	first := int(c.Range) % len(h.Nodes)
 	nodes, _ := farthest(slices.Concat(h.Nodes[first:], h.Nodes[:first]), h.Replicas)

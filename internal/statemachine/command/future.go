@@ -10,8 +10,8 @@ import (
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
 	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
-	// First is omitted if it is 0, because nodes below feature level ChangeOnceLevel cannot decode
-	// it.
+	// Omit the field First if it is 0. Nodes below feature level ChangeOnceLevel cannot decode a
+	// command that contains the field.
 	if c.First != 0 {
 		p.body = codec.AppendNumbers(p.body, uint64(c.First))
 	}
@@ -62,10 +62,12 @@ func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
 		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, m)
 		if err == nil && a.Effects != nil && c.Result == timeline.ResultMoved {
-			moved := NewEvents{Partition: m.Partition, Guarded: true} // the event may have a guard
+			// assume that the event has a guard (a condition on keys)
+			moved := NewEvents{Partition: m.Partition, Guarded: true}
 			moved.add(c.Position.DueMS, a.state.Clock.Millis())
 			a.Effects.Published = append(a.Effects.Published, moved)
-			// The event may have been blocking delivery while it waited for its guard.
+			// The rescheduled event may have been waiting for its guard (its condition on keys) to
+			// be evaluated, and blocking the delivery of later events. Let delivery resume.
 			a.Effects.Released = append(a.Effects.Released, m.Partition)
 		}
 		return []timeline.Changed{c}, err

@@ -26,9 +26,9 @@ func decodeCountLive(d bodyDecoder) (*CountLive, error) {
 	return c, d.finish()
 }
 
-// applyCountLive corrects State.Live, unless it has already been corrected for the range's current
-// boundaries. The function fence has already checked that those boundaries have not changed since
-// the keys were counted.
+// applyCountLive corrects State.Live, the size of the range's live data. It does nothing if the
+// size has already been corrected for the range's current key span. The span cannot have changed
+// since the keys were counted, because the function `fence` would have rejected the command.
 func applyCountLive(a application, c *CountLive) (Result, error) {
 	if epoch := a.state.Descriptor.SpanEpoch; a.state.LiveEpoch != epoch {
 		a.state.Live, a.state.LiveEpoch = a.state.Live+c.Missing, epoch
@@ -49,8 +49,10 @@ func (st *State) OldBytes() (n int64, counted bool) {
 }
 
 // Collectable returns the timestamp up to which a replica may garbage collect old versions (K8).
-// clock must be the range clock that this replica itself has applied. A lagging replica may still
-// have to apply a retried request, and must then find the version that the first attempt wrote.
+//
+// The argument clock must be the range's replicated time as of the last entry that this replica has
+// applied. A more recent time would be unsafe on a lagging replica. That replica may still have to
+// apply a retried request, and must then find the version that the first attempt wrote.
 func Collectable(gcThreshold, clock base.Timestamp) base.Timestamp {
 	kept := base.TimestampAt(HistoryKept.Milliseconds())
 	return min(gcThreshold, clock-min(clock, kept))

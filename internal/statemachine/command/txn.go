@@ -43,7 +43,8 @@ func applyTxn(a application, t *mvcc.Txn) (res Result, err error) {
 	return res, err
 }
 
-// txn appends a transaction: compares, then branch, else branch.
+// txn encodes a transaction in this order: its comparisons, its "then" operations, and its "else"
+// operations.
 func (p *parts) txn(t *mvcc.Txn, depth int) {
 	if depth > mvcc.MaxDepth {
 		p.err = fault.New(fault.Invalid, "transactions must not be nested more than %d deep", mvcc.MaxDepth)

@@ -10,10 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Collection is one pass of MVCC garbage collection over a span. It finds the versions that are
-// invisible to all reads at or above a timestamp, called the limit (K8). Of a key's versions at or
-// below the limit, all but the newest are garbage. That newest version is garbage too if it is a
-// tombstone.
+// Collection is one pass of MVCC garbage collection over a span. It is given a timestamp, called
+// the limit, and finds the versions that no read at or above the limit can see (K8). For each key,
+// it considers the versions at or below the limit. All but the newest of those are garbage. The
+// newest is garbage too if it is a tombstone.
 type Collection struct {
 	it    storage.Iterator
 	limit base.Timestamp
@@ -22,7 +22,7 @@ type Collection struct {
 	prefix    []byte // physical prefix of the current key
 	size      int    // length of the current logical key
 	newest    bool   // the next version is the newest of its key
-	covered   bool   // the key has a version at or below the limit; its older versions are garbage
+	covered   bool   // a version of this key at or below the GC limit has been seen, so older ones are garbage
 	tombstone []byte // physical key of a garbage tombstone that Next has not returned yet
 
 	Bytes int64 // total size of the versions examined so far
@@ -48,11 +48,11 @@ func Collect(r storage.Reader, span base.Span, limit base.Timestamp) (*Collectio
 // Close releases the iterator of the pass.
 func (c *Collection) Close() error { return c.it.Close() }
 
-// Next examines up to maxVersions versions, and returns the garbage among them. After maxVersions/2
-// versions, it stops as soon as it has finished a key. The result more is false at the end of the
-// span.
+// Next examines up to maxVersions versions, and returns those that are garbage. Once it has
+// examined more than maxVersions/2 versions, it stops early at the end of a key. The result `more`
+// is false at the end of the span.
 //
-// The tombstone of a key is returned after all of that key's other garbage. Otherwise a crash
+// Next returns a key's tombstone only after all of that key's other garbage. Otherwise a crash
 // between two batches of deletes could remove the tombstone but leave an older version, which would
 // resurrect the deleted value.
 func (c *Collection) Next(maxVersions int) (g Garbage, more bool, err error) {
@@ -130,10 +130,10 @@ func (g *Garbage) add(key []byte, size int64) {
 	g.Bytes += size
 }
 
-// Lasting wraps an iterator over MVCC versions so that it skips garbage: the versions that a
-// Collection with the same limit would delete. The returned iterator may be moved only with First
-// and Next. The wrapped iterator must start at the newest version of a key, or at a version that is
-// not garbage.
+// Lasting wraps an iterator over MVCC versions so that it skips garbage. Garbage means the versions
+// that garbage collection up to the timestamp `limit` would delete (see Collection). The caller may
+// move the returned iterator only with First and Next. The wrapped iterator must start at the
+// newest version of a key, or at a version that is not garbage.
 func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
 	return &lasting{Iterator: versions, limit: limit}
 }
@@ -141,7 +141,7 @@ func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
 type lasting struct {
 	storage.Iterator
 	limit  base.Timestamp
-	covers bool // the current version is at or below the limit, so older ones are garbage
+	covers bool // the current version is at or below the GC limit, so the key's older versions are garbage
 	err    error
 }
 

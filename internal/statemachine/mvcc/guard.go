@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Guard is a condition that is attached to an event and tests keys of one keyspace. The event is
-// delivered to consumer groups only if all compares hold when the event is due.
+// Guard is a condition that is attached to an event. It consists of comparisons on the keys of one
+// keyspace. The event is delivered to consumer groups only if all comparisons are true when the
+// event falls due.
 type Guard struct {
 	Keyspace base.KeyspaceID
 	Compares []Compare // each on a single key, or on a span with an explicit end key

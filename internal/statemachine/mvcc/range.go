@@ -51,7 +51,8 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 	}
 	sorted := o.sorted()
 	byValue := sorted && o.Sort == SortValue
-	// The limit may discard most of the sorted keys, so read values only after applying it.
+	// A sorted read with a limit may discard most of the keys. In that case, fetch the values only
+	// after the limit has been applied.
 	later := sorted && o.Limit > 0 && !o.KeysOnly && !byValue
 	values := byValue || !o.KeysOnly && !later
 	var res RangeResult

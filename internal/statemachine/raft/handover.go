@@ -20,8 +20,9 @@ const (
 	// handoverTimeoutTicks is how long the target of a leadership transfer has to become leader.
 	// The timeout is much longer than a normal election.
 	handoverTimeoutTicks = 3
-	// maxSuccessorLag is the number of entries by which the target of a leadership transfer may lag
-	// when the transfer starts. The target catches up while proposals are blocked.
+	// maxSuccessorLag is how many entries a replica may be behind the leader and still be chosen as
+	// the target of a leadership transfer. The leader blocks proposals during the transfer, which
+	// lets the target catch up.
 	maxSuccessorLag = 1000
 )
 
@@ -62,8 +63,9 @@ func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 // transfer asks another voter to take over leadership. Passing this replica's own ID aborts the
 // transfer in progress.
 //
-// Once a transfer has been requested, this leader holds no lease for the rest of its term. That
-// remains true if the transfer fails, because the target may still campaign.
+// After requesting a transfer, this leader does not use its leader lease for the rest of its term.
+// It does not resume using the lease if the transfer fails, because the target may still start an
+// election.
 func (m *Machine) transfer(to base.ReplicaID) {
 	_, voter := m.rounds.voters.IDs()[uint64(to)]
 	if !m.status.IsLeader || !voter || to == m.opts.Replica && m.status.Successor == 0 {

@@ -42,19 +42,19 @@ type Machine struct {
 	voteLease  voteLease
 	succession succession
 	handover   handover
-	// timeoutNow is the leader's request that this replica take over leadership. The Raft library
-	// ignores the request while membership changes are unapplied, so the Applied method delivers it
-	// again.
+	// timeoutNow holds the leader's request that this replica take over leadership. The Raft
+	// library ignores such a request while membership changes are waiting to be applied.
+	// Machine.Applied therefore passes the request to the library again.
 	timeoutNow        *pb.Message
 	campaignTicksLeft int    // remaining ticks on which to retry a requested campaign
-	deferredTicks     int    // ticks since the leader's last message that the Raft library has not seen yet
+	deferredTicks     int    // ticks not yet passed to the Raft library, counted since the leader's last message
 	readyCommit       uint64 // the commit index as of the last Ready
 	logEnd            logEnd
 
 	proposed      []base.Entry // proposals not yet passed to the Raft library
 	proposedBytes int
-	saves         []save     // saves in flight, oldest first
-	applying      []applying // batches being applied, oldest first
+	saves         []save     // log writes that the host has not finished yet, oldest first
+	applying      []applying // batches of committed entries that the host is applying, oldest first
 	ballot        ballot
 	notices       notices // the leader's delayed commit notices in this term
 }
@@ -103,7 +103,7 @@ func New(o Options) (*Machine, error) {
 		Storage:                   &m.storage,
 		Applied:                   o.Applied,
 		MaxSizePerMsg:             uint64(o.MaxMessageBytes),
-		MaxUncommittedEntriesSize: 0, // the host limits proposals
+		MaxUncommittedEntriesSize: 0, // no limit here, because the caller of this package limits proposals
 		MaxInflightMsgs:           o.MaxInflightMessages,
 		MaxInflightBytes:          uint64(o.MaxInflightBytes),
 		AsyncStorageWrites:        true,
@@ -155,8 +155,8 @@ func (m *Machine) observe() {
 	case !s.IsLeader:
 		s.TermStart = 0
 	case !led || s.Term != was:
-		// A new leader has just appended the term's no-op entry. The leader's own Match index does
-		// not include that entry yet.
+		// This replica has just become leader and appended the no-op entry that starts its term.
+		// Its own Match index does not include that entry yet, so the entry's index is Match+1.
 		m.node.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {
 			if id == uint64(m.opts.Replica) {
 				s.TermStart = pr.Match + 1
@@ -197,15 +197,16 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 func (m *Machine) tick() {
 	m.deferredTicks++
 	if m.withheld() {
-		// The tick is deferred rather than dropped, so that the wait after a restart counts toward
-		// the election timeout.
+		// The replica has just restarted and must not campaign yet. The tick stays in
+		// deferredTicks, so that this waiting time counts toward the election timeout.
 		return
 	}
 	m.storage.tick()
 	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.voteLease.until {
-		// Ticks have no effect on a follower whose leader is alive, which is the common case. The
-		// follower therefore defers them. It passes them to the Raft library only if its vote lease
-		// expires without another message from the leader.
+		// A follower whose leader is alive has no use for ticks, and this is the common case. The
+		// follower therefore only counts them. It passes them to the Raft library if it hears
+		// nothing from the leader until its vote lease (its promise not to elect another leader)
+		// expires.
 		m.campaignTicksLeft = 0
 		return
 	}
@@ -225,8 +226,9 @@ func (m *Machine) tick() {
 	}
 }
 
-// campaignRetryTicks is for how many ticks a requested campaign is retried while there is no
-// leader. Retries are needed because the other replicas of a new range may not exist yet.
+// campaignRetryTicks is the number of ticks during which a replica that was asked to campaign keeps
+// retrying, as long as there is no leader. Retries are needed because the other replicas of a new
+// range may not exist yet.
 const campaignRetryTicks = 20
 
 // campaign starts an election now. It does nothing while this replica's vote lease (its promise not

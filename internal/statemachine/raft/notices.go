@@ -30,7 +30,8 @@ type notice struct {
 	held       *pb.Message // the delayed notice; nil if there is none
 }
 
-// hold delays msg if it is a commit notice that can wait, and reports whether it did.
+// hold delays msg if it is a commit notice (an empty append that only advances the follower's
+// commit index) that can wait. It reports whether it delayed msg.
 func (n *notices) hold(now clock.Mono, msg *pb.Message) bool {
 	if msg.GetType() != pb.MsgApp {
 		return false
@@ -56,7 +57,7 @@ func (n *notices) hold(now clock.Mono, msg *pb.Message) bool {
 
 func (n *notices) due(now clock.Mono) bool { return n.until != 0 && n.until <= now }
 
-// release returns the delayed notices once they are due.
+// release returns the delayed commit notices, or nothing if it is too early to send them.
 func (n *notices) release(now clock.Mono) (out []*pb.Message) {
 	if !n.due(now) {
 		return nil
@@ -71,7 +72,8 @@ func (n *notices) release(now clock.Mono) (out []*pb.Message) {
 	return out
 }
 
-// await makes the delayed commit notices due immediately. It also disables the delay until the
+// await handles a request that is waiting for the followers to apply the log up to a.Index. It
+// marks the delayed commit notices for immediate sending. Later notices are not delayed until the
 // followers have been sent a commit index of at least a.Index.
 func (n *notices) await(now clock.Mono, a replication.Awaited) {
 	if n.awaited = max(n.awaited, a.Index); n.until != 0 {

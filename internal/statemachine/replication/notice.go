@@ -35,8 +35,9 @@ type SnapshotSent struct {
 // leader should therefore notify the followers as soon as that index is committed.
 type Awaited struct{ Index uint64 }
 
-// Configure delivers a chain configuration that the placement service has written to the catalogue.
-// The replica installs the configuration if its epoch is higher than the replica's current epoch.
+// Configure gives a replica a new chain configuration that the placement service has written to the
+// catalogue. The replica installs the configuration if its epoch (version number) is higher than
+// that of the replica's current configuration.
 type Configure struct{ Configuration }
 
 // Fence asks a chain replica to stop participating in Epoch and all earlier epochs.

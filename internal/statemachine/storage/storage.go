@@ -35,16 +35,18 @@ type Reader interface {
 	NewIter(lower, upper []byte) (Iterator, error)
 }
 
-// VersionCache is an optional interface of a Reader that caches the newest version of MVCC keys, so
-// that a read can skip a seek. All versions of a key share a prefix. The newest version is the
-// first physical key with that prefix, and is called the head.
+// VersionCache is an optional interface of a Reader. It caches the newest MVCC version of keys, so
+// that a read can skip a seek. In the store, all versions of a key share a prefix, and the newest
+// version sorts first. That first entry is called the head.
 type VersionCache interface {
-	// Head returns the cached first key under prefix, as the rest of that key (suffix) and its
-	// value. Both slices are shared and must not be modified. On a cache miss, ok is false. The
-	// caller can then read the key from the store and pass it to Learn, together with the ticket t.
+	// Head looks up the first key under prefix in the cache. It returns the rest of that key after
+	// the prefix, and the key's value. Both slices are shared, so the caller must not modify them.
+	// On a cache miss, ok is false. The caller can then read the key from the store and pass it to
+	// Learn, together with the ticket t.
 	Head(prefix []byte) (suffix, value []byte, t HeadTicket, ok bool)
-	// Learn offers the cache the first key under prefix, which the caller has read from the store.
-	// That read must have started after Head returned the ticket t.
+	// Learn offers a value to the cache after a miss. The caller passes the first key under prefix
+	// and its value, as read from the store. The caller must have started that read after Head
+	// returned the ticket t.
 	Learn(t HeadTicket, prefix, suffix, value []byte)
 }
 
@@ -55,9 +57,9 @@ type Forgetter interface {
 	Forget(lower, upper []byte)
 }
 
-// HeadTicket identifies the state of a reader at the time of a cache miss, so that Learn can
-// discard a result that a later write has made stale. The zero ticket means that the result cannot
-// be cached.
+// HeadTicket records the state of a reader at the time of a cache miss. VersionCache.Head returns
+// the ticket, and the caller passes it to Learn. Learn uses it to discard a value that was
+// overwritten after the miss. A zero ticket means that the value cannot be cached.
 type HeadTicket struct{ Moment uint64 }
 
 // View gives a state machine read and write access to its range. Reads see the view's own writes.

@@ -12,19 +12,21 @@ import (
 )
 
 // Publishes are deduplicated by message ID. Publishing an event stores a deduplication entry for
-// its ID, and the ID counts as "taken" until that entry expires on the range clock. Entries are
-// stored in buckets by expiry time, as in a hierarchical timing wheel, so that one range delete
-// removes a whole bucket of expired IDs.
+// its ID. The ID counts as "taken" until that entry expires, as measured by the range's replicated
+// clock. Entries are grouped into buckets by expiry time, as in a hierarchical timing wheel. One
+// range deletion can then remove a whole bucket of expired IDs.
 //
-// The buckets of each level cover twice as much time as those of the level below. An ID goes into
-// the lowest level whose bucket duration is at least the ID's remaining lifetime. At any time, the
-// unexpired IDs of a level are therefore in only two buckets: the current one and the next.
+// Buckets come in levels. A bucket of one level covers twice as much time as a bucket of the level
+// below. An ID goes into the lowest level whose buckets cover at least the ID's remaining lifetime.
+// At any time, the unexpired IDs of a level are therefore in only two buckets: the current one and
+// the next.
 
 // shortestBucketMS is the duration of a message ID bucket at level 0. The duration doubles with
 // each level, and reaches 7 days at level 7.
 const shortestBucketMS = base.DefaultDedupWindowMS >> 7
 
-// bucket holds the message IDs of one level that expire within one time interval.
+// bucket identifies a set of message IDs that expire within the same time interval. The level
+// determines the length of the interval.
 type bucket struct {
 	level  uint8
 	number uint64 // index of the interval, counted from the Unix epoch
@@ -42,15 +44,16 @@ func bucketFor(nowMS, freeMS int64) bucket {
 	return bucketAt(uint8(bits.Len64(uint64(freeMS-nowMS-1)/shortestBucketMS)), freeMS)
 }
 
-// buckets is a bit set of the buckets in use. The unexpired IDs of a level are in two adjacent
-// buckets, so two bits per level are enough: one for the even bucket and one for the odd bucket.
+// buckets is a bit set that records which buckets of message IDs are in use. At any time, the
+// unexpired IDs of a level are in two adjacent buckets. Two bits per level are therefore enough:
+// one for the bucket with an even number, and one for the bucket with an odd number.
 type buckets uint64
 
 func (b bucket) bit() buckets { return 1 << (2*uint64(b.level) + b.number&1) }
 
 func (s buckets) has(b bucket) bool { return s&b.bit() != 0 }
 
-// each calls fn with each level that has buckets in the set.
+// each calls fn once for every level that has at least one bucket in use.
 func (s buckets) each(fn func(level uint8) error) error {
 	for s != 0 {
 		level := uint8(bits.TrailingZeros64(uint64(s)) / 2)
@@ -66,10 +69,10 @@ func (s buckets) each(fn func(level uint8) error) error {
 type takenID struct {
 	in      bucket
 	freeMS  int64 // when the ID expires, in Unix milliseconds
-	located       // position and handle of the event, which may no longer exist
+	located       // the event's current and original position; the event may no longer exist
 	fresh   bool  // this command created the entry and has not written it yet
 
-	replaced bool // an earlier, validated but unwritten publish will replace the event
+	replaced bool // an earlier publish has been validated and will replace the event, but is not written yet
 }
 
 // located is an event's current position and its handle, which is the position at which it was
@@ -97,8 +100,8 @@ func (p *partition) findID(
 	return taken, ok, err
 }
 
-// findIDs returns the unexpired deduplication entries of the given message IDs. It reads only the
-// buckets in use.
+// findIDs returns the unexpired deduplication entries of the given message IDs. Entries are stored
+// in buckets by expiry time, and findIDs reads only the buckets in the set `used`.
 //
 // It sorts ids in place, because the storage engine serves lookups faster in key order. It uses
 // point lookups instead of an iterator: nearly all IDs are absent, and Get can detect an absent key
@@ -142,8 +145,8 @@ func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenI
 	return taken, err == nil, err
 }
 
-// findTaken looks up the message IDs of events and stores the result in a.ids and a.taken. It must
-// be called before any of the events is written.
+// findTaken looks up the deduplication entries for the events' message IDs, and stores the result
+// in a.ids and a.taken. The caller must call it before writing any of the events.
 func (a *publisher) findTaken(events []NewEvent) (err error) {
 	a.ids = a.ids[:0]
 	for i := range events {
@@ -155,8 +158,8 @@ func (a *publisher) findTaken(events []NewEvent) (err error) {
 	return err
 }
 
-// take creates a deduplication entry for a message ID, which expires at freeMS. The entry is only
-// buffered until writeTaken is called. The ID must have been passed to findTaken.
+// take creates a deduplication entry for a message ID. The entry expires at freeMS. It stays in
+// memory until writeTaken writes it. The caller must first have looked up the ID with findTaken.
 func (a *publisher) take(id string, freeMS int64, at located) {
 	if freeMS <= a.clockMS {
 		return
@@ -167,8 +170,8 @@ func (a *publisher) take(id string, freeMS int64, at located) {
 	a.taken[id] = takenID{in: bucketFor(a.clockMS, freeMS), freeMS: freeMS, located: at, fresh: true}
 }
 
-// free deletes the deduplication entry of a message ID, if there is one. The ID must have been
-// passed to findTaken.
+// free deletes the deduplication entry of a message ID, if there is one. The caller must first have
+// looked up the ID with findTaken.
 func (a *publisher) free(id string) error {
 	taken, ok := a.taken[id]
 	if !ok {
@@ -195,7 +198,8 @@ func (a *publisher) writeTaken() error {
 	return nil
 }
 
-// dropBuckets deletes the buckets that expired while the range clock advanced from fromMS to toMS.
+// dropBuckets deletes the buckets of message IDs that expired between fromMS and toMS. Both times
+// are readings of the range's replicated clock.
 func (e *editor) dropBuckets(fromMS, toMS int64) error {
 	return e.meta.Buckets.each(func(level uint8) error {
 		now := bucketAt(level, toMS)
@@ -206,7 +210,8 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		if err := e.v.DeleteRange(lower, e.p.bucketKey(now)); err != nil {
 			return err
 		}
-		for _, in := range [...]bucket{now, now.next()} { // each may share its bit with a deleted bucket
+		// a deleted bucket may share its bit with one of these, so recheck them
+		for _, in := range [...]bucket{now, now.next()} {
 			left, err := firstUnder(e.v, e.p.bucketKey(in))
 			if err != nil {
 				return err

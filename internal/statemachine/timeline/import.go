@@ -19,8 +19,9 @@ func NewImport(id base.PartitionID, next uint64, clock base.Timestamp, set func(
 	return &Import{p: newPartition(id), clockMS: clock.Millis(), meta: Stats{NextSeq: next}, set: set}
 }
 
-// Event writes an event at its position. Publishes with the same message ID are treated as
-// duplicates until the event is due.
+// Event writes an event at its position in the partition. If the event has a message ID and is not
+// due yet, Event also writes a deduplication entry for the ID. That entry expires at the event's
+// due time.
 func (i *Import) Event(e *Event) error {
 	value := appendEvent(nil, e)
 	i.meta.add(Sum{Events: 1, Bytes: uint64(len(value))})

@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// NextSweep returns the earliest time at which a Sweep will have work to do in a partition, in Unix
-// milliseconds. It returns 0 if no sweep is needed until the partition changes. level is the
-// range's feature level.
+// NextSweep returns the earliest time at which a Sweep (the command that deletes expired data) will
+// have work to do in a partition, in Unix milliseconds. It returns 0 if no Sweep is needed until
+// the partition changes. The argument level is the range's feature level.
 func NextSweep(
 	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
 ) (atMS int64, err error) {
@@ -49,8 +49,8 @@ type sweepProbe struct {
 // requests returns the time at which the oldest request deduplication records expire.
 func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 
-// ids returns the time at which the oldest bucket of message IDs expires, rounded up to a whole
-// minute.
+// ids returns the time at which the oldest bucket of message ID deduplication entries expires,
+// rounded up to a whole minute.
 func (l *sweepProbe) ids() (atMS int64, err error) {
 	err = l.meta.Buckets.each(func(level uint8) error {
 		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
@@ -88,8 +88,9 @@ func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	return atMS, nil
 }
 
-// cancelled returns the current time if a Sweep can advance some group's cursor right now. That is
-// the case if the group's next event is cancelled or its guard was false.
+// cancelled returns the current time if a Sweep can advance some consumer group's cursor right now,
+// and 0 otherwise. A Sweep can do so if the group's next event will never be delivered, because it
+// was cancelled or its guard (its condition on keys) was false.
 func (l *sweepProbe) cancelled() (atMS int64, err error) {
 	for i := 0; i < len(l.groups) && !l.old; i++ {
 		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
@@ -114,9 +115,10 @@ func (l *sweepProbe) cancelled() (atMS int64, err error) {
 // to batch it with later ones.
 const maxSweepDelayMS = 10_000
 
-// events returns the time at which retention can delete the partition's oldest event. Deletion by
-// age is delayed a little, so that one Sweep deletes several events. The result is 0 if a group
-// still needs the event, because the time then depends on the group's progress.
+// events returns the time at which the retention policy can delete the partition's oldest event. If
+// the event expires by age, the result includes a short delay, so that one Sweep deletes several
+// events. The result is 0 if a consumer group still needs the event, because the time then depends
+// on the group's progress.
 func (l *sweepProbe) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
 	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplusBytes == 0 {
@@ -141,7 +143,8 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 	return pos.DueMS + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS), nil
 }
 
-// checkpoint returns the time at which a missing count checkpoint should be written.
+// checkpoint returns the time at which a Sweep should write the next count checkpoint, a record
+// that speeds up counting events.
 func (l *sweepProbe) checkpoint() (int64, error) {
 	return l.p.nextCheckpointTime(l.r, &l.meta, l.clockMS)
 }

@@ -17,7 +17,7 @@ type Mode uint8
 // Modes.
 const (
 	Shared  Mode = 1 // any number of events, in any order
-	Ordered Mode = 2 // one event per ordering key, in order; events without a key are unrestricted
+	Ordered Mode = 2 // at most one event per ordering key is in flight, in order; events without a key have no limit
 )
 
 // String returns the mode as the command line names it.
@@ -41,7 +41,7 @@ type Policy struct {
 	MaxDeliveries uint32 // deliveries of any outcome before dead-lettering; default 20
 	BackoffMS     int64  // first retry delay, which doubles with each failure; default 1 s
 	BackoffMaxMS  int64  // maximum backoff delay; default 5 min
-	Window        uint32 // maximum number of out-of-order acks; default 10,000
+	Window        uint32 // maximum number of acks that may be ahead of the first unacked event; default 10,000
 	RetryLimit    uint32 // maximum length of the retry list per partition; default 10,000
 	Paused        bool   // no events are delivered while this is set
 

@@ -5,9 +5,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// The functions in this file give a restore access to the IDs inside the records of a backup. Each
-// takes a record as CheckRecord does: its key family, the rest of its key, and its value. The
-// record must have passed CheckRecord.
+// The functions in this file let a restore read and rewrite the IDs inside the records of a backup.
+// Like CheckRecord, each function takes a record as three arguments: its key family, the rest of
+// its key, and its value. The caller must first validate the record with CheckRecord.
 
 // GroupOf returns the group that a record belongs to, or 0 if it belongs to none. tombstone is set
 // if the record only marks the group as deleted.
@@ -23,9 +23,9 @@ func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bo
 	return base.GroupID(n), tombstone
 }
 
-// EditGuard calls the function edit if a record contains an event with a guard. The record may be
-// an event, a dead letter or a retry entry. The callback may modify the guard's bytes in place, and
-// the modification is then visible in the argument value.
+// EditGuard calls the function `edit` if a record contains an event that has a guard (a condition
+// on keys). The record may be an event, a dead letter or a retry entry. The guard's bytes are a
+// subslice of `value`, so `edit` can change the record in place.
 func EditGuard(f keys.Family, suffix, value []byte, edit func(guard []byte, decided bool)) error {
 	visit := func(e Event, err error) error {
 		if err == nil && len(e.OnlyIf) > 0 {

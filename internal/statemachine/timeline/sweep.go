@@ -13,20 +13,21 @@ import (
 // so a large cleanup takes several commands.
 type Sweep struct {
 	Partitions []base.PartitionID
-	// Old is set if the range's feature level is below the constant Level, which selects the older
-	// behaviour. The field is not encoded in the command.
+	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
+	// lower than this package's constant Level. The field is not encoded in the command.
 	Old bool
 }
 
 // Swept is the result of a Sweep for one partition.
 type Swept struct {
 	Partition   base.PartitionID
-	Freed       Sum            // totals of the events that retention deleted
-	DeadLetters uint64         // number of expired dead letters that were deleted
-	Dropped     uint64         // unsettled events that hard retention deleted, summed over groups
-	Overtaken   []base.GroupID // groups that hard retention moved past events that they still needed
-	Floor       base.Position  // retention has deleted all events up to here
-	More        bool           // the budget ran out, so another Sweep may find more work
+	Freed       Sum    // totals of the events that retention deleted
+	DeadLetters uint64 // number of expired dead letters that were deleted
+	// events deleted while a group still needed them (see RetentionHard); counted once per group
+	Dropped   uint64
+	Overtaken []base.GroupID // groups that lost events that they still needed, because of RetentionHard
+	Floor     base.Position  // retention has deleted all events up to here
+	More      bool           // the Sweep used up its read budget, so another Sweep may find more work
 }
 
 // The read budget of one Sweep, in records and in bytes.
@@ -35,8 +36,9 @@ const (
 	maxSweepBytes  = 8 << 20
 )
 
-// ApplySweep applies s and returns one result for each partition. clock is the range clock after
-// this command has advanced it. Every error is fatal.
+// ApplySweep applies the cleanup command s, and returns one result for each partition. The argument
+// clock is the range's replicated time, after this command has advanced it. The caller must treat
+// every error as fatal.
 func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, s *Sweep) ([]Swept, error) {
 	a := sweeper{
 		editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: maxSweepEvents, bytes: maxSweepBytes,
@@ -133,8 +135,9 @@ func (s *sweeper) expireDeadLetters(g *Group) error {
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// skipWithdrawn advances a group's cursor over cancelled events. An earlier command may have
-// stopped before passing them all, for example because of the limit maxSkipped.
+// skipWithdrawn advances a consumer group's cursor past cancelled events. The cursor can still be
+// in front of such events because the command that last moved it stopped early, for example after
+// skipping maxSkipped events.
 func (s *sweeper) skipWithdrawn(g *Group) error {
 	if s.old || s.budgetSpent() {
 		return nil
@@ -155,8 +158,8 @@ const (
 	keptMinutes = 6
 )
 
-// expireDedupRecords deletes expired request records and message IDs. It runs at most once per
-// minute of the range clock.
+// expireDedupRecords deletes the expired deduplication records of requests and of message IDs. It
+// runs at most once per minute, as measured by the range's replicated clock.
 func (e *editor) expireDedupRecords() error {
 	last, minute := e.meta.Minute, uint64(e.clockMS/minuteMS)
 	if minute <= last {

@@ -2,19 +2,19 @@ package twophase
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Recovery commits or aborts an attempt whose coordinator is unresponsive. Any number of nodes may
-// recover the same attempt concurrently, and the coordinator may still be alive. This is safe
-// because the primary's transaction record is decided only once, and every node follows that
-// decision.
+// Recovery commits or aborts a transaction attempt whose coordinator is unresponsive. Any number of
+// nodes may recover the same attempt concurrently, and the coordinator may still be alive. This is
+// safe because the outcome is written only once, to the transaction record in the primary range,
+// and every node follows that record.
 type Recovery struct {
 	outcome
-	from         Part // the part whose lock triggered the recovery
+	from         Part // the transaction's keys in the range where the lock that triggered the recovery was found
 	primary      []byte
 	missing      int // probes that have not returned yet
 	unresponsive bool
 }
 
-// NewRecovery returns the recovery of an attempt that holds a lock.
+// NewRecovery returns a Recovery for the transaction attempt h, which holds a lock.
 func NewRecovery(h *base.Holder) *Recovery {
 	r := &Recovery{from: Part{First: h.First, Last: h.Last}, primary: h.Primary}
 	r.id = h.Attempt
@@ -26,8 +26,8 @@ func (r *Recovery) Begin() []Message {
 	return []Message{{Body: &Probe{Attempt: r.id, Anchor: r.primary}}}
 }
 
-// Ended returns the commit timestamp and reports whether the recovery is over. The timestamp is 0
-// if the attempt was aborted or its outcome is still unknown.
+// Ended returns the transaction's commit timestamp and reports whether the recovery is over. The
+// timestamp is 0 if the commit attempt was aborted or if its outcome is still unknown.
 func (r *Recovery) Ended() (at base.Timestamp, over bool) { return r.at, r.step == ended }
 
 // Unresponsive reports whether the recovery ended without an outcome because a range did not
@@ -57,11 +57,13 @@ func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// handlePrimary chooses the next step from the state of the primary's transaction record. If the
-// outcome is already decided, it is sent to all participants. That includes the primary itself,
-// because a range that was split off from the primary's range may not have received the outcome.
+// handlePrimary chooses the next step of the recovery, based on the transaction record in the
+// primary range. If the record already holds an outcome, handlePrimary sends the outcome to all
+// participants. It sends the outcome to the primary too: the primary's range may have been split,
+// and the new range may not know the outcome.
 func (r *Recovery) handlePrimary(a Response) []Message {
-	if r.parts = a.Parts; len(r.parts) == 0 { // the primary was never prepared
+	// the primary's prewrite never succeeded, so there is no list of participants
+	if r.parts = a.Parts; len(r.parts) == 0 {
 		r.parts = []Part{r.from}
 	}
 	switch {
@@ -69,7 +71,7 @@ func (r *Recovery) handlePrimary(a Response) []Message {
 		return r.conclude(a.At, noPart)
 	case a.State != Prepared:
 		return r.conclude(0, noPart)
-	case !a.Implicit: // abort: only the coordinator knows whether the read set is still valid
+	case !a.Implicit: // not a parallel commit: only the coordinator can validate the reads, so abort
 		return r.decide(0)
 	case len(r.parts) == 1:
 		return r.decide(a.At)
@@ -82,8 +84,9 @@ func (r *Recovery) handlePrimary(a Response) []Message {
 	return send
 }
 
-// handleSecondary processes the transaction record of a range other than the primary, during the
-// recovery of a parallel commit. The attempt is committed if its prewrites succeeded in all ranges.
+// handleSecondary processes the transaction record from a participant other than the primary.
+// Recovery reads these records only for a parallel commit, which counts as committed if its
+// prewrites succeeded in all ranges.
 func (r *Recovery) handleSecondary(a Response) []Message {
 	switch a.State {
 	case Prepared:
